@@ -1,110 +1,135 @@
-"""Compare outlast's step with torchtitan's and with plain processes, alternately in one run, on CPU.
+"""Compare outlast's step with torchtitan's and with plain processes, on CPU.
 
-    python bench/compare.py --peer-python titan-venv/bin/python [--peer ../shared/peer-bench] [--rounds 7]
+    python bench/compare.py --peer DIR --peer-python titan-venv/bin/python [--rounds 7] [--ft-rounds 3]
 
-Every ratio is of the median steps of two runs of the same round; given are its median over the rounds, its spread, and
-the ratio of the quickest steps of all rounds, which a busy machine disturbs least. The plain trainers meet --rounds
-times with each of --ranks, the fault-tolerant ones --ft-rounds times: there, 2 groups stand against 2 plain processes
-at the same time on as many units. Prints one JSON line; what is going on goes to stderr.
+The trainers that are compared take turns, step by step (turns.py); a round is ten steps of each. A ratio is the median
+over all pairs of neighbouring steps. Beside it stand the least and the greatest median of a round, the ratio of the
+quickest steps, and the median seconds of both. The plain trainers make --rounds with each of --ranks, the
+fault-tolerant ones --ft-rounds: there, 2 groups stand against 2 plain processes at the same time on as many units.
+Prints one JSON line; what is going on goes to stderr.
 
-On a machine that others use, --patience gives seconds for waiting until they take less than --others of its CPU time
-(besides cores that a run leaves free), and for repeating runs in which they took more; the quietest try counts.
+On a machine that others use, --patience gives seconds for waiting until they take less than --others of its CPU time.
 """
 
 import argparse
-import dataclasses
 import json
 import os
 import shutil
-import statistics
-import subprocess
+import signal
 import sys
 import tempfile
 import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from typing import Any
 
-from step import OthersMeter, Work, run
+from step import OthersMeter, Work, start, start_process
+from turns import Contender, take_turns
+
+from outlast.events import EventTail
 
 ROOT = Path(__file__).resolve().parents[1]
 BATCHES = (2, 8)
-STEPS = {2: 18, 8: 8}
-"""Steps of a run by batch. Long enough for a median, short enough for the whole to end in ten minutes."""
-WARMUP = 3
+ROUND_STEPS = 10
 LOOK_S = 2.0
+PEER = "titan"
+"""The names of the peer's trainers begin with it."""
+WORK = Work(steps=10_000, warmup=3)
+"""No run comes to its end: each is ended when it has been measured."""
+
+Pairs = Sequence[tuple[str, str]]
 
 
-class Bench:
-    """Runs both trainers and keeps the results.
+def start_ours(name: str, work: Work, folder: Path) -> Contender:
+    """One of our trainers. The steps of its first group or process are timed."""
+    patient = ["--fault_tolerance.detection=60"] if work.mode == "ft" else []  # The others' turns are no fault.
+    processes, runs = start(work, folder, patient)
+    tail = EventTail(runs[0])
 
-    Args:
-        folder: for corpus and runs.
-        peer: folder of the peer's bench.py; None: leave the peer out.
-        python: the peer's.
-        others: share of the machine that others may take.
-        patience_s: for waiting and repeating until they do.
+    def ends() -> list[float]:
+        return [e["t"] for e in tail.read() if e["kind"] == "commit" and e["group"] == 0]
+
+    return Contender(name, processes, ends, work.limit)
+
+
+def start_peer(name: str, work: Work, folder: Path, command: Sequence[str]) -> Contender:
+    """One of the peer's trainers, by its bench.py. Steps count once all its groups take part."""
+    keys = ("mode", "groups", "ranks", "dim", "layers", "heads", "vocab", "seq", "batch", "steps", "dtype", "threads")
+    values = {key: getattr(work, key) for key in keys} | {"out": folder / "run", "limit": 24 * 3600}
+    process = start_process([*command, *(f"--{key}={value}" for key, value in values.items())], folder)
+    read = 0
+
+    def ends() -> list[float]:
+        nonlocal read
+        text = "".join(file.read_text() for file in (folder / "run" / "trace").glob("r0_0_*.jsonl"))
+        rows = [json.loads(line) for line in text[read:].split("\n")[:-1]]
+        read = text.rfind("\n") + 1
+        return [row["t"] for row in rows if row["ev"] == "step" and row.get("parts", work.groups) == work.groups]
+
+    return Contender(name, [process], ends, work.limit)
+
+
+def measure(works: Mapping[str, Work], steps: int, folder: Path, peer: Sequence[str]) -> dict[str, list[float]]:
+    """The seconds of each trainer's steps. All get the same cores, for those of a shared machine differ."""
+    cores, contenders = sorted(os.sched_getaffinity(0)), list[Contender]()
+    with ExitStack() as stack:
+        for name, work in works.items():
+            own = Path(tempfile.mkdtemp(prefix=name.replace(" ", "_"), dir=folder))
+            os.sched_setaffinity(0, cores[: work.cores])  # What is started now inherits it.
+            contender = start_peer(name, work, own, peer) if name.startswith(PEER) else start_ours(name, work, own)
+            os.sched_setaffinity(0, cores)
+            contenders.append(stack.enter_context(closing(contender)))
+            contender.warm_up(work.warmup)
+        return take_turns(contenders, steps)
+
+
+def ratio(ours: Sequence[float], theirs: Sequence[float]) -> dict[str, Any]:
+    """Ours over theirs, step by step."""
+    pairs = [a / b for a, b in zip(ours, theirs, strict=True)]
+    rounds = [median(pairs[at : at + ROUND_STEPS]) for at in range(0, len(pairs), ROUND_STEPS)]
+    return {
+        "ratio": round(median(pairs), 3),
+        "spread": [round(min(rounds), 3), round(max(rounds), 3)],
+        "of_minima": round(min(ours) / min(theirs), 3),
+        "s": [round(median(ours), 4), round(median(theirs), 4)],
+    }
+
+
+def heats(ranks: Sequence[int], rounds: int, ft_rounds: int) -> Iterator[tuple[str, int, dict[str, Work], Pairs]]:
+    """Who takes turns with whom: a title, the rounds, the trainers in the order of their start, and the ratios.
+
+    The peer starts last and meets one trainer at a time: its lighthouse drops a group after 5 s without a heartbeat.
     """
-
-    def __init__(self, folder: Path, peer: Path | None, python: str, others: float, patience_s: float) -> None:
-        self.folder, self.peer, self.python = folder, peer, python
-        self.others, self.patience_s = others, patience_s
-        self.runs: dict[str, list[dict[str, Any]]] = {}
-
-    def time(self, name: str, work: Work, peer: bool = False) -> None:
-        """Take one measurement under a name. The peer's is left out where there is no peer."""
-        if peer and self.peer is None:
-            return
-        tries, cores = [], os.cpu_count() or 1
-        limit = self.others + max(0, cores - work.cores) / cores
-        while True:
-            self._wait_for_quiet(limit)
-            began = time.monotonic()
-            result = self._run_peer(work) if peer else run(work, self.folder)
-            if any(result["rc"]) or "median_s" not in result:
-                raise SystemExit(f"bench/compare.py: {name} failed: {json.dumps(result)}")
-            print(f"{name}: {result['median_s']:.4f} s, others {result['others']:.0%}", file=sys.stderr, flush=True)
-            tries.append(result)
-            if result["others"] <= limit or self.patience_s <= 0:
-                break
-            self.patience_s -= time.monotonic() - began
-        self.runs.setdefault(name, []).append(min(tries, key=lambda r: r["others"]))
-
-    def _wait_for_quiet(self, limit: float) -> None:
-        while self.patience_s > 0:
-            meter = OthersMeter()
-            time.sleep(LOOK_S)
-            if meter.share() <= limit:
-                return
-            self.patience_s -= LOOK_S
-
-    def _run_peer(self, work: Work) -> dict[str, Any]:
-        assert self.peer
-        out = self.folder / "peer"
-        values = {"mode": work.mode, "groups": work.groups, "ranks": work.ranks, "out": out}
-        values |= {k: getattr(work, k) for k in ("dim", "layers", "heads", "vocab", "seq", "batch", "steps", "warmup")}
-        values |= {k: getattr(work, k) for k in ("dtype", "threads", "limit")}
-        meter = OthersMeter()
-        done = subprocess.run(
-            [self.python, str(self.peer / "bench.py"), *(f"--{k}={v}" for k, v in values.items())],
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        if done.returncode:
-            raise SystemExit(f"bench/compare.py: {self.peer / 'bench.py'} ended with {done.returncode}")
-        return json.loads(done.stdout) | {"others": meter.share()}
-
-    def ratio(self, ours: str, theirs: str) -> dict[str, Any] | None:
-        """Ours over theirs, round by round."""
-        if theirs not in self.runs:
-            return None
-        pairs = [a["median_s"] / b["median_s"] for a, b in zip(self.runs[ours], self.runs[theirs], strict=True)]
-        least = [min(r["min_s"] for r in self.runs[name]) for name in (ours, theirs)]
-        return {
-            "ratio": round(statistics.median(pairs), 3),
-            "spread": [round(min(pairs), 3), round(max(pairs), 3)],
-            "of_minima": round(least[0] / least[1], 3),
-            "s": [round(statistics.median(r["median_s"] for r in self.runs[name]), 4) for name in (ours, theirs)],
+    for count in ranks if rounds else ():
+        pair = ("plain", f"{PEER} plain")
+        title = f"batch 2, {count} rank{'s' * (count > 1)}"
+        yield title, rounds, dict.fromkeys(pair, replace(WORK, ranks=count)), [pair]
+    for batch in BATCHES if ft_rounds else ():
+        title, plain = f"batch {batch}", replace(WORK, batch=batch, processes=2)
+        works = {
+            "2 plain float": plain,
+            "ft float": replace(plain, mode="ft"),
+            "ft exact": replace(plain, mode="ft", accumulation="exact"),
+            "2 plain exact": replace(plain, accumulation="exact"),
         }
+        exact = [("ft exact", other) for other in ("ft float", "2 plain exact", "2 plain float")]
+        yield title, ft_rounds, works, [*exact, ("ft float", "2 plain float")]
+        for ours in ("ft float", "ft exact"):
+            pair = (ours, f"{PEER} ft")
+            yield title, ft_rounds, dict.fromkeys(pair, works[ours]), [pair]
+
+
+def wait_for_quiet(share: float, patience_s: float) -> float:
+    """Wait until others take no more than a share of this machine, or patience ends. Returns what they take."""
+    until = time.monotonic() + patience_s
+    while True:
+        meter = OthersMeter()
+        time.sleep(LOOK_S)
+        if (taken := meter.share()) <= share or time.monotonic() > until:
+            return taken
 
 
 def find_peer(folder: Path, python: str) -> Path | None:
@@ -125,46 +150,27 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2], help="of the plain trainers")
     parser.add_argument("--ft-rounds", type=int, default=3)
     parser.add_argument("--others", type=float, default=0.05)
-    parser.add_argument("--patience", type=float, default=0.0)
+    parser.add_argument("--patience", type=float, default=0.0, help="before each comparison")
     given = parser.parse_args()
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Stopped processes don't end by themselves.
+        signal.signal(number, lambda got, _: sys.exit(128 + got))
     folder = Path(tempfile.mkdtemp(prefix="outlast_compare_"))
-    peer = find_peer(given.peer, given.peer_python)
-    bench = Bench(folder, peer, given.peer_python, given.others, given.patience)
-
-    for _ in range(given.rounds):
-        for ranks in given.ranks:
-            work = Work(steps=STEPS[2], warmup=WARMUP, ranks=ranks)
-            bench.time(f"plain {ranks}", work)
-            bench.time(f"titan plain {ranks}", work, peer=True)
-    for _ in range(given.ft_rounds):
-        for batch in BATCHES:
-            work = Work(batch=batch, steps=STEPS[batch], warmup=WARMUP, processes=2)
-            for kind in ("float", "exact"):
-                work = dataclasses.replace(work, accumulation=kind)
-                bench.time(f"2 plain {kind} {batch}", work)
-                bench.time(f"ft {kind} {batch}", dataclasses.replace(work, mode="ft"))
-            bench.time(f"titan ft {batch}", dataclasses.replace(work, mode="ft"), peer=True)
+    peer = [given.peer_python, str(given.peer / "bench.py")] if find_peer(given.peer, given.peer_python) else []
+    result, others = dict[str, Any](), 0.0
+    for title, rounds, works, pairs in heats(given.ranks, given.rounds, given.ft_rounds):
+        seconds = None
+        if peer or not any(name.startswith(PEER) for name in works):
+            others = max(others, wait_for_quiet(given.others, given.patience))
+            try:
+                seconds = measure(works, rounds * ROUND_STEPS, folder, peer)
+            except (ChildProcessError, TimeoutError) as e:
+                raise SystemExit(f"bench/compare.py: {e}; see the logs in {folder}") from None
+        for ours, theirs in pairs:
+            name = f"{ours} / {theirs}, {title}"
+            result[name] = seconds and ratio(seconds[ours], seconds[theirs])
+            print(f"{name}: {result[name] or 'left out'}", file=sys.stderr, flush=True)
     shutil.rmtree(folder)
-
-    result: dict[str, Any] = {}
-    for ranks in given.ranks if given.rounds else ():
-        name = f"plain / titan plain, batch 2, {ranks} rank{'s' * (ranks > 1)}"
-        result[name] = bench.ratio(f"plain {ranks}", f"titan plain {ranks}")
-    for batch in BATCHES if given.ft_rounds else ():
-        for ours, theirs in (
-            ("ft float", "2 plain float"),
-            ("ft exact", "2 plain exact"),
-            ("ft exact", "2 plain float"),
-            ("ft float", "titan ft"),
-            ("ft exact", "titan ft"),
-        ):
-            result[f"{ours} / {theirs}, batch {batch}"] = bench.ratio(f"{ours} {batch}", f"{theirs} {batch}")
-    result |= {
-        "rounds": given.rounds,
-        "ft_rounds": given.ft_rounds,
-        "others_most": max(r["others"] for runs in bench.runs.values() for r in runs),
-    }
-    print(json.dumps(result))
+    print(json.dumps(result | {"rounds": given.rounds, "ft_rounds": given.ft_rounds, "others_most": others}))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Time the steps of outlast's trainers on CPU, on the work of ../shared/peer-bench.
+"""Time the steps of outlast's trainers on CPU, on the work that compare.py gives torchtitan too.
 
     python bench/step.py --mode plain --batch 2 --steps 30
     python bench/step.py --mode plain --processes 2           two that know nothing of each other, at the same time
@@ -22,6 +22,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -131,8 +132,8 @@ def settings(work: Work, corpus: Path) -> list[str]:
     return [f"--{key}={value}" for key, value in values.items()]
 
 
-def run(work: Work, out: Path) -> dict[str, Any]:
-    """Run it in a folder, and sum up."""
+def start(work: Work, out: Path, more: Sequence[str] = ()) -> tuple[list[subprocess.Popen[bytes]], list[Path]]:
+    """Start it in a folder, perhaps with more settings. Returns the processes, and the folders of their runs."""
     if not (out / "corpus").exists():
         make_corpus(out, work.vocab)
     runs = [out / f"{work.mode}{i}" for i in range(1 if work.mode == "ft" else work.processes)]
@@ -142,12 +143,17 @@ def run(work: Work, out: Path) -> dict[str, Any]:
     elif work.ranks > 1:
         command = ["-m", "torch.distributed.run", f"--nproc-per-node={work.ranks}", "--rdzv-backend=c10d"]
         command += ["--rdzv-endpoint=localhost:0", "--local-addr=127.0.0.1", "-m", "outlast.train"]
-    command = [sys.executable, "-P", *command, *settings(work, out / "corpus")]
+    command = [sys.executable, "-P", *command, *settings(work, out / "corpus"), *more]
     for folder in runs:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
+    return [start_process([*command, f"--job.run_dir={folder}"], folder) for folder in runs], runs
+
+
+def run(work: Work, out: Path) -> dict[str, Any]:
+    """Run it in a folder, and sum up."""
+    processes, runs = start(work, out)
     meter, began, t0 = OthersMeter(), time.monotonic(), time.time()
-    processes = [_start([*command, f"--job.run_dir={folder}"], folder) for folder in runs]
     try:
         for p in processes:
             p.wait(max(0.0, began + work.limit - time.monotonic()))
@@ -185,7 +191,8 @@ class OthersMeter:
         return all_s - mine.user - mine.system - mine.children_user - mine.children_system
 
 
-def _start(command: list[str], folder: Path) -> subprocess.Popen[bytes]:
+def start_process(command: list[str], folder: Path) -> subprocess.Popen[bytes]:
+    """Start a trainer, with its output in the folder."""
     env = os.environ | {"OMP_NUM_THREADS": "1"}  # as the peer has it; training.threads counts
     with (folder / "output.log").open("wb") as log:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)
