@@ -1,8 +1,9 @@
-"""How many cores this process may use: by its affinity, and by the limits of its container. Imports no torch."""
+"""How many cores this process may use, by affinity and container, and how its threads share them. Imports no torch."""
 
 import math
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from outlast.errors import ConfigError
@@ -29,6 +30,20 @@ def threads_alone() -> int:
     if not given.isdecimal() or not 0 < int(given) <= 1024:
         raise ConfigError(f"OUTLAST_THREADS is {given!r}: expected a number of threads from 1 on")
     return int(given)
+
+
+def calm_gloo() -> None:
+    """Keep the network threads of Gloo's process groups from taking a core away from a thread that runs.
+
+    Such a thread only tries a connection's lock, and polls again at once if it is taken (`Pair::handleEvents`). Where
+    all cores compute, it wakes up in place of the sender that holds the lock, and spins until its time slice is over.
+    Under SCHED_BATCH it has the same share of time, and preempts nobody when it wakes up (sched(7)).
+    """
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # The thread has ended, or a sandbox knows no policies: only speed depends on it.
+            is_gloos = (thread / "comm").read_bytes() == b"gloo_tcp_loop\n"
+            if is_gloos and os.sched_getscheduler(int(thread.name)) == os.SCHED_OTHER:
+                os.sched_setscheduler(int(thread.name), os.SCHED_BATCH, os.sched_param(0))
 
 
 def control_groups(controller: str, root: Path = Path("/")) -> Iterator[Path]:

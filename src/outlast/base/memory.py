@@ -1,6 +1,7 @@
 """This process' memory. Imports no torch."""
 
 import ctypes
+import mmap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,9 +37,26 @@ def keep_memory() -> None:
 
     Of glibc only, as `mallopt(3)` has it; elsewhere nothing happens.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, 1 << 30):  # refused by old ones, for which the other is worse
-        mallopt(_M_TRIM_THRESHOLD, 1 << 30)
+    libc = ctypes.CDLL(None)
+    mallopt = getattr(libc, "mallopt", None)
+    if mallopt is not None and mallopt(_M_MMAP_THRESHOLD, _KEPT):  # refused by old ones, for which the other is worse
+        mallopt(_M_TRIM_THRESHOLD, _KEPT)
+        _advise_huge_pages(libc, _KEPT * 7 // 8)
 
 
+def _advise_huge_pages(libc: ctypes.CDLL, num_bytes: int) -> None:
+    """Have the next bytes of the heap lie on huge pages, where the kernel gives them on request: fewer TLB misses.
+
+    The heap grows by a block that is freed untouched, so it takes no memory, and the advice stays with its addresses.
+    (glibc's own tunable for this is read only when a program starts.)
+    """
+    libc.malloc.restype = ctypes.c_void_p
+    if block := libc.malloc(ctypes.c_size_t(num_bytes)):
+        page = block - block % mmap.PAGESIZE
+        libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(num_bytes), _MADV_HUGEPAGE)
+        libc.free(ctypes.c_void_p(block))
+
+
+_KEPT = 1 << 30
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
+_MADV_HUGEPAGE = 14  # sys/mman.h; a Python that was built on an old system lacks the name.

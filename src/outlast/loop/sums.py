@@ -159,6 +159,7 @@ class Sums:
         """Of each parameter."""
         return list(flat.split([s.numel() for s in self._shapes]))
 
+    @torch.no_grad()
     def add(self, unit: int, loss_sum: Tensor, tokens: int, data: int = 0) -> tuple[int, int]:
         """Take one unit's gradients, whole, out of the parameters. Nothing waits for the device.
 

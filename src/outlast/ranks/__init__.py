@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from outlast.base.aside import aside, settle
+from outlast.base.cores import calm_gloo
 from outlast.base.seat import Seat
 from outlast.errors import EXIT_OK, ConfigError, StoppedError, StorageError, UserError
 from outlast.ranks.meeting import meet
@@ -69,16 +70,18 @@ class Ranks:
             self.mesh = init_device_mesh(self.device.type, (self.size,), mesh_dim_names=("dp_shard",))
         except (RuntimeError, ValueError) as e:
             raise StorageError(f"the {self.size} ranks of this group didn't meet: {first_line(e)}") from None
+        calm_gloo()
 
     def apart(self) -> "Ranks":
         """The same ranks, for another thread: with a process group of its own. All ranks make it together."""
         other = copy.copy(self)
         if self.size > 1:
             other.group = cast("dist.ProcessGroup", dist.new_group(backend="gloo", timeout=self._wait))
+            calm_gloo()
         return other
 
     def sum_(self, tensor: Tensor) -> None:
-        """Add a small int64 tensor over the ranks, in place."""
+        """Add a small tensor over the ranks, in place."""
         if self.size > 1:
             dist.all_reduce(tensor, group=self.group)
 
