@@ -176,12 +176,11 @@ def _toml_args(file: str | Path | None, cls: type) -> list[str]:
     for key, value in _leaves(tables, sections, file):
         if key not in known:
             raise ConfigError(f"config file {file}: unknown key {key}{_nearest(key, list(known))}")
+        found = f"config file {file}: {key}" + ("" if key == "alerts.to" else f" = {value!r}")  # It may hold secrets.
         if not _fits(value, known[key]):
-            raise ConfigError(
-                f"config file {file}: {key} = {value!r} has the wrong type or value; expected {_describe(known[key])}"
-            )
+            raise ConfigError(f"{found} has the wrong type or value; expected {_describe(known[key])}")
         if isinstance(value, list) and not all(isinstance(v, str) for v in value):
-            raise ConfigError(f"config file {file}: {key} = {value!r}: expected a list of strings")
+            raise ConfigError(f"{found}: expected a list of strings")
         if isinstance(value, list):  # as it is: texts may have commas, and spaces at their ends
             out += [f"--{key}", *value]
         else:
