@@ -2,11 +2,12 @@
 
     python bench/compare.py --peer DIR --peer-python titan-venv/bin/python [--rounds 7] [--ft-rounds 3]
 
-The trainers that are compared take turns, step by step (turns.py); a round is ten steps of each. A ratio is the median
-over all pairs of neighbouring steps. Beside it stand the least and the greatest median of a round, the ratio of the
-quickest steps, and the median seconds of both. The plain trainers make --rounds with each of --ranks, the
-fault-tolerant ones --ft-rounds: there, 2 groups stand against 2 plain processes at the same time on as many units.
-Prints one JSON line; what is going on goes to stderr.
+The trainers that are compared take turns, step by step (turns.py); a round is ten steps of each, in new processes, for
+one start of a trainer may be a tenth slower than the next. A ratio is the median over all pairs of neighbouring steps.
+Beside it stand the least and the greatest median of a round, the ratio of the quickest steps, and the median seconds of
+both. The plain trainers make --rounds with each of --ranks, the fault-tolerant ones --ft-rounds: there, 2 groups stand
+against 2 plain processes at the same time on as many units. "blocks" is with `model.block_attention`. Prints one JSON
+line; what is going on goes to stderr.
 
 On a machine that others use, --patience gives seconds for waiting until they take less than --others of its CPU time.
 """
@@ -101,12 +102,12 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> dict[str, Any]:
 def heats(ranks: Sequence[int], rounds: int, ft_rounds: int) -> Iterator[tuple[str, int, dict[str, Work], Pairs]]:
     """Who takes turns with whom: a title, the rounds, the trainers in the order of their start, and the ratios.
 
-    The peer starts last and meets one trainer at a time: its lighthouse drops a group after 5 s without a heartbeat.
+    The peer's groups start last and meet one trainer at a time: their lighthouse drops who is silent for 5 s.
     """
     for count in ranks if rounds else ():
-        pair = ("plain", f"{PEER} plain")
-        title = f"batch 2, {count} rank{'s' * (count > 1)}"
-        yield title, rounds, dict.fromkeys(pair, replace(WORK, ranks=count)), [pair]
+        plain, peers = replace(WORK, ranks=count), f"{PEER} plain"
+        works = {"plain": plain, "plain blocks": replace(plain, attention="blocks"), peers: plain}
+        yield f"batch 2, {count} rank{'s' * (count > 1)}", rounds, works, [("plain", peers), ("plain blocks", peers)]
     for batch in BATCHES if ft_rounds else ():
         title, plain = f"batch {batch}", replace(WORK, batch=batch, processes=2)
         works = {
@@ -150,7 +151,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2], help="of the plain trainers")
     parser.add_argument("--ft-rounds", type=int, default=3)
     parser.add_argument("--others", type=float, default=0.05)
-    parser.add_argument("--patience", type=float, default=0.0, help="before each comparison")
+    parser.add_argument("--patience", type=float, default=0.0, help="before each round")
     given = parser.parse_args()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Stopped processes don't end by themselves.
         signal.signal(number, lambda got, _: sys.exit(128 + got))
@@ -158,16 +159,17 @@ def main() -> None:
     peer = [given.peer_python, str(given.peer / "bench.py")] if find_peer(given.peer, given.peer_python) else []
     result, others = dict[str, Any](), 0.0
     for title, rounds, works, pairs in heats(given.ranks, given.rounds, given.ft_rounds):
-        seconds = None
-        if peer or not any(name.startswith(PEER) for name in works):
+        seconds = dict[str, list[float]]()
+        for _ in range(rounds if peer or not any(name.startswith(PEER) for name in works) else 0):
             others = max(others, wait_for_quiet(given.others, given.patience))
             try:
-                seconds = measure(works, rounds * ROUND_STEPS, folder, peer)
+                for name, steps in measure(works, ROUND_STEPS, folder, peer).items():
+                    seconds.setdefault(name, []).extend(steps)
             except (ChildProcessError, TimeoutError) as e:
                 raise SystemExit(f"bench/compare.py: {e}; see the logs in {folder}") from None
         for ours, theirs in pairs:
             name = f"{ours} / {theirs}, {title}"
-            result[name] = seconds and ratio(seconds[ours], seconds[theirs])
+            result[name] = ratio(seconds[ours], seconds[theirs]) if seconds else None
             print(f"{name}: {result[name] or 'left out'}", file=sys.stderr, flush=True)
     shutil.rmtree(folder)
     print(json.dumps(result | {"rounds": given.rounds, "ft_rounds": given.ft_rounds, "others_most": others}))

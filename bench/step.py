@@ -58,6 +58,8 @@ class Work:
     steps: int = 30
     warmup: int = 5
     dtype: Literal["float32", "bfloat16"] = "float32"
+    attention: Literal["whole", "blocks"] = "whole"
+    """"blocks": with `model.block_attention`."""
     threads: int = 1
     """CPU threads a process."""
     limit: float = 300.0
@@ -127,6 +129,8 @@ def settings(work: Work, corpus: Path) -> list[str]:
         "metrics.digest_every": 0,
         "metrics.enable_tensorboard": "false",
     }
+    if work.attention == "blocks":
+        values["model.block_attention"] = "true"
     if work.mode == "ft":
         values["fault_tolerance.min_replica_size"] = work.groups
     return [f"--{key}={value}" for key, value in values.items()]
@@ -250,6 +254,7 @@ def read_work() -> tuple[Work, str]:
     """From the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     choices = {"mode": ["plain", "ft"], "accumulation": ["float", "exact"], "dtype": ["float32", "bfloat16"]}
+    choices["attention"] = ["whole", "blocks"]
     for field in dataclasses.fields(Work):
         parser.add_argument(
             f"--{field.name}", type=type(field.default), default=field.default, choices=choices.get(field.name)

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import sys
 import time
 from collections.abc import Iterable
@@ -94,7 +95,8 @@ def main() -> None:
     torch.set_num_threads(1)
     ranks = Ranks(Seat.from_env())
     plain: dict[str, Any] = {"local_batch_size": batch, "global_batch_size": 12, "accumulation": "exact"}
-    seen: dict[str, Any] = {}
+    threads = [t for t in Path("/proc/self/task").iterdir() if (t / "comm").read_text() == "gloo_tcp_loop\n"]
+    seen: dict[str, Any] = {"policies": [os.sched_getscheduler(int(t.name)) for t in threads]}
 
     trainer = Trainer(tiny_config(run_dir, training=plain), NoEvents(group=0, life="probe", rank=ranks.rank), ranks)
     seen["sharded"] = [isinstance(p, DTensor) for p in trainer.params]
@@ -112,6 +114,7 @@ def main() -> None:
                 run_dir,
                 training={**plain, "mixed_precision_param": dtype},
                 activation_checkpoint={"mode": "full" if mode == "backwards" else mode},
+                parallelism={"keep_gathered_mb": 64 if mode == "none" else 0},
             )
             cls = Backwards if mode == "backwards" else Trainer
             seen["trained"][f"{dtype} {mode}"] = trained(settings, ranks, cls)

@@ -395,6 +395,7 @@ def test_what_decides_the_weights_is_marked():
     fields = trajectory_fields(Config())
     rest = {"training.threads", "training.min_unit_ms", "training.device"}
     rest |= {"model.path", "model.weights"}  # what is there counts, by its hash
+    rest |= {"model.block_attention"}  # It counts where it is on.
     never = (
         "job.run_dir",
         "job.callbacks",
@@ -561,3 +562,11 @@ print(json.dumps(sorted(sys.modules)))
     assert {"outlast.launch.supervisor", "outlast.audit.run"} <= set(loaded)
     heavy = {name.partition(".")[0] for name in loaded}
     assert not heavy & {"torch", "torchft", "grain", "jax", "tensorboard", "safetensors"}
+
+
+@pytest.mark.parametrize("value", ['"https://example.com/secret"', '["https://example.com/secret", 1]'])
+def test_a_wrong_alerts_to_is_refused_without_its_secret(value: str, tmp_path: Path) -> None:
+    (file := tmp_path / "run.toml").write_text(f"[alerts]\nto = {value}\n")
+    with pytest.raises(ConfigError, match=r"alerts\.to.* expected a list of strings") as refusal:
+        load_config(file)
+    assert "example.com" not in str(refusal.value)

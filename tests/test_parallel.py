@@ -13,7 +13,9 @@ import pytest
 import torch
 from runs import Launch, Process, end_all, reference, scratch
 
+from outlast.config import Parallelism
 from outlast.loop.sample import RunModel
+from outlast.ranks.layout import gathered_again
 
 HERE = Path(__file__).parent
 LOCAL_BATCH = {1: 6, 2: 3, 3: 2}
@@ -55,6 +57,16 @@ def test_the_same_initial_weights_in_shards(ranks: int, seen: dict[int, dict[str
     assert not any(seen[1]["sharded"])
     assert all(seen[ranks]["sharded"])
     assert seen[ranks]["weights"] == seen[1]["weights"]
+
+
+def test_gloos_threads_preempt_nobody(seen: dict[int, dict[str, Any]]) -> None:
+    assert set(seen[2]["policies"]) == {os.SCHED_BATCH}
+
+
+@pytest.mark.parametrize(("reshard", "mb", "again"), [(True, 0, 3), (True, 20, 2), (True, 64, 0), (False, 0, 0)])
+def test_the_last_blocks_stay_gathered_as_far_as_they_fit(reshard: bool, mb: int, again: int) -> None:
+    config = Parallelism(reshard_after_forward=reshard, keep_gathered_mb=mb)
+    assert gathered_again([10 << 20] * 4, config) == [True] * again + [False] * (4 - again)
 
 
 def test_a_save_that_stalls_on_one_rank_breaks_no_later_one(seen: dict[int, dict[str, Any]]) -> None:

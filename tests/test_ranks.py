@@ -20,6 +20,7 @@ def clean() -> Iterator[None]:
 def test_any_rank_may_be_killed_and_then_a_whole_group(tmp_path: Path) -> None:
     chaos = "kill rank at step 2; kill rank at step 5; kill g1 at step 8"
     everyone: dict[str, Any] = {"fault_tolerance__min_replica_size": 3}  # it can't end before the killed are back
+    everyone["parallelism__keep_gathered_mb"] = 0  # As with a large model, weights are gathered twice.
     run = Launch(tmp_path / "run", 3, chaos, ranks=2, **everyone, training__min_unit_ms=100, **STEPS)
     verdict = run.same_bits(**STEPS)
     assert [i.kind for i in verdict.incidents].count("kill") == 3, "a rank's death is its group's"

@@ -62,6 +62,7 @@ def check_config(c: Config, ranks: int = 1) -> None:
         ("training.threads", t.threads),
         ("training.min_unit_ms", t.min_unit_ms),
         ("training.seed", t.seed),
+        ("parallelism.keep_gathered_mb", c.parallelism.keep_gathered_mb),
         ("optimizer.weight_decay", c.optimizer.weight_decay),
         ("lr_scheduler.warmup_steps", c.lr_scheduler.warmup_steps),
         ("checkpoint.keep_latest_k", c.checkpoint.keep_latest_k),
@@ -122,6 +123,11 @@ def check_config(c: Config, ranks: int = 1) -> None:
     if c.metrics.enable_wandb and not _is_installed("wandb"):
         raise ConfigError('metrics.enable_wandb needs wandb, which isn\'t installed: pip install "outlast[wandb]"')
     check_model(c.model)
+    if c.model.block_attention and c.compile.enable:
+        raise ConfigError(
+            "model.block_attention and compile.enable are both set: expected one of them, for the blocks' shapes "
+            "follow the data and would be compiled again and again; turn one off"
+        )
     check_lora(c.adapter, c.model)
     more = -(-c.validation.samples // unit)
     if c.validation.enable and c.units(ranks) + more > MAX_UNITS:

@@ -12,6 +12,11 @@ def trajectory(default: Any) -> Any:
     return field(default=default, metadata=TRAJECTORY)
 
 
+def if_changed(default: Any) -> Any:
+    """A field that is part of the trajectory unless it has its default: so runs from before it was there go on."""
+    return field(default=default, metadata={**TRAJECTORY, "if_changed": True})
+
+
 def lora(default: Any) -> Any:
     """A field that is part of the trajectory of runs that train an adapter, and of no other."""
     return field(default=default, metadata={**TRAJECTORY, "lora": True})

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
 from outlast.config.alerts import Alerts
-from outlast.config.fields import lora, trajectory
+from outlast.config.fields import if_changed, lora, trajectory
 from outlast.config.groups import FaultTolerance, OuterOptimizer
 
 DEFAULT_TRAINER = "outlast.trainer:Trainer"
@@ -65,6 +65,9 @@ class Model:
     weights: str = ""
     """Folder, or name on the hub, with a Llama's config.json and safetensors that the run starts from, in place of the
     seed's weights; `outlast import` writes a config for one. What is in it decides the trajectory, not where it is."""
+    block_attention: bool = if_changed(False)
+    """On CPUs, skip most of what the attention's mask hides. Faster from 256 to 1024 tokens, and much faster on long
+    sequences with `data.document_mask`. It rounds otherwise, so a run can't change it. Not with `compile.enable`."""
 
 
 @dataclass(frozen=True)
@@ -259,6 +262,9 @@ class Parallelism:
     reshard_after_forward: bool = True
     """Let go of a block's gathered weights between its forward and its backward: less memory, one more
     all-gather a block. The same bits either way."""
+    keep_gathered_mb: int = 64
+    """The last blocks, whose backward comes first, keep theirs all the same: as many as fit into so many MB of float32,
+    and at least one."""
 
 
 @dataclass(frozen=True)
@@ -386,6 +392,8 @@ def trajectory_fields(c: Config) -> dict[str, Any]:
             if f.metadata.get("semi_sync") and not c.fault_tolerance.semi_sync_method:
                 continue
             if f.metadata.get("lora") and not c.adapter.rank:
+                continue
+            if f.metadata.get("if_changed") and getattr(part, f.name) == f.default:
                 continue
             if f.metadata.get("trajectory", name not in _OURS):
                 value = getattr(part, f.name)

@@ -134,6 +134,7 @@ def build(model: config.Model, vocab_size: int, seq_len: int, tokenizer: Corpus 
     args = model_args(model, vocab_size, seq_len)
     with torch.device("meta"):
         built = Llama(args)
+    built.block_attention = model.block_attention
     if model.weights:
         folder = Folder(local(model.weights))
         built.start = Start(folder, args)

@@ -14,11 +14,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from outlast.models.block_attention import Block, attend_in_blocks, query_blocks
 from outlast.models.head import summed_loss
 from outlast.ranks.layout import place, place_rows
 
 IGNORE = -100
 """A target that doesn't count."""
+Mask = Tensor | list[Block] | None
+"""Who sees whom: from `document_mask`, from `query_blocks`, or None where each position sees all before it."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -134,7 +137,7 @@ def document_mask(documents: Tensor) -> Tensor:
 def for_each_head(kv: Tensor, heads: int) -> Tensor:
     """Keys or values of every query head: [B, groups, T, head_dim] to [B, heads, T, head_dim].
 
-    A GPU's quick kernel that takes a mask knows no groups; the one that does writes out all scores.
+    A GPU's quick kernel that takes a mask, or float32, knows no groups; the one that does writes out all scores.
     """
     return kv.unsqueeze(2).expand(-1, -1, heads // kv.shape[1], -1, -1).flatten(1, 2)
 
@@ -190,14 +193,16 @@ class Attention(nn.Module):
         self.wv = Linear(args.dim, args.n_kv_heads * args.head_dim)
         self.wo = Linear(args.n_heads * args.head_dim, args.dim)
 
-    def forward(self, x: Tensor, table: Tensor, mask: Tensor | None = None) -> Tensor:
-        """[B, T, dim] to the same; `table` as for `rotate`, `mask` as `document_mask` makes it."""
+    def forward(self, x: Tensor, table: Tensor, mask: Mask = None) -> Tensor:
+        """[B, T, dim] to the same; `table` as for `rotate`."""
         q, k, v = (w(x).unflatten(-1, (-1, self.head_dim)) for w in (self.wq, self.wk, self.wv))
         q, k = rotate(q, table), rotate(k, table)
+        if isinstance(mask, list):
+            return self.wo(attend_in_blocks(q, k, v, mask).flatten(-2))
         # Views: the kernel reads any strides and writes its result in [B, T, heads, head_dim] order.
         q, k, v = (x.transpose(1, 2) for x in (q, k, v))
         grouped = self.grouped
-        if grouped and mask is not None and x.device.type != "cpu":
+        if grouped and not x.is_cpu and (mask is not None or q.dtype == torch.float32):
             k, v, grouped = for_each_head(k, q.shape[1]), for_each_head(v, q.shape[1]), False
         out = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None, enable_gqa=grouped)
         return self.wo(out.transpose(1, 2).flatten(-2))
@@ -227,8 +232,8 @@ class TransformerBlock(nn.Module):
         self.ffn_norm = RMSNorm(args.dim, args.norm_eps)
         self.feed_forward = FeedForward(args)
 
-    def forward(self, x: Tensor, table: Tensor, mask: Tensor | None = None) -> Tensor:
-        """[B, T, dim] to the same; `table` as for `rotate`, `mask` as `document_mask` makes it."""
+    def forward(self, x: Tensor, table: Tensor, mask: Mask = None) -> Tensor:
+        """[B, T, dim] to the same; `table` as for `rotate`."""
         x = x + self.attention(self.attention_norm(x), table, mask)
         return x + self.feed_forward(self.ffn_norm(x))
 
@@ -248,6 +253,8 @@ class Llama(nn.Module):
         """Gives rows of a parameter by its name, from LO to HI, that training starts from; None: the seed's."""
         self.facts: dict[str, str] = {}
         """What decides the initial weights besides the config: part of the run's trajectory."""
+        self.block_attention = False
+        """See `model.block_attention`."""
         self.attention_width = args.n_layers * args.n_heads * args.head_dim
         """Of all heads of all layers; see `flops_per_token`."""
         self.tok_embeddings = Embedding(args.vocab_size, args.dim)
@@ -274,7 +281,10 @@ class Llama(nn.Module):
         """
         assert tokens.shape[1] <= self.args.seq_len, (tokens.shape, self.args.seq_len)
         table = self.rope[: tokens.shape[1]]
-        mask = None if documents is None else document_mask(documents)
+        if self.block_attention and tokens.is_cpu:
+            mask = query_blocks(tokens.shape[1], documents)
+        else:
+            mask = None if documents is None else document_mask(documents)
         x = self.tok_embeddings(tokens)
         for layer in self.layers:
             x = layer(x, table, mask)

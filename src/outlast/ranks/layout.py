@@ -5,8 +5,9 @@ Everything works on a model that is still on the meta device, block by block: a 
 """
 
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 import torch
@@ -15,7 +16,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from outlast.config import Config
+from outlast.config import Config, Parallelism
 from outlast.ranks import Ranks
 from outlast.ranks.collectives import DirectAllGather, DirectReduceScatter, OnGrid
 
@@ -50,11 +51,17 @@ def lay_out(model: nn.Module, config: Config, ranks: Ranks) -> None:
         policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32, cast_forward_inputs=False)
     assert ranks.mesh is not None
     parts = blocks(model)
-    for block in parts:
-        again = config.parallelism.reshard_after_forward and block is not parts[-1]  # whose backward comes right after
+    sizes = [4 * sum(p.numel() for p in block.parameters()) for block in parts]
+    for block, again in zip(parts, gathered_again(sizes, config.parallelism), strict=True):
         fully_shard(block, mesh=ranks.mesh, reshard_after_forward=again, mp_policy=policy)
     fully_shard(model, mesh=ranks.mesh, reshard_after_forward=False, mp_policy=policy)
     add_gradients(model, ranks, DirectReduceScatter())
+
+
+def gathered_again(num_bytes: Sequence[int], config: Parallelism) -> list[bool]:
+    """For blocks of these sizes, whether each lets go of its gathered weights until its backward."""
+    kept = max(1, sum(total <= config.keep_gathered_mb << 20 for total in accumulate(reversed(num_bytes))))
+    return [config.reshard_after_forward and place < len(num_bytes) - kept for place in range(len(num_bytes))]
 
 
 def _compiled(forward: Callable[..., Any], device: torch.device) -> Callable[..., Any]:

@@ -197,7 +197,8 @@ def changes(
     Raises:
         UserError: something else differs.
     """
-    then, now = ({"lora.rank": 0, **trajectory} for trajectory in (then, now))  # without an adapter it isn't told
+    untold = {"lora.rank": 0, "model.block_attention": False}  # A trajectory has these only where they are in use.
+    then, now = ({**untold, **trajectory} for trajectory in (then, now))
     out = {key: [then.get(key), value] for key, value in now.items() if then.get(key) != value}
     for key, (old, new) in out.items():
         if key not in allowed:
