@@ -29,7 +29,7 @@ def main() -> None:
     sys.path.append(sys.argv[1])
     kernels = grid.triton_kernels()
     assert kernels
-    for dtype in (torch.float32, torch.bfloat16):
+    for dtype in (torch.float32, torch.bfloat16, torch.float16):
         totals, missed = torch.full((2, SIZE), 7), torch.zeros((), dtype=torch.int64)
         for first in (True, False, False):
             g = gradient(dtype)

@@ -584,3 +584,12 @@ def test_a_step_without_any_target_that_counts_changes_nothing():
     totals = sums.settle()
     assert (totals.loss, totals.tokens, totals.bad_units) == (0.0, 0, ())
     assert not totals.grad.any()
+
+
+def test_gradients_in_float16_are_added_as_they_are() -> None:
+    """In their own type they would overflow on the way to the grid."""
+    p = nn.Parameter(torch.zeros(3, dtype=torch.float16))
+    sums, grad = ExactSums([p], 1, 1), torch.tensor([0.5, -1e-3, 0.0], dtype=torch.float16)
+    p.grad = grad.clone()
+    sums.add(0, torch.tensor(1.0), 1)
+    assert sums.settle().grad.equal(grad.float())

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,15 +18,39 @@ from outlast.loop import grid, hashes
 
 BESIDE = Path(sys.prefix) / "triton"
 """Where scripts/check puts Triton: torch on a CPU needn't know of it."""
-
-
-@pytest.mark.skipif(
+WITH_TRITON = pytest.mark.skipif(
     not (BESIDE.exists() or importlib.util.find_spec("triton")), reason="there is no Triton: scripts/check installs it"
 )
-def test_kernels_come_to_the_bits_of_plain_torch() -> None:
-    command = [sys.executable, Path(__file__).with_name("interpreted.py"), BESIDE]
-    done = subprocess.run(command, env=os.environ | {"TRITON_INTERPRET": "1"}, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+
+
+def with_triton(script: str, folder: Path, **env: str) -> tuple[int, str]:
+    """Exit code and errors of a script that imports Triton in a way of its own."""
+    command = [sys.executable, Path(__file__).with_name(script), BESIDE]
+    done = subprocess.run(command, env=os.environ | env | {"TRITON_HOME": str(folder)}, capture_output=True, text=True)
+    return done.returncode, done.stderr
+
+
+@WITH_TRITON
+def test_kernels_come_to_the_bits_of_plain_torch(tmp_path: Path) -> None:
+    code, out = with_triton("interpreted.py", tmp_path, TRITON_INTERPRET="1")
+    assert code == 0, out
+
+
+@WITH_TRITON
+def test_kernels_compile_for_real_gpus(tmp_path: Path) -> None:
+    code, out = with_triton("compiled.py", tmp_path)
+    assert code == 0, out
+
+
+def test_where_triton_cannot_build_its_launcher_plain_torch_does_the_work(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def load_driver() -> None:
+        raise RuntimeError("Failed to find C compiler.")
+
+    monkeypatch.setattr("outlast.loop.kernels", SimpleNamespace(load_driver=load_driver), raising=False)
+    assert grid.triton_kernels.__wrapped__() is None
+    assert "(Failed to find C compiler.): plain torch" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf"), 1025.0, -1025.0])

@@ -5,11 +5,15 @@ bits. They are operators of their own, so that who looks at what torch does sees
 """
 
 import struct
+import subprocess
+import sys
 from functools import cache
 from types import ModuleType
 
 import torch
 from torch import Tensor
+
+from outlast.ranks import first_line
 
 RANGE_BITS = 10
 """Headroom: an element of one unit's mean gradient may be as large as 2**10 in exact mode; a larger one
@@ -25,10 +29,21 @@ torch.library.define("outlast::mean_of_grid", "(Tensor total, Tensor(a!) mean, f
 
 @cache
 def triton_kernels() -> ModuleType | None:
-    """Those of `kernels.py`, if Triton is there: it comes with torch for GPUs."""
+    """Those of `kernels.py`, if Triton can launch them here. If not, that is said once.
+
+    It comes with torch for GPUs, but builds its launchers with a C compiler and Python's headers, which many containers
+    lack.
+    """
     try:
         from outlast.loop import kernels
-    except ImportError:
+
+        kernels.load_driver()
+    except (ImportError, OSError, RuntimeError, AssertionError, subprocess.CalledProcessError) as e:
+        print(
+            f"outlast: Triton can't run here ({first_line(e)}): plain torch adds and hashes gradients, to the same "
+            "bits but slower; for full speed install triton, a C compiler and Python's headers",
+            file=sys.stderr,
+        )
         return None
     return kernels
 
@@ -56,11 +71,16 @@ def add_plainly(total: Tensor, grad: Tensor, bits: int, first: bool) -> None:
     size = min(_CHUNK.get(total.device.type, _CHUNK_ELSEWHERE), total.numel())
     floats, whole = grad.new_empty(size, dtype=torch.float32), total.new_empty(0 if first else size)
     for to, g in zip(total.split(size or 1), grad.split(size or 1), strict=True):
-        scaled = torch.mul(g, 2.0**bits, out=floats[: g.numel()]).round_()
+        scaled = torch.mul(scalable(g), 2.0**bits, out=floats[: g.numel()]).round_()
         if first:
             to.copy_(scaled)
         else:
             to.add_(whole[: g.numel()].copy_(scaled))
+
+
+def scalable(grad: Tensor) -> Tensor:
+    """A gradient in a type that can hold it times `2**bits`: float16 ends at 65504."""
+    return grad.float() if grad.dtype == torch.float16 else grad
 
 
 def mean_plainly(total: Tensor, out: Tensor, factor: float) -> None:

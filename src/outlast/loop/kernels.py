@@ -11,8 +11,10 @@ from torch import Tensor
 _BLOCK = 1024
 
 
-@triton.jit
-def _add(grad, total, misses, count, scale, limit, FIRST: tl.constexpr, BLOCK: tl.constexpr):
+# One kernel serves the first unit and the later ones: a group that has one unit a step would else compile the other
+# when a peer dies, and be taken for stuck.
+@triton.jit(do_not_specialize=["first"])
+def _add(grad, total, misses, count, scale, limit, first, BLOCK: tl.constexpr):
     at = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
     inside = at < count
     g = tl.load(grad + at, inside, 0.0).to(tl.float32)
@@ -21,8 +23,7 @@ def _add(grad, total, misses, count, scale, limit, FIRST: tl.constexpr, BLOCK: t
     # Adding what makes the last bit worth 1 rounds to the nearest, and half to even. Larger ones are whole already.
     one = tl.where(scaled < 0, -8388608.0, 8388608.0)
     whole = tl.where(tl.abs(scaled) < 8388608.0, (scaled + one) - one, scaled).to(tl.int64)
-    if not FIRST:
-        whole += tl.load(total + at, inside, 0)
+    whole += tl.load(total + at, inside & (first == 0), 0)
     tl.store(total + at, whole, inside)
     missed = tl.sum((~fits).to(tl.int64), 0)
     tl.store(misses, missed, missed > 0)
@@ -52,10 +53,16 @@ def _mix(words, sums, count, FIRST: tl.constexpr, SECOND: tl.constexpr, THIRD: t
     tl.store(sums + 2 * program + 1, tl.sum(tl.where(inside, y, 0), 0))
 
 
+def load_driver() -> None:
+    """Have Triton build what it launches kernels with; it raises an error where it can't."""
+    if not triton.knobs.runtime.interpret:
+        triton.runtime.driver.active.get_current_target()
+
+
 def add(total: Tensor, grad: Tensor, misses: Tensor, scale: float, limit: float, first: bool) -> None:
     """As `grid.add`."""
     count = grad.numel()
-    _add[(triton.cdiv(count, _BLOCK),)](grad, total, misses, count, scale, limit, FIRST=first, BLOCK=_BLOCK)
+    _add[(triton.cdiv(count, _BLOCK),)](grad, total, misses, count, scale, limit, int(first), BLOCK=_BLOCK)
 
 
 def mean(total: Tensor, grad: Tensor, factor: int) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 
 from outlast.errors import ConfigError
-from outlast.loop.grid import RANGE_BITS
+from outlast.loop.grid import RANGE_BITS, scalable
 from outlast.loop.sums import ExactSums, Exchange, Sums, Totals, make_sums
 from outlast.ranks import Ranks
 from outlast.ranks.collectives import DirectReduceScatter, OnGrid, Swap
@@ -144,7 +144,7 @@ class Sharded(SideBySide):
         fits = grad.abs().max() <= 2.0**RANGE_BITS  # not so with NaN
         self._spoilt |= ~fits
         whole = grad if grad.is_cpu and fits else grad.where(fits, 0.0)
-        return (whole * 2.0**self._bits).round_().long()
+        return (scalable(whole) * 2.0**self._bits).round_().long()
 
     def mine(self, units: Sequence[int]) -> Sequence[int]:
         """`~unit`: another rank's, which this one computes for nothing."""

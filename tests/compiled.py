@@ -1,0 +1,50 @@
+"""`python compiled.py FOLDER`: Triton from there compiles the kernels for real GPUs, with the arguments they get.
+
+Its interpreter takes much that its compiler refuses. No GPU is needed, for nothing is launched.
+"""
+
+# pyright: reportMissingImports=false
+import re
+import sys
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from outlast.loop import grid, hashes
+
+CAPABILITIES = (80, 90)
+"""Of an A100 and of an H100."""
+
+
+def main() -> None:
+    """Compile, and read the assembly."""
+    sys.path.append(sys.argv[1])
+    import triton
+    from triton.backends.compiler import GPUTarget
+
+    made = list[Any]()
+    triton.JITFunction.__getitem__ = lambda fn, at: lambda *args, **more: made.append(fn.warmup(*args, grid=at, **more))
+    for capability in CAPABILITIES:
+        driver = SimpleNamespace(
+            get_current_target=lambda c=capability: GPUTarget("cuda", c, 32),
+            get_current_device=lambda c=capability: c,
+            get_current_stream=lambda device: 0,
+        )
+        triton.runtime.driver.set_active(driver)
+        kernels = grid.triton_kernels()
+        assert kernels
+        for size, dtype in ((4096, torch.float32), (1, torch.bfloat16)):  # Triton makes a constant of a 1.
+            total, missed = torch.zeros(size, dtype=torch.int64), torch.zeros((), dtype=torch.int64)
+            for first in (True, False):
+                kernels.add(total, torch.zeros(size, dtype=dtype), missed, 2.0**48, 1024.0, first)
+            assert made[-1] is made[-2], "a step's second unit needs no new kernel"
+            kernels.mean(total, torch.zeros(size), 0x3C5A_0000_0000_0001)
+            assert "cvt.rn.f32.f64" in made[-1].asm["ptx"], "a mean is rounded to the nearest, as on a CPU"
+            kernels.mix(total, hashes.ODDS)
+    for kernel in made:
+        assert kernel.asm["cubin"] and not re.search(r"\.(approx|ftz)\b", kernel.asm["ptx"]), kernel.name
+
+
+if __name__ == "__main__":
+    main()
