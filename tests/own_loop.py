@@ -41,6 +41,7 @@ count = 0
 
 
 sizes: dict[str, Any] = {"steps": STEPS, "units": UNITS, "seed": 3, "save_every": 10, "digest_every": 5}
+sizes["digest_every"] *= case != "hurried"  # That case also shows that a run goes without digests.
 sizes["store"] = os.environ.get("STORE", "")
 with outlast.run("run", model, *things, **sizes, allow_change=["steps"]) as run:
     run.state["best"] = 1e9  # a new run's: one that goes on has its own

@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -96,22 +97,50 @@ class StuckNccl(Nccl):
 
     def _make(self, store: object, rank: int, size: int) -> Any:
         over = threading.Event()
-        work = SimpleNamespace(wait=lambda limit: over.wait())
+        works = (SimpleNamespace(wait=wait) for wait in (lambda limit: True, lambda limit: over.wait()))
         return SimpleNamespace(
-            eager_connect_single_device=lambda device: None, alltoall_base=lambda *_: work, abort=over.set
+            eager_connect_single_device=lambda device: None, alltoall_base=lambda *_: next(works), abort=over.set
         )
+
+
+def plane_and_other() -> tuple[Plane, TCPStore, BaseProcess]:
+    """A plane with NCCL that is yet to connect, the store, and a member that waits there."""
+    store, times = serve_store(listen("127.0.0.1")), Times.of(FaultTolerance(detection=5))
+    where = f"127.0.0.1:{store.port}"
+    other = multiprocessing.get_context("forkserver").Process(target=connects, args=(where, times), daemon=True)
+    other.start()
+    eventually(lambda: store.check(["here"]), "the other is there")
+    return Plane("g0:a", times, "nccl"), store, other
+
+
+def test_who_dies_while_nccl_connects_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    """NCCL connects in the first call that sends something. Until it has, that call and an abort don't return."""
+    plane, store, other = plane_and_other()
+    given_up, aborted = threading.Event(), threading.Event()
+
+    def send(*_: object) -> None:
+        other.kill()
+        given_up.wait()
+        raise RuntimeError("timed out")
+
+    def abort() -> None:
+        given_up.wait()
+        aborted.set()
+
+    backend = SimpleNamespace(eager_connect_single_device=lambda device: None, alltoall_base=send, abort=abort)
+    monkeypatch.setattr(Nccl, "_make", lambda *_: backend)
+    with pytest.raises(PlaneError, match="ended"):
+        plane.connect(f"127.0.0.1:{store.port}", "first", 0, 2, set())
+    plane.cancel()
+    given_up.set()
+    eventually(aborted.is_set, "what was left behind is aborted")
 
 
 def test_who_dies_is_noticed_and_left_where_nccl_carries_the_sums(monkeypatch: pytest.MonkeyPatch) -> None:
     """NCCL itself would wait for ever: the connections of Gloo tell."""
     monkeypatch.setattr("outlast.groups.plane.Nccl", StuckNccl)
-    store, times = serve_store(listen("127.0.0.1")), Times.of(FaultTolerance(detection=5))
-    where = f"127.0.0.1:{store.port}"
-    other = multiprocessing.get_context("forkserver").Process(target=connects, args=(where, times), daemon=True)
-    other.start()
-    plane = Plane("g0:a", times, "nccl")
-    eventually(lambda: store.check(["here"]), "the other is there")
-    plane.connect(where, "first", 0, 2, set())
+    plane, store, other = plane_and_other()
+    plane.connect(f"127.0.0.1:{store.port}", "first", 0, 2, set())
     wait = begin_swap(plane)
     other.kill()
     with pytest.raises(PlaneError, match="ended"):

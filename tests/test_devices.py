@@ -1,16 +1,21 @@
 """Which GPU a rank has: decided, and refused, before anything starts. No GPU is needed for that."""
 
 import os
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 from conftest import tiny_config
+from forked import outlast
 
-from outlast.errors import ConfigError
+from outlast.errors import EXIT_REFUSED, ConfigError
+from outlast.launch.options import check_gpus, read_options
 from outlast.loop.write import Write
 from outlast.ranks import Ranks
-from outlast.ranks.devices import check_nccl, pick_device, see_own_gpu
+from outlast.ranks.devices import adopt, check_nccl, on_stream, pick_device, see_own_gpu
 
 
 @pytest.fixture
@@ -62,3 +67,54 @@ def test_without_a_gpu_nccl_is_refused() -> None:
     check_nccl("gloo", torch.device("cpu"))
     with pytest.raises(ConfigError, match='the model is on the CPU: expected a GPU for each group; use "gloo"'):
         check_nccl("nccl", torch.device("cpu"))
+
+
+@pytest.mark.parametrize(
+    ("there", "flags", "said"),
+    [
+        (1, "--groups=2 --fault_tolerance.process_group=nccl", "2 ranks or more on this machine, which has 1 GPU:"),
+        (2, "--groups=2 --ranks-per-group=2", "4 ranks or more on this machine, which has 2 GPUs:"),
+        (0, "--groups=2 --training.device=cuda", "torch sees no GPU"),
+        (2, "--groups=2 --fault_tolerance.process_group=nccl", ""),
+        (1, "--groups=3 --training.device=cuda", ""),
+        (1, "--groups=2 --ranks-per-group=2 --training.device=cpu", ""),
+        (0, "--groups=2 --ranks-per-group=2", ""),
+    ],
+)
+def test_a_launch_needs_gpus_for_all_its_groups(
+    monkeypatch: pytest.MonkeyPatch, there: int, flags: str, said: str
+) -> None:
+    """Else those that have one would begin, and wait for the others for ever."""
+    monkeypatch.setattr("outlast.launch.options.has_driver", lambda: True)
+    monkeypatch.setattr("outlast.launch.options.count_gpus", lambda: there)
+    with pytest.raises(ConfigError, match=said) if said else nullcontext():
+        check_gpus(read_options(flags.split()), shards=True)
+
+
+def test_a_launch_without_a_gpu_says_one_line_and_starts_nothing(tmp_path: Path) -> None:
+    done = outlast("launch", "--fault_tolerance.process_group=nccl", cwd=tmp_path, CUDA_VISIBLE_DEVICES="")
+    assert done.returncode == EXIT_REFUSED and not done.stdout and not list(tmp_path.iterdir())
+    assert done.stderr.count("\n") == 1 and "torch sees no GPU" in done.stderr
+
+
+@pytest.mark.parametrize("deterministic", [True, False])
+def test_a_script_computes_on_its_models_gpu_with_kernels_that_repeat(
+    two_gpus: list[torch.device], monkeypatch: pytest.MonkeyPatch, deterministic: bool
+) -> None:
+    asked = list[bool]()
+    monkeypatch.setattr(torch, "use_deterministic_algorithms", asked.append)
+    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":16:8")
+    adopt(torch.device("cpu"), deterministic)
+    assert not asked and not two_gpus
+    adopt(torch.device("cuda", 1), deterministic)
+    assert two_gpus == [torch.device("cuda", 1)] and any(asked) is deterministic
+
+
+def test_a_thread_sets_its_gpu_before_its_stream_and_waits_for_it_after_an_error(
+    two_gpus: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream: Any = SimpleNamespace(device=torch.device("cuda", 1), synchronize=lambda: two_gpus.append("waited"))
+    monkeypatch.setattr(torch.cuda, "stream", lambda _: nullcontext(two_gpus.append("entered")))
+    with pytest.raises(MemoryError), on_stream(stream):
+        raise MemoryError
+    assert two_gpus == [stream.device, "entered", "waited"]

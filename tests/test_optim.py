@@ -14,7 +14,16 @@ from torch import nn
 
 from outlast.config import Config, LRScheduler, Optimizer
 from outlast.errors import ConfigError
-from outlast.loop.optim import build_optimizer, clip_, learning_rate, lr_factor, make_state, set_rate, sum_of_squares
+from outlast.loop.optim import (
+    build_optimizer,
+    clip_,
+    folded_row_norms,
+    learning_rate,
+    lr_factor,
+    make_state,
+    set_rate,
+    sum_of_squares,
+)
 
 DECAYS: tuple[Literal["linear", "cosine", "sqrt", "constant"], ...] = ("linear", "cosine", "sqrt", "constant")
 
@@ -267,3 +276,12 @@ def test_a_bound_of_zero_never_clips():
     flat = torch.full((3,), 1e6)
     clip_(flat, sum_of_squares(flat) ** 0.5, 0.0)
     assert (flat == 1e6).all()
+
+
+@given(st.integers(0, 300), st.integers(1, 9))
+@settings(max_examples=40)
+def test_a_gpus_row_norms_do_not_depend_on_where_a_matrix_is_cut(width: int, cut: int) -> None:
+    matrix = torch.randn(10, width, generator=torch.Generator().manual_seed(width))
+    norms = folded_row_norms(matrix)
+    torch.testing.assert_close(norms, matrix.norm(dim=1))
+    assert torch.cat([folded_row_norms(part) for part in matrix.split(cut)]).equal(norms)

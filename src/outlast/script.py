@@ -28,7 +28,7 @@ from outlast.errors import EXIT_AFTER, EXIT_OK, StorageError, UserError, tell
 from outlast.loop.run import Run
 from outlast.rank import is_loss_of_a_rank, new_life, on_its_network, start_pulse, uses_nccl
 from outlast.ranks import first_line
-from outlast.ranks.devices import see_own_gpu
+from outlast.ranks.devices import pick_device, see_own_gpu
 
 SCRIPT = "OUTLAST_SCRIPT"
 """Variable with the script and its own arguments, as JSON."""
@@ -53,6 +53,8 @@ def _run(config: Config, life: str, script: Sequence[str]) -> int:
     if UNDER_TORCHRUN not in os.environ:
         if seat.size == 1:
             see_own_gpu(seat.local_rank, uses_nccl(config.fault_tolerance))
+        else:  # They see each other's GPUs, as NCCL wants it, and "cuda" is each one's own.
+            pick_device("auto", seat.local_rank)
         store = _serve_ranks(config.fault_tolerance.host)
     sys.argv = [*script]
     sys.path.insert(0, str(Path(script[0]).resolve().parent))

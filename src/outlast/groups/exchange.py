@@ -22,6 +22,7 @@ from outlast.lighthouse.pulse import Pulse
 from outlast.loop.company import Trained
 from outlast.loop.sums import Exchange, NotWholeError, Totals, Wait
 from outlast.ranks import FirstFailedError
+from outlast.ranks.devices import on_stream, side_stream
 
 try:
     from outlast.groups.plane import Plane, PlaneError
@@ -151,21 +152,16 @@ class Exchanges:
         """Exchange while training goes on, if all are there. A failure is heard when the round is settled."""
         if not 1 < self._plane.size == len(plan.active):
             return None
-        meeting, device = Meeting(self._plane, None, self._times, self._arrival_s(plan)), self._trained.device
-        gpu = torch.cuda.Stream(device) if device.type == "cuda" else None
-        if gpu:
-            gpu.wait_stream(torch.cuda.current_stream(device))  # what is sent may still be in the making
+        meeting = Meeting(self._plane, None, self._times, self._arrival_s(plan))
+        stream = side_stream(self._trained.device)
 
         def exchange() -> T:
-            try:
-                with torch.cuda.stream(gpu):  # of its own, so that training's isn't waited for; None: nothing
-                    sent = work(meeting)
-                if gpu:
-                    gpu.synchronize()
-                return sent
-            except (PlaneError, NotWholeError):
-                self.part()  # at once: the others may be waiting for this group
-                raise
+            with on_stream(stream):
+                try:
+                    return work(meeting)
+                except (PlaneError, NotWholeError):
+                    self.part()  # at once: the others may be waiting for this group
+                    raise
 
         return self._courier.submit(exchange)
 

@@ -4,7 +4,7 @@ import socket
 import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 
@@ -26,6 +26,7 @@ from outlast.config.times import Times
 from outlast.groups.process_groups import Gloo, Nccl, PinnedCopies, ProcessGroupGloo
 from outlast.loop.sums import Wait
 from outlast.ranks import first_line
+from outlast.ranks.devices import enter
 
 
 class PlaneError(Exception):
@@ -188,18 +189,16 @@ class Plane:
         flight = _Flight(self._group, self._nccl, self._sockets, timedelta(seconds=timeout_s))
         if not ready:
             flight.begin(begins)
-        gpu = self._nccl and self._device.type == "cuda"
-        stream = torch.cuda.current_stream(self._device) if gpu else None
+        nccl = self._nccl
         future = futures.Future[None]()
 
         def carry() -> None:
             try:
-                if stream:
-                    torch.cuda.set_device(self._device)  # each thread has its own
+                enter(self._device)
                 if ready:
                     ready()
                     flight.begin(begins)
-                with torch.cuda.stream(stream):  # which has to wait for what NCCL does; None: nothing
+                with nccl.waiting() if nccl else nullcontext():
                     error = flight.wait()
             except Exception as e:  # whatever it is: somebody waits
                 error = first_line(e)

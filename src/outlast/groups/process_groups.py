@@ -1,14 +1,17 @@
 """torch's process groups as a plane needs them: Gloo at one address, NCCL so that it can be left."""
 
 import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
 import torch
-from torch.distributed import ProcessGroup, Store, Work  # pyright: ignore[reportPrivateImportUsage]
+from torch.distributed import AllToAllOptions, ProcessGroup, Store, Work  # pyright: ignore[reportPrivateImportUsage]
 from torch.distributed import ProcessGroupGloo as TorchGloo  # pyright: ignore[reportPrivateImportUsage]
+
+from outlast.ranks.devices import enter, side_stream
 
 os.environ.setdefault("RUST_LOG", "error")  # torchft's client is chatty
 from torchft.process_group import ProcessGroupGloo as ProcessGroupGloo
@@ -48,17 +51,37 @@ class Nccl:
     def __init__(self, timeout: timedelta, device: torch.device) -> None:
         self._timeout, self._device = timeout, device
         self._backend: Any = None
+        self._connected = False
+        self._waits = side_stream(device)
         self.aborted = False
         """What was in flight may have ended without an error, and means nothing."""
 
     def configure(self, where: str, name: str, rank: int, size: int) -> None:
-        """Meet the others at a store."""
+        """Meet the others at a store, and connect to each of them.
+
+        NCCL does that when something is first sent, and holds up the sender until then: so this thread sends first,
+        which can be left behind.
+        """
+        enter(self._device)
         store = create_store_client(where, self._timeout)
         with blocking_waits():
             self._backend = self._make(store, rank, size)
         self._backend.eager_connect_single_device(self._device)
         if self.aborted:
             self.abort()
+            return
+        with self.waiting():
+            take, give = torch.zeros(2, size, device=self._device)
+            self.alltoall_base(take, give, [1] * size, [1] * size, AllToAllOptions()).wait(self._timeout)
+        self._connected = True
+
+    def waiting(self) -> AbstractContextManager[Any]:
+        """Round a wait for a work, which holds up the current stream too: here that is one which nobody else needs.
+
+        Behind training's stream the trainer would stand inside CUDA, and not see that a peer has died. The wait returns
+        only when the data is there, so any stream may read it then.
+        """
+        return torch.cuda.stream(self._waits) if self._waits else nullcontext()
 
     def _make(self, store: Store, rank: int, size: int) -> Any:
         from torch.distributed import ProcessGroupNCCL  # pyright: ignore[reportPrivateImportUsage]
@@ -82,7 +105,14 @@ class Nccl:
     def abort(self) -> None:
         """From any thread: what is in flight ends."""
         self.aborted = True  # first, for whoever waits looks at it then
-        if self._backend is not None:
+        if self._connected:
+            self._backend.abort()
+        elif self._backend is not None:  # torch's abort needs a lock that is held until all have connected.
+            threading.Thread(target=self._abort_later, name="abort", daemon=True).start()
+
+    def _abort_later(self) -> None:
+        enter(self._device)
+        with suppress(RuntimeError):  # Connecting may have failed meanwhile, and nobody waits for the outcome.
             self._backend.abort()
 
 

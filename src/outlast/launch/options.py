@@ -9,6 +9,7 @@ from pathlib import Path
 
 from outlast.base.arguments import Parser
 from outlast.base.cores import usable_cores
+from outlast.base.gpus import count_gpus, has_driver, lack_of_gpus
 from outlast.config import (
     DEFAULT_TRAINER,
     Alerts,
@@ -196,6 +197,28 @@ def _check_others(asked: LaunchConfig, run_dir: str, groups: int) -> str:
     url = asked.lighthouse if "://" in asked.lighthouse else f"http://{asked.lighthouse}"
     host_and_port(url)
     return url
+
+
+def check_gpus(options: Options, shards: bool) -> None:
+    """Refuse a launch that lacks GPUs, before some of its groups begin and wait for those that can't.
+
+    Counting takes seconds, so it is done only where the number matters. If it fails each rank finds out for itself.
+
+    Args:
+        options: of the launch.
+        shards: a group's ranks use NCCL wherever there is a GPU. A script may stay on the CPU.
+
+    Raises:
+        ConfigError: it does.
+    """
+    wanted, between = options.config.training.device, options.config.fault_tolerance.process_group == "nccl"
+    nccl = between or (shards and options.ranks > 1 and wanted != "cpu" and has_driver())
+    if not (nccl or (shards and wanted == "cuda")) or (there := count_gpus()) is None:
+        return
+    if between and not there:
+        raise ConfigError('fault_tolerance.process_group = "nccl", and torch sees no GPU; use "gloo"')
+    if why := lack_of_gpus(there, wanted, options.groups * options.ranks if nccl else 0):
+        raise ConfigError(why)
 
 
 def group_config(config: Config, number: int, *, run_dir: Path, lighthouse: str, threads: int) -> Config:

@@ -133,11 +133,27 @@ def norm_by_rows(grads: Sequence[Tensor], ranks: Ranks) -> float:
         if cut and ranks.rank and not isinstance(g, DTensor):
             continue  # every rank has it
         part, (lo, hi) = local(g), rows_of(g) if g.dim() else (0, 1)
-        into[lo:hi] = torch.linalg.vector_norm(part.reshape(hi - lo, -1), dim=1) if hi > lo else part.new_zeros(0)
+        into[lo:hi] = _row_norms(part.reshape(hi - lo, -1)) if hi > lo else part.new_zeros(0)
     rows = rows.cpu()  # all at once
     if cut:
         ranks.sum_(rows)
     return math.fsum(rows.square_().tolist()) ** 0.5
+
+
+def _row_norms(matrix: Tensor) -> Tensor:
+    return torch.linalg.vector_norm(matrix, dim=1) if matrix.is_cpu else folded_row_norms(matrix)
+
+
+def folded_row_norms(matrix: Tensor) -> Tensor:
+    """L2 norm of each row, by adding one half of the columns to the other until one is left.
+
+    A GPU's own reduction chooses its order by the number of rows and by their address, so by the number of ranks.
+    """
+    squares = matrix.float().square()
+    while (width := squares.shape[1]) > 1:
+        squares[:, : width // 2].add_(squares[:, width - width // 2 :])
+        squares = squares[:, : width - width // 2]
+    return squares.sum(1).sqrt_()
 
 
 def clip_(flat: Tensor, norm: float, max_norm: float) -> None:

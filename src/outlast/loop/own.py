@@ -207,7 +207,7 @@ class OwnLoop:
             UserError: too many updates in a row were skipped.
         """
         every = self.config.metrics.digest_every
-        if self.step == self.steps or self.step // every > self.before // every:
+        if self.step == self.steps or (every > 0 and self.step // every > self.before // every):
             more = {"last": True} if self.ending else {}
             self.events.emit("digest", step=self.step, sha256=self.digest(), **more)
         self.keeper.turn(self.step, self.company.writes, self.generation)

@@ -1,9 +1,12 @@
 """Which device a rank has, and its threads."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
 
+from outlast.base.gpus import lack_of_gpus
 from outlast.config import Training
 from outlast.errors import ConfigError
 
@@ -20,8 +23,8 @@ def pick_device(wanted: str, local_rank: int, nccl: bool = False) -> torch.devic
         ConfigError: a GPU is asked for that isn't there, or that NCCL would have to share.
     """
     there = torch.cuda.device_count() if wanted != "cpu" and torch.cuda.is_available() else 0
-    if wanted == "cuda" and not there:
-        raise ConfigError('training.device = "cuda", and torch sees no GPU; use "cpu" or "auto"')
+    if why := lack_of_gpus(there, wanted, 0):
+        raise ConfigError(why)
     if not there:
         return torch.device("cpu")
     device = torch.device("cuda", _number(local_rank, there, nccl))
@@ -36,12 +39,26 @@ def set_numerics(t: Training) -> None:
     torch.set_float32_matmul_precision("high" if t.tf32 else "highest")
     torch.backends.cudnn.allow_tf32 = t.tf32
     if t.deterministic:
-        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-        torch.backends.cudnn.benchmark = False
-        torch.backends.cudnn.deterministic = True
-        torch.use_deterministic_algorithms(True)
-        # Nothing reads what isn't filled, and filling takes time.
-        setattr(torch.utils.deterministic, "fill_uninitialized_memory", False)  # noqa: B010
+        _use_deterministic_kernels()
+
+
+def adopt(device: torch.device, deterministic: bool) -> None:
+    """Compute on the device that a script has put its model on. The precision of its products stays the script's.
+
+    Triton launches its kernels on the current GPU, and chance is seeded there, whichever one holds the model.
+    """
+    enter(device)
+    if deterministic and device.type == "cuda":
+        _use_deterministic_kernels()
+
+
+def _use_deterministic_kernels() -> None:
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.backends.cudnn.benchmark = False
+    torch.backends.cudnn.deterministic = True
+    torch.use_deterministic_algorithms(True)
+    # Nothing reads what isn't filled, and filling takes time.
+    setattr(torch.utils.deterministic, "fill_uninitialized_memory", False)  # noqa: B010
 
 
 def see_own_gpu(local_rank: int, nccl: bool = False) -> None:
@@ -102,11 +119,35 @@ def enter(device: torch.device) -> None:
         torch.cuda.set_device(device)
 
 
+@contextmanager
+def on_stream(stream: torch.cuda.Stream | None) -> Iterator[None]:
+    """Have a thread give its work to a stream, and wait for that work in the end, also after an error.
+
+    The thread's device is set first: else leaving the stream would make a context on the first GPU, which takes
+    hundreds of MB from whoever trains there.
+    """
+    if stream is None:
+        yield
+        return
+    enter(stream.device)
+    try:
+        with torch.cuda.stream(stream):
+            yield
+    finally:
+        stream.synchronize()
+
+
+def side_stream(device: torch.device) -> torch.cuda.Stream | None:
+    """A stream for work beside training, that begins after all that the GPU was given until now. None on a CPU."""
+    if device.type != "cuda":
+        return None
+    stream = torch.cuda.Stream(device)
+    stream.wait_stream(torch.cuda.current_stream(device))
+    return stream
+
+
 def _number(local_rank: int, there: int, nccl: bool) -> int:
     """Of a rank's GPU. With more ranks than GPUs some share one."""
-    if nccl and local_rank >= there:
-        raise ConfigError(
-            f"{local_rank + 1} ranks or more on this machine, which has {there} GPU{'s' * (there > 1)}: NCCL connects "
-            'no two on one; start fewer groups here, with one rank each, or set fault_tolerance.process_group = "gloo"'
-        )
+    if nccl and (why := lack_of_gpus(there, "cuda", local_rank + 1)):
+        raise ConfigError(why)
     return local_rank % there

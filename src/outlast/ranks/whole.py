@@ -60,5 +60,5 @@ def spread_(into: Tensor, value: Tensor | None, ranks: Ranks) -> None:
         mine.copy_(distribute_tensor(value, into.device_mesh, into.placements).to_local())
     else:
         value = value.contiguous()
-        dist.broadcast(value, 0)
+        dist.broadcast(value, 0, ranks.group if value.is_cpu else None)  # A script's own group may be NCCL's alone.
         mine.copy_(value)

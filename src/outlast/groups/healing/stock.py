@@ -4,16 +4,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from outlast.events import since
 from outlast.groups.healing.parcels import Parcel, ParcelServer, make_room, pack
 from outlast.ranks import first_line
+from outlast.ranks.devices import on_stream, side_stream
 from outlast.ranks.layout import local
 
 MAX_STATES = 2
@@ -107,14 +107,14 @@ class Stock:
         parts = {key: local(t.detach()) for key, t in state.items()}
         self._limit = sum(t.nbytes for t in parts.values())
         self._server.making = name
-        beside, room = _beside(parts), None
+        beside, room = next((side_stream(t.device) for t in parts.values() if t.is_cuda), None), None
         if self._in_room not in self._server.parcels:
             room, self._in_room = self._room, name
 
         def copy() -> None:
             started, failed = time.perf_counter(), {}
             try:
-                with beside:
+                with on_stream(beside):
                     self._server.parcels[name] = pack(name, parts, facts, room)
             except (MemoryError, RuntimeError) as e:  # who is behind finds another donor, or asks again
                 failed = {"failed": first_line(e)}
@@ -176,13 +176,3 @@ class Stock:
 def _group(member: str) -> str:
     """A later life of it is as good as this one."""
     return member.partition(":")[0]
-
-
-def _beside(parts: Mapping[str, Tensor]) -> Any:
-    """A context in which a GPU copies beside training, after what it was given until now."""
-    gpu = next((t.device for t in parts.values() if t.device.type == "cuda"), None)
-    if gpu is None:
-        return nullcontext()
-    stream = torch.cuda.Stream(gpu)
-    stream.wait_stream(torch.cuda.current_stream(gpu))
-    return torch.cuda.stream(stream)
