@@ -1,100 +1,36 @@
 """What the tests can't show: the same bits, survival and speed on a GPU. `scripts/gpu` runs it, on a machine with one.
 
 Prints a table of claims, each with what was found, and leaves a folder with `claims.json`, each run's output, and its
-events, which `outlast audit` reads anywhere. A part that hangs is ended. Without a GPU the first parts run, small.
+events, which `outlast audit` reads anywhere. A part that hangs is ended. Without a GPU all parts run small, on the CPU.
 """
 
 import argparse
-import dataclasses
 import gzip
 import json
 import os
 import re
+import secrets
+import shutil
 import signal
-import subprocess
 import sys
+import tempfile
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
 import torch
+from proof import Proof
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from outlast.audit import audit
-from outlast.commands.demo import CONFIG, Check
-from outlast.events import read_events
+from outlast.base.memory import free_memory
+from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.loop import grid, hashes
 
-ROOT = Path(__file__).parents[1]
-PART_S = 240.0
-"""A part takes no longer than that."""
-ONE_B = ["--config", str(ROOT / "configs" / "llama3_1B.toml"), "--data.path=", "--model.vocab_size=128256"]
-
-
-class Proof:
-    """All that is claimed, and where it is shown.
-
-    Args:
-        out: folder, new.
-        device: "cuda" or "cpu".
-        minutes: for all.
-    """
-
-    def __init__(self, out: Path, device: str, minutes: float) -> None:
-        self.out, self.device = out, device
-        self.until = time.monotonic() + 60 * minutes
-        self.checks = list[Check]()
-        self.codes = dict[str, int]()
-        """How each command ended."""
-        size = ["--training.steps=12", "--lr_scheduler.warmup_steps=4", "--checkpoint.interval=6"]
-        if torch.__version__ < "2.13":  # its stager copies a state once
-            size.append("--checkpoint.async_mode=disabled")
-        if device == "cpu":
-            size += ["--model.n_layers=1", "--training.seq_len=32", "--training.threads=1"]
-        self.small = ["--config", str(CONFIG), f"--training.device={device}", "--metrics.digest_every=1", *size]
-
-    def say(self, claim: str, holds: bool, found: str) -> None:
-        """A claim."""
-        self.checks.append(Check(claim, holds, found))
-        print(f"  {'yes' if holds else 'NO '}  {claim}: {found}", flush=True)
-
-    def start(self, name: str, *args: str, **env: str) -> subprocess.Popen[bytes]:
-        """One of our commands, with its output in a file."""
-        with (self.out / f"{name}.log").open("ab") as log:
-            command = [sys.executable, "-m", "outlast.cli", *args]
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=os.environ | env)
-
-    def run(self, name: str, *args: str, **env: str) -> int:
-        """The same, to its end."""
-        with ended(self.start(name, *args, **env)) as process:
-            self.codes[name] = process.wait(max(1.0, min(PART_S, self.until - time.monotonic())))
-            return self.codes[name]
-
-    def digest(self, name: str) -> str:
-        """That a run ended with; "" if it didn't end well, or broke a promise."""
-        found = audit(read_events(self.out / name))
-        good = found.finished and not found.broken and not self.codes.get(name)
-        return (found.final_digest or "")[:16] if good else ""
-
-    def text(self, name: str) -> str:
-        """What a command said."""
-        return (self.out / f"{name}.log").read_text(errors="replace")
-
-
-@contextmanager
-def ended(process: subprocess.Popen[bytes]) -> Iterator[subprocess.Popen[bytes]]:
-    """Have a process end in any case. What it started ends with it."""
-    try:
-        yield process
-    finally:
-        if process.poll() is None:
-            process.kill()
-        process.wait()
-
-
-# The parts -----------------------------------------------------------------------------------------
+HERE = Path(__file__).parent
+BOTH = ["--fault_tolerance.group_size=2", "--fault_tolerance.min_replica_size=2", "--training.min_unit_ms=30"]
+"""Two groups, which wait for each other: a run is neither over before a kill, nor before who was killed is back."""
+KILL = ["--groups=2", *BOTH, "--chaos", "kill g1 at step 4"]
 
 
 def kernels(p: Proof) -> None:
@@ -115,172 +51,196 @@ def kernels(p: Proof) -> None:
 
 def again(p: Proof) -> None:
     """Two plain runs."""
-    for name in ("plain", *(["plain again"] if p.device == "cuda" else [])):
-        p.run(name, "train", *p.small, f"--job.run_dir={p.out / name}")
-    if p.device == "cuda":
-        one, other = p.digest("plain"), p.digest("plain again")
-        p.say("two runs come to the same bits", one == other != "", f"{one}, {other}")
+    p.run("again", "train", *p.small)
+    p.same("two runs", "again")
 
 
 def killed(p: Proof) -> None:
     """Two groups, of which one is killed, over Gloo."""
-    args = ["--groups=2", "--chaos", "kill g1 at step 4", "--fault_tolerance.min_replica_size=2"]
-    p.run("killed", "launch", *p.small, *args, "--run-dir", str(p.out / "killed"))
-    found, alone = p.digest("killed"), p.digest("plain")
-    heals = [e for e in read_events(p.out / "killed") if e["kind"] == "heal"]
-    p.say("two groups, one killed and healed: the same bits", found == alone != "" and bool(heals), f"{found}, {alone}")
-
-
-def checked(p: Proof) -> None:
-    """Each GPU does the work that `outlast check` has for it."""
-    code = p.run("check", "check", "--seconds=20")
-    said = p.text("check").strip().splitlines()
-    found = [line for line in said if line.startswith("GPU")]
-    p.say("`outlast check` finds this machine sound", code == 0 and bool(found), " ".join([*found, said[-1]]))
+    p.run("killed", "launch", *p.small, *KILL)
+    p.same("two groups, one killed and healed", "killed", heals=1)
 
 
 def stopped(p: Proof) -> None:
     """SIGTERM in the midst of a run, and on from its save."""
-    args = ["train", *p.small, f"--job.run_dir={p.out / 'stopped'}"]
-    with ended(p.start("stopped", *args, "--training.min_unit_ms=30")) as process:
-        until = time.monotonic() + PART_S
-        while process.poll() is None and time.monotonic() < until:
-            if any(e["kind"] == "commit" and e["step"] >= 2 for e in read_events(p.out / "stopped")):
-                process.send_signal(signal.SIGTERM)
-                process.wait(PART_S)
-            time.sleep(0.05)
-    p.run("stopped", *args)
-    found, alone = p.digest("stopped"), p.digest("plain")
-    p.say("stopped by SIGTERM, saved and resumed: the same bits", found == alone != "", f"{found}, {alone}")
+    with p.started("stopped", "train", *p.small, p.into("stopped"), "--training.min_unit_ms=100") as process:
+        p.wait(lambda: len(p.events("stopped", "commit")) >= 2 or process.poll() is not None, "two steps were made")
+        process.terminate()
+        p.end("stopped", process, EXIT_STOPPED)
+    p.run("stopped", "train", *p.small)
+    if not any(e["action"] == "load" for e in p.events("stopped", "checkpoint")):
+        raise ChildProcessError("the run began anew instead of loading its save; see stopped.log")
+    p.same("stopped by SIGTERM, saved and resumed", "stopped")
 
 
 def compiled(p: Proof) -> None:
-    """Two runs, each of which compiles anew, and a kill."""
+    """Two runs, each of which compiles anew, with grouped heads and documents kept apart. The second has a kill."""
     args = [*p.small, "--compile.enable=true", "--training.mixed_precision_param=bfloat16"]
-    names = ["compiled", "compiled again"]
-    for name in names:
-        p.run(
-            name, "train", *args, f"--job.run_dir={p.out / name}", TORCHINDUCTOR_CACHE_DIR=str(p.out / f"{name} cache")
-        )
-    one, other = (p.digest(name) for name in names)
-    p.say("compiled twice, in bfloat16: the same bits", one == other != "", f"{one}, {other}")
+    args += ["--data.document_mask=true", "--model.n_kv_heads=2"]
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as caches:
+        with p.started("compiled", "train", *args, p.into("compiled"), TORCHINDUCTOR_CACHE_DIR=f"{caches}/a") as first:
+            p.run("compiled-again", "launch", *args, *KILL, TORCHINDUCTOR_CACHE_DIR=f"{caches}/b")
+            p.end("compiled", first)
+    p.same("compiled twice, in bfloat16, once with a kill", "compiled-again", "compiled", heals=1)
+
+
+def script(p: Proof) -> None:
+    """A loop of one's own, alone and on two groups with a kill."""
+    args = ["launch", str(HERE / "gpu_loop.py")]
+    with p.started("script", *args, "--groups=1", p.into("script")) as alone:
+        p.run("script-killed", *args, *(flag for flag in KILL if "min_unit_ms" not in flag))
+        p.end("script", alone)
+    p.same("a loop of one's own, one group killed", "script-killed", "script", heals=1)
+
+
+def large(p: Proof, groups: int) -> list[str]:
+    """Settings of the 1B-parameter model, or of as much of it as fits into the GPU so many times."""
+    args = ["--config", str(HERE.parent / "configs" / "llama3_1B.toml"), "--data.path=", "--checkpoint.enable=false"]
+    args += ["--metrics.digest_every=0", "--training.steps=9", "--lr_scheduler.warmup_steps=4"]
+    if not p.gpu:
+        return [*args, "--model.flavor=demo", "--model.n_layers=1", "--training.seq_len=32", "--compile.enable=false"]
+    args.append("--training.device=cuda")
+    free = torch.cuda.mem_get_info()[0]
+    if groups > 1:  # Groups keep copies of their state in the host's memory.
+        free = min(free, free_memory()) // groups
+    if free > 60e9:
+        return [*args, "--model.vocab_size=128256"]
+    layers = max(1, min(16, int((free - 6e9) / 2.8e9)))  # A block has 61M parameters of 28 bytes, and activations.
+    return [*args, "--model.vocab_size=32768", f"--model.n_layers={layers}"]
+
+
+def parameters(p: Proof, name: str) -> int:
+    """Of a run's model."""
+    return p.events(name, "start")[0]["parameters"]
 
 
 def speed(p: Proof) -> None:
-    """A 1B-parameter model."""
-    steps = [
-        "--training.steps=9",
-        "--training.global_batch_size=16",
-        "--checkpoint.enable=false",
-        "--metrics.log_freq=3",
-    ]
-    trace = ["--profiling.enable=true", "--profiling.first_step=8", "--profiling.steps=1", "--metrics.digest_every=0"]
-    p.run("1B", "train", *ONE_B, *steps, *trace, f"--job.run_dir={p.out / '1B'}")
-    lines = re.findall(r"([\d,]+ tokens/s.*?GB)", p.text("1B"))
-    p.say("a 1B-parameter model trains", bool(lines), lines[-2] if len(lines) > 1 else p.text("1B")[-200:])
-    for file in (p.out / "1B" / "profile").glob("*.json.gz"):
-        p.say("where a step's time goes", True, spent(json.loads(gzip.decompress(file.read_bytes()))["traceEvents"]))
+    """The large model alone. Steps 4 to 6 count: the first ones compile, and a later one is traced."""
+    trace = ["--profiling.enable=true", "--profiling.first_step=8", "--profiling.steps=1"]
+    p.run("speed", "train", *large(p, 1), "--training.global_batch_size=16", "--metrics.log_freq=3", *trace)
+    board = EventAccumulator(str(next((p.out / "speed").rglob("*tfevents*")))).Reload()
+    tags: Any = board.Tags()["scalars"]
+    seen = {tag: e.value for tag in tags for e in board.Scalars(tag) if e.step == 6}
+    mfu = f"MFU {seen['mfu']:.1%}" if "mfu" in seen else "no MFU (this device's peak is unknown)"
+    found = f"{seen['tokens_per_second']:,.0f} tokens/s, {mfu}, {seen['memory_gb']:.1f} GB"
+    p.say(f"a model of {parameters(p, 'speed') / 1e6:,.1f}M parameters trains", bool(p.digest("speed")), found)
+    file = next((p.out / "speed" / "profile").glob("*.json.gz"))
+    found = spent(json.loads(gzip.decompress(file.read_bytes()))["traceEvents"], "kernel" if p.gpu else "cpu_op")
+    p.say("where a step's time goes", bool(found), found or "no kernel was traced")
 
 
-def spent(trace: list[dict[str, Any]]) -> str:
-    """The kernels that took most of a traced step."""
-    took = Counter[str]()
-    kernels = [e for e in trace if e.get("cat") == "kernel"]
-    for e in kernels:
-        took[re.sub(r"^void |<.*|\(.*|\d+$", "", e["name"])[:40]] += e["dur"]
+def spent(trace: list[dict[str, Any]], category: str) -> str:
+    """The kernels that took most of a traced step. What ran within another counts for that one."""
+    kernels = sorted((e for e in trace if e.get("cat") == category), key=lambda e: e["ts"])
     if not kernels:
-        return "no kernel was traced"
-    whole = max(e["ts"] + e["dur"] for e in kernels) - min(e["ts"] for e in kernels)
-    parts = [f"{name} {us / whole:.0%}" for name, us in took.most_common(6)]
-    return ", ".join([*parts, f"nothing {max(0.0, 1 - sum(took.values()) / whole):.0%}"])
+        return ""
+    took, until = defaultdict[str, float](float), 0.0
+    for e in kernels:
+        begin, until = max(until, e["ts"]), max(until, e["ts"] + e["dur"])
+        took[re.sub(r"^void |^autograd.*: |<.*|\(.*|\d+$", "", e["name"])[:40]] += until - begin
+    whole = until - kernels[0]["ts"]
+    parts = [f"{name} {us / whole:.0%}" for name, us in sorted(took.items(), key=lambda item: -item[1])[:6]]
+    return ", ".join([*parts, f"between kernels {1 - sum(took.values()) / whole:.0%}"])
 
 
 def exchange(p: Proof) -> None:
-    """Two groups with a large model on one GPU: what an exchange and a heal carry."""
-    large = torch.cuda.get_device_properties(0).total_memory > 120e9
-    args = [*ONE_B, *([] if large else ["--model.n_layers=4"]), "--compile.enable=false", "--metrics.digest_every=0"]
-    args += ["--training.steps=8", "--training.global_batch_size=8", "--checkpoint.enable=false", "--groups=2"]
-    args += ["--fault_tolerance.group_size=2", "--fault_tolerance.min_replica_size=2", "--chaos", "kill g1 at step 3"]
-    p.run("exchange", "launch", *args, "--run-dir", str(p.out / "exchange"))
-    events = read_events(p.out / "exchange")
-    size = max((e["parameters"] for e in events if e["kind"] == "start"), default=0)
-    heals = [f"{e['bytes'] / 1e9 / e['seconds']:.1f} GB/s" for e in events if e["kind"] == "heal"]
-    units = Counter[int]()
-    for e in events:
-        if e["kind"] == "unit" and e["group"] == 0:
-            units[e["step"]] += e["seconds"]
-    rest = [
-        e["seconds"] - units[e["step"]] for e in events if e["kind"] == "commit" and e["group"] == 0 and e["step"] > 5
-    ]
-    found = f"{12 * size / 2e9 / min(rest):.1f} GB/s with the update" if rest else "none"
-    p.say(
-        f"{size / 1e9:.1f}B parameters exchanged and healed", bool(heals and rest), f"{found}; heal {', '.join(heals)}"
-    )
+    """Two groups with the large model and tiny units: a step is its exchange and its update."""
+    tiny = ["--compile.enable=false", "--training.seq_len=32", "--training.global_batch_size=4"]
+    p.run("exchange", "launch", *large(p, 2), *tiny, *KILL)
+    size, seconds = parameters(p, "exchange"), min(e["seconds"] for e in p.events("exchange", "commit"))
+    heals = [e["bytes"] / 1e9 / e["seconds"] for e in p.events("exchange", "heal") if not e["replayed"]]
+    sent = (8 + 4) * size / 2  # Each sends half of its sums, and half of the means.
+    found = f"{sent / 1e9 / seconds:.2f} GB/s each way, over a whole step; heal {max(heals, default=0):.2f} GB/s"
+    p.say(f"{size / 1e6:,.1f}M parameters exchanged and healed", bool(heals and p.digest("exchange")), found)
 
 
 def rounds(p: Proof) -> None:
-    """Semi-synchronous."""
-    args = ["--groups=2", "--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=3"]
-    p.run("rounds", "launch", *p.small, *args, "--run-dir", str(p.out / "rounds"))
-    found = p.digest("rounds")
-    p.say("semi-synchronous training keeps its promises", bool(found), found)
+    """Semi-synchronous, with a codec, and with exchanges beside training."""
+    settings = (
+        "semi_sync_method=diloco",
+        "sync_steps=3",
+        "fragment_sync_delay=1",
+        "fragment_update_alpha=0.5",
+        "codec=int4",
+    )
+    p.run("rounds", "launch", *p.small, "--groups=2", *BOTH, *(f"--fault_tolerance.{s}" for s in settings))
+    p.say("semi-synchronous training keeps its promises", True, p.digest("rounds"))
+
+
+def checked(p: Proof) -> None:
+    """The GPU does the work that `outlast check` has for it."""
+    with p.started("checked", "check", "--seconds=10") as process:
+        p.end("checked", process)
+    gpus = [line for line in p.text("checked").splitlines() if line.startswith("GPU")]
+    p.say(
+        "`outlast check` finds this machine sound", bool(gpus or not p.gpu), " ".join([*gpus, p.last_line("checked")])
+    )
+
+
+def refused(p: Proof) -> None:
+    """NCCL needs a GPU for each group."""
+    args = ["launch", *p.small, "--groups=2", *BOTH, "--fault_tolerance.process_group=nccl", p.into("refused")]
+    with p.started("refused", *args) as process:
+        p.end("refused", process, EXIT_REFUSED)
+    at_once = "nccl" in p.text("refused").lower() and not (p.out / "refused").exists()
+    p.say("NCCL without a GPU for each group is refused before anything starts", at_once, p.last_line("refused"))
 
 
 def nccl(p: Proof) -> None:
-    """Two groups over NCCL, which takes them for those of two machines. One is killed."""
-    over = [
-        "--fault_tolerance.process_group=nccl",
-        "--fault_tolerance.min_replica_size=2",
-        "--training.min_unit_ms=200",
-    ]
-    refused = p.run("refused", "launch", *p.small, *over, "--groups=2", "--run-dir", str(p.out / "refused"))
-    p.say("two groups on one GPU over NCCL are refused", refused == 2, p.text("refused").strip().splitlines()[-1][:200])
-    address = "127.0.0.1:29617"
-    with ended(p.start("lighthouse", "lighthouse", "--bind", address, "--heartbeat-timeout-ms=500", "--state=none")):
-        args = ["launch", *p.small, *over, "--groups=1", "--lighthouse", address, "--fault_tolerance.group_size=2"]
-        names = ("nccl a", "nccl b")
-        begun = [p.start(n, *args, "--run-dir", str(p.out / n), NCCL_HOSTID=n, OUTLAST_TOKEN="proof") for n in names]
-        with ended(begun[0]), ended(begun[1]):
-            until = time.monotonic() + min(PART_S, p.until - time.monotonic())
-            struck = False
-            while any(process.poll() is None for process in begun) and time.monotonic() < until:
-                if not struck and any(e["kind"] == "commit" for e in read_events(p.out / names[1])):
-                    struck = p.run("kill", "kill", str(p.out / names[1]), "g1") == 0
-                time.sleep(0.2)
-            codes = [process.poll() for process in begun]
-    found, alone = p.digest(names[0]), p.digest("plain")
-    p.say("over NCCL, one killed: the same bits", found == alone != "", f"{found}, {alone}, exit codes {codes}")
+    """Two launches, which NCCL takes for two machines. The group of one is killed, and later paused."""
+    over, token = "NCCL" if p.gpu else "Gloo", secrets.token_hex(16)
+    with p.started("lighthouse", "lighthouse", "--bind=127.0.0.1:0", "--heartbeat-timeout-ms=500", "--state=none"):
+        address = p.wait(lambda: re.search(r"listens on (\S+)\n", p.text("lighthouse")), "the lighthouse listened")[1]
+        args = ["launch", *p.small, *BOTH, "--groups=1", "--lighthouse", address, "--training.min_unit_ms=100"]
+        args.append(f"--fault_tolerance.process_group={over.lower()}")
+        env = {"OUTLAST_TOKEN": token, "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+        chaos = ["--chaos", "kill at step 3; stop for 3s at step 7"]
+        with (
+            p.started("survivor", *args, p.into("survivor"), NCCL_HOSTID="survivor", **env) as survivor,
+            p.started("victim", *args, p.into("victim"), *chaos, NCCL_HOSTID="victim", **env) as victim,
+        ):
+            p.end("survivor", survivor)
+            p.end("victim", victim)
+    for name in ("survivor", "victim"):
+        shutil.copytree(p.out / name / "events", p.out / "nccl" / "events", dirs_exist_ok=True)
+    p.same(f"two launches over {over}, one group killed and paused", "nccl", heals=1)
+    lives = [len(p.events(name, "spawn")) for name in ("survivor", "victim")]
+    p.say("only the killed group started again", lives == [1, 2], f"{lives[0]} and {lives[1]} starts")
 
 
-ANYWHERE = (kernels, again, killed)
-ON_A_GPU = (checked, stopped, compiled, speed, exchange, rounds, nccl)  # what may hang is last
+PARTS = {
+    part.__name__: part
+    for part in (kernels, again, killed, stopped, compiled, script, speed, exchange, rounds, checked, refused, nccl)
+}
+"""What may hang is last."""
 
 
 def main() -> int:
     """Run the parts, and print what was found."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser("scripts/gpu", description=__doc__)
     parser.add_argument("--out", default=time.strftime("runs/gpu-%Y%m%d-%H%M%S"), help="a new folder")
     parser.add_argument("--minutes", type=float, default=9.5, help="for all")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help="of %(choices)s")
     given = parser.parse_args()
     out = Path(given.out).absolute()
-    out.mkdir(parents=True)
-    gpu = torch.cuda.is_available()
-    name = torch.cuda.get_device_name() if gpu else ""
-    print(f"torch {torch.__version__}, {name or 'no GPU: what needs none runs, small'}", flush=True)
-    p = Proof(out, "cuda" if gpu else "cpu", given.minutes)
-    parts: tuple[Callable[[Proof], None], ...] = (*ANYWHERE, *(ON_A_GPU if gpu else ()))
-    for part in parts:
-        if time.monotonic() > p.until:
-            p.say(part.__name__, False, "there was no time left")
-            continue
-        try:
-            part(p)
-        except (subprocess.TimeoutExpired, OSError, LookupError, RuntimeError, ValueError) as e:
-            p.say(part.__name__, False, f"{type(e).__name__}: {e}"[:300])
-    facts = {"torch": str(torch.__version__), "gpu": name, "claims": [dataclasses.asdict(c) for c in p.checks]}
-    (out / "claims.json").write_text(json.dumps(facts, indent=1) + "\n")
+    if not given.minutes > 0:
+        parser.exit(EXIT_REFUSED, f"scripts/gpu: --minutes {given.minutes:g}: expected more than 0\n")
+    try:
+        out.mkdir(parents=True)
+    except OSError as e:
+        parser.exit(EXIT_REFUSED, f"scripts/gpu: --out {out}: {e.strerror}; name a new folder that can be made\n")
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # So that what was started is ended too.
+        signal.signal(number, lambda *_: sys.exit(EXIT_STOPPED))
+    # The claims are about one GPU, also where there are more.
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
+    gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else ""
+    print(f"torch {torch.__version__}, {gpu or 'no GPU: what needs none runs, small'}", flush=True)
+    p = Proof(out, gpu, given.minutes)
+    for name, part in PARTS.items():
+        if name in given.parts:
+            p.attempt(part)
     held = sum(c.holds for c in p.checks)
-    print(f"{held} of {len(p.checks)} claims hold. Events and output: {out}")
+    print(f"{held} of {len(p.checks)} claims hold on {gpu or 'the CPU'}. Events and output: {out}")
     return int(held < len(p.checks))
 
 

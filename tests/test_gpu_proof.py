@@ -11,12 +11,15 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "gpu"
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there all of it takes ten minutes")
-def test_without_a_gpu_it_says_so_and_shows_what_needs_none(tmp_path: Path) -> None:
-    shell = Shell(tmp_path / "said", f"PYTHON=python {SCRIPT} --out out", tmp_path)
+@pytest.mark.parametrize(
+    ("parts", "count"), [("--parts kernels killed", 2), pytest.param("", 14, marks=pytest.mark.full)]
+)
+def test_without_a_gpu_it_says_so_and_shows_what_needs_none(parts: str, count: int, tmp_path: Path) -> None:
+    shell = Shell(tmp_path / "said", f"PYTHON=python {SCRIPT} --out out {parts}", tmp_path)
     try:
-        assert shell.end() == 0, shell.output()
+        assert shell.end(590.0) == 0, shell.output()
     finally:
         end_all()
     assert "no GPU: what needs none runs, small" in shell.output().splitlines()[0]
     claims = json.loads((tmp_path / "out" / "claims.json").read_text())["claims"]
-    assert len(claims) == 2 and all(claim["holds"] for claim in claims)
+    assert len(claims) == count and all(claim["holds"] for claim in claims)

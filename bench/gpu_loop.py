@@ -1,0 +1,25 @@
+"""A training loop of one's own for gpu.py: attention and dropout, on a GPU if there is one."""
+
+import time
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import outlast
+
+device, length = ("cuda", 1024) if torch.cuda.is_available() else ("cpu", 32)
+torch.manual_seed(0)
+block = nn.TransformerEncoderLayer(128, 2, 256, dropout=0.1, batch_first=True)
+model = nn.Sequential(nn.Embedding(256, 128), block, nn.Linear(128, 256)).to(device)
+optimizer = torch.optim.AdamW(model.parameters())
+
+with outlast.run("runs/gpu_loop", model, optimizer, steps=12, units=4, digest_every=0) as run:
+    for step in run:
+        for unit in step:
+            x = torch.randint(256, (2, length), device=device)
+            unit.backward(F.cross_entropy(model(x).flatten(0, 1), x.flatten()), x.numel())
+            time.sleep(0.03)  # Else the run may be over before a kill reaches it.
+        step.clip(1.0)
+        optimizer.step()
+        optimizer.zero_grad()
