@@ -46,7 +46,7 @@ Pairs = Sequence[tuple[str, str]]
 
 def start_ours(name: str, work: Work, folder: Path) -> Contender:
     """One of our trainers. The steps of its first group or process are timed."""
-    patient = ["--fault_tolerance.detection=60"] if work.mode == "ft" else []  # The others' turns are no fault.
+    patient = ["--fault_tolerance.detection=5"] if work.mode == "ft" else []  # The others' turns are no fault.
     processes, runs = start(work, folder, patient)
     tail = EventTail(runs[0])
 
