@@ -23,6 +23,7 @@ import torch
 from proof import Proof
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from outlast.base.gpus import has_driver
 from outlast.base.memory import free_memory
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.loop import grid, hashes
@@ -229,12 +230,18 @@ def main() -> int:
         out.mkdir(parents=True)
     except OSError as e:
         parser.exit(EXIT_REFUSED, f"scripts/gpu: --out {out}: {e.strerror}; name a new folder that can be made\n")
+
+    def stop(*_: object) -> None:
+        parser.exit(EXIT_STOPPED, f"scripts/gpu: stopped as asked; what was found until now is in {out}\n")
+
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # So that what was started is ended too.
-        signal.signal(number, lambda *_: sys.exit(EXIT_STOPPED))
+        signal.signal(number, stop)
     # The claims are about one GPU, also where there are more.
     os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else ""
     print(f"torch {torch.__version__}, {gpu or 'no GPU: what needs none runs, small'}", flush=True)
+    if has_driver() and not gpu:
+        print("A GPU's driver is here: to use the GPU, set PYTHON to a Python whose torch is built for it.")
     p = Proof(out, gpu, given.minutes)
     for name, part in PARTS.items():
         if name in given.parts:

@@ -67,7 +67,8 @@ class Model:
     seed's weights; `outlast import` writes a config for one. What is in it decides the trajectory, not where it is."""
     block_attention: bool = if_changed(False)
     """On CPUs, skip most of what the attention's mask hides. Faster from 256 to 1024 tokens, and much faster on long
-    sequences with `data.document_mask`. It rounds otherwise, so a run can't change it. Not with `compile.enable`."""
+    sequences with `data.document_mask`. It changes the rounding, so a run has to keep it. Not with
+    `compile.enable`."""
 
 
 @dataclass(frozen=True)
