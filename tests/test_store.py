@@ -74,10 +74,12 @@ def server() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def bucket(server: Any) -> str:
-    """An empty one there."""
+    """One there, in which each test has a folder of its own."""
     import fsspec
 
-    fsspec.filesystem("s3").mkdir("bucket")
+    # A worker may come back to this module: then a cached client has the old port, and the bucket is still there.
+    fsspec.get_filesystem_class("s3").clear_instance_cache()
+    fsspec.filesystem("s3").makedirs("bucket", exist_ok=True)
     return "s3://bucket"
 
 
