@@ -14,6 +14,7 @@ import torch
 from conftest import tiny_config
 from torch import Tensor
 from torch.distributed import distributed_c10d
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from outlast.base.seat import Seat
@@ -100,6 +101,8 @@ def main() -> None:
 
     trainer = Trainer(tiny_config(run_dir, training=plain), NoEvents(group=0, life="probe", rank=ranks.rank), ranks)
     seen["sharded"] = [isinstance(p, DTensor) for p in trainer.params]
+    seen["gathers"] = sum(isinstance(module, FSDPModule) for module in trainer.model.modules())
+    seen["texts"] = [ranks.all("x" * length * ranks.rank) for length in (0, 246, 247, 5000)]
     seen["weights"] = hash_of(trainer.params)
     seen["muon"] = updated(tiny_config(run_dir, training=plain, optimizer={"name": "Muon"}), ranks)
     share = trainer.unit_size // ranks.size
@@ -119,6 +122,10 @@ def main() -> None:
             cls = Backwards if mode == "backwards" else Trainer
             seen["trained"][f"{dtype} {mode}"] = trained(settings, ranks, cls)
     if ranks.size == 2:
+        for mb in (0, 1, 64):  # Of two blocks of 0.6 MB none, one and both fit.
+            sizes = {"model": {"dim": 32, "ffn_dim": 1536}, "parallelism": {"keep_gathered_mb": mb}}
+            config = tiny_config(run_dir, training=plain, activation_checkpoint={"mode": "full"}, **sizes)
+            seen[f"kept {mb}"] = trained(config, ranks)
         seen["saved"] = saved_after_a_stall(tiny_config(f"{run_dir}/stall", checkpoint={"interval": 1}), ranks)
     if ranks.rank == 0:
         torch.save(grads, out.with_suffix(".pt"))

@@ -69,6 +69,15 @@ def test_the_last_blocks_stay_gathered_as_far_as_they_fit(reshard: bool, mb: int
     assert gathered_again([10 << 20] * 4, config) == [True] * again + [False] * (4 - again)
 
 
+def test_blocks_that_are_gathered_together_change_no_bit(seen: dict[int, dict[str, Any]]) -> None:
+    assert seen[2]["gathers"] == 1
+    assert seen[2]["kept 0"] == seen[2]["kept 1"] == seen[2]["kept 64"]
+
+
+def test_ranks_tell_each_other_short_values_and_long_ones(seen: dict[int, dict[str, Any]]) -> None:
+    assert seen[2]["texts"] == [["", "x" * length] for length in (0, 246, 247, 5000)]
+
+
 def test_a_save_that_stalls_on_one_rank_breaks_no_later_one(seen: dict[int, dict[str, Any]]) -> None:
     assert seen[2]["saved"] == [2]
 

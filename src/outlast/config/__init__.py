@@ -17,6 +17,7 @@ from outlast.config.reading import (
 )
 from outlast.config.sections import (
     DEFAULT_TRAINER,
+    UNSAID,
     ActivationCheckpoint,
     Checkpoint,
     Compile,
@@ -45,6 +46,7 @@ __all__ = [
     "MAX_UNITS",
     "METHODS",
     "TRAJECTORY",
+    "UNSAID",
     "ActivationCheckpoint",
     "Alerts",
     "Checkpoint",

@@ -265,7 +265,7 @@ class Parallelism:
     all-gather a block. The same bits either way."""
     keep_gathered_mb: int = 64
     """The last blocks, whose backward comes first, keep theirs all the same: as many as fit into so many MB of float32,
-    and at least one."""
+    and at least one. On CPUs those of outlast's Llama that fit are gathered together, in one collective."""
 
 
 @dataclass(frozen=True)
@@ -400,6 +400,15 @@ def trajectory_fields(c: Config) -> dict[str, Any]:
                 value = getattr(part, f.name)
                 out[name] = list(value) if isinstance(value, tuple) else value  # as it comes back from a file
     return out
+
+
+UNSAID: dict[str, Any] = {"lora.rank": 0} | {
+    f"{s.name}.{f.name}": f.default
+    for s in dataclasses.fields(Config)
+    for f in dataclasses.fields(getattr(Config(), s.name))
+    if f.metadata.get("if_changed")
+}
+"""The settings that a trajectory has only where they are in use, each with the value that its absence stands for."""
 
 
 def is_fixed(key: str) -> bool:

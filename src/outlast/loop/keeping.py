@@ -40,6 +40,11 @@ Generation = tuple[Mapping[str, Tensor], Mapping[str, Any]]
 """Named tensors, and the JSON facts that go with them."""
 
 
+def passes_multiple(before: int, step: int, every: int) -> bool:
+    """Whether a commit from one step to another comes to a multiple of `every`, or past one. Never with 0."""
+    return every > 0 and step // every > before // every
+
+
 class Keeper:
     """Keeps the generations of a run, for one rank.
 

@@ -18,7 +18,7 @@ from outlast.errors import UserError
 from outlast.events import EventLog
 from outlast.loop import checkpoint
 from outlast.loop.company import Company, Step, company_of, rounds_of
-from outlast.loop.keeping import Generation, Keeper
+from outlast.loop.keeping import Generation, Keeper, passes_multiple
 from outlast.loop.numerics import NUMERICS
 from outlast.loop.purity import IMPURE, impure
 from outlast.loop.side_by_side import is_sharded, sums_of
@@ -206,8 +206,7 @@ class OwnLoop:
         Raises:
             UserError: too many updates in a row were skipped.
         """
-        every = self.config.metrics.digest_every
-        if self.step == self.steps or (every > 0 and self.step // every > self.before // every):
+        if self.step == self.steps or passes_multiple(self.before, self.step, self.config.metrics.digest_every):
             more = {"last": True} if self.ending else {}
             self.events.emit("digest", step=self.step, sha256=self.digest(), **more)
         self.keeper.turn(self.step, self.company.writes, self.generation)

@@ -26,6 +26,8 @@ from outlast.errors import EXIT_OK, ConfigError, StoppedError, StorageError, Use
 from outlast.ranks.meeting import meet
 
 T = TypeVar("T")
+_SHORT_BYTES = 248
+"""Values up to this size travel with their length, in one collective. Most of those in a step do."""
 
 
 class FirstFailedError(Exception):
@@ -98,12 +100,16 @@ class Ranks:
         if self.size == 1:
             return [value]
         mine = _encode(value)
-        sizes = [torch.zeros(1, dtype=torch.int64) for _ in range(self.size)]
-        dist.all_gather(sizes, torch.tensor([mine.numel()]), group=self.group)
-        longest = max(int(s.item()) for s in sizes)
-        parts = [torch.zeros(longest, dtype=torch.uint8) for _ in range(self.size)]
-        dist.all_gather(parts, torch.nn.functional.pad(mine, (0, longest - mine.numel())), group=self.group)
-        return [_decode(p[: int(s.item())]) for p, s in zip(parts, sizes, strict=True)]
+        heads = self._gather(torch.cat((torch.tensor([len(mine)]).view(torch.uint8), mine)), 8 + _SHORT_BYTES)
+        sizes = [int(head[:8].view(torch.int64)) for head in heads]
+        parts = [head[8:] for head in heads] if max(sizes) <= _SHORT_BYTES else self._gather(mine, max(sizes))
+        return [_decode(part[:size]) for part, size in zip(parts, sizes, strict=True)]
+
+    def _gather(self, data: Tensor, num_bytes: int) -> list[Tensor]:
+        """Every rank's bytes, cut or padded to one length."""
+        parts = [data.new_empty(num_bytes) for _ in range(self.size)]
+        dist.all_gather(parts, torch.nn.functional.pad(data, (0, num_bytes - len(data))), group=self.group)
+        return parts
 
     def error(self, text: str) -> str:
         """The first error that any rank has, or "". Each comes here, whatever happened to it."""

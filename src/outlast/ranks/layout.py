@@ -29,7 +29,7 @@ def blocks(model: nn.Module) -> list[nn.Module]:
     return out
 
 
-def lay_out(model: nn.Module, config: Config, ranks: Ranks) -> None:
+def lay_out(model: nn.Module, config: Config, ranks: Ranks, sequential: bool = False) -> None:
     """Wrap the blocks as the config asks, and shard the model among the ranks of its group, in place.
 
     Gradients of the ranks are added, not averaged: a unit's gradient is the sum over its sequences, whoever had them.
@@ -38,6 +38,8 @@ def lay_out(model: nn.Module, config: Config, ranks: Ranks) -> None:
         model: on the meta device, or with the same numbers on every rank.
         config: of the run.
         ranks: of the group. With one rank nothing is sharded.
+        sequential: the model's forward calls each block once, and nothing else calls one. Then on CPUs the blocks
+            that stay gathered share the collectives of the model's root, for there each one stops all ranks.
     """
     for block in blocks(model):
         if config.activation_checkpoint.mode != "none":
@@ -52,7 +54,8 @@ def lay_out(model: nn.Module, config: Config, ranks: Ranks) -> None:
     assert ranks.mesh is not None
     parts = blocks(model)
     sizes = [4 * sum(p.numel() for p in block.parameters()) for block in parts]
-    for block, again in zip(parts, gathered_again(sizes, config.parallelism), strict=True):
+    in_root = _kept_gathered(sizes, config.parallelism) if sequential and ranks.device.type == "cpu" else 0
+    for block, again in zip(parts[: len(parts) - in_root], gathered_again(sizes, config.parallelism), strict=False):
         fully_shard(block, mesh=ranks.mesh, reshard_after_forward=again, mp_policy=policy)
     fully_shard(model, mesh=ranks.mesh, reshard_after_forward=False, mp_policy=policy)
     add_gradients(model, ranks, DirectReduceScatter())
@@ -60,8 +63,13 @@ def lay_out(model: nn.Module, config: Config, ranks: Ranks) -> None:
 
 def gathered_again(num_bytes: Sequence[int], config: Parallelism) -> list[bool]:
     """For blocks of these sizes, whether each lets go of its gathered weights until its backward."""
-    kept = max(1, sum(total <= config.keep_gathered_mb << 20 for total in accumulate(reversed(num_bytes))))
+    kept = max(1, _kept_gathered(num_bytes, config))
     return [config.reshard_after_forward and place < len(num_bytes) - kept for place in range(len(num_bytes))]
+
+
+def _kept_gathered(num_bytes: Sequence[int], config: Parallelism) -> int:
+    """How many of the last blocks fit into `parallelism.keep_gathered_mb`."""
+    return sum(total <= config.keep_gathered_mb << 20 for total in accumulate(reversed(num_bytes)))
 
 
 def _compiled(forward: Callable[..., Any], device: torch.device) -> Callable[..., Any]:
