@@ -245,6 +245,13 @@ def test_the_first_difference_of_two_runs_is_named(kind: str, fields: Event, dif
     assert not c.same and repr(c.difference) == repr(difference)
 
 
+def test_a_setting_that_one_run_leaves_unsaid_is_told_by_its_default() -> None:
+    events = plain_run()
+    start = pick(events, "start")
+    start["trajectory"] = start["trajectory"] | {"model.block_attention": True}
+    assert compare(audit(plain_run()), audit(events)).difference == Difference(0, "model.block_attention", False, True)
+
+
 def test_other_tokens_make_another_trajectory() -> None:
     events = plain_run()
     pick(events, "unit", step=2, unit=0)["hash"] = "other"

@@ -15,6 +15,7 @@ from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.records import Change, Commit, Undo
 from outlast.audit.rounds import Rounds
 from outlast.audit.run import Run, changes, eras, read_run
+from outlast.config import UNSAID
 
 COMPARED = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skipped")
 """Fields of a committed step that two runs of one trajectory share, bit for bit."""
@@ -227,7 +228,7 @@ def compare(a: Audit, b: Audit) -> Comparison:
 
 
 def _parted(a: Audit, b: Audit) -> Difference | None:
-    ours, theirs = dict(a.trajectory), dict(b.trajectory)
+    ours, theirs = {**UNSAID, **a.trajectory}, {**UNSAID, **b.trajectory}
     key = first_difference(ours, theirs)
     return None if key is None else Difference(0, key, ours.get(key), theirs.get(key))
 

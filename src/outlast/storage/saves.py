@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.base.folders import new_folder, put, remove, sweep, sync
-from outlast.config import is_fixed
+from outlast.config import UNSAID, is_fixed
 from outlast.errors import ConfigError, DataError, UserError
 
 FORMAT = 2
@@ -197,8 +197,7 @@ def changes(
     Raises:
         UserError: something else differs.
     """
-    untold = {"lora.rank": 0, "model.block_attention": False}  # A trajectory has these only where they are in use.
-    then, now = ({**untold, **trajectory} for trajectory in (then, now))
+    then, now = ({**UNSAID, **trajectory} for trajectory in (then, now))
     out = {key: [then.get(key), value] for key, value in now.items() if then.get(key) != value}
     for key, (old, new) in out.items():
         if key not in allowed:
