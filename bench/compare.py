@@ -7,7 +7,8 @@ one start of a trainer may be a tenth slower than the next. A ratio is the media
 Beside it stand the least and the greatest median of a round, the ratio of the quickest steps, and the median seconds of
 both. The plain trainers make --rounds with each of --ranks, the fault-tolerant ones --ft-rounds: there, 2 groups stand
 against 2 plain processes at the same time on as many units. "blocks" is with `model.block_attention`. Prints one JSON
-line; what is going on goes to stderr.
+line; what is going on goes to stderr. With --only "ft exact / ft float, batch 8", or any other part of a ratio's name,
+only the trainers of those ratios are started.
 
 On a machine that others use, --patience gives seconds for waiting until they take less than --others of its CPU time.
 """
@@ -20,7 +21,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -41,7 +42,7 @@ PEER = "titan"
 WORK = Work(steps=10_000, warmup=3)
 """No run comes to its end: each is ended when it has been measured."""
 
-Pairs = Sequence[tuple[str, str]]
+Heat = tuple[str, int, dict[str, Work], Sequence[tuple[str, str]]]
 
 
 def start_ours(name: str, work: Work, folder: Path) -> Contender:
@@ -99,7 +100,7 @@ def ratio(ours: Sequence[float], theirs: Sequence[float]) -> dict[str, Any]:
     }
 
 
-def heats(ranks: Sequence[int], rounds: int, ft_rounds: int) -> Iterator[tuple[str, int, dict[str, Work], Pairs]]:
+def heats(ranks: Sequence[int], rounds: int, ft_rounds: int) -> Iterator[Heat]:
     """Who takes turns with whom: a title, the rounds, the trainers in the order of their start, and the ratios.
 
     The peer's groups start last and meet one trainer at a time: their lighthouse drops who is silent for 5 s.
@@ -121,6 +122,18 @@ def heats(ranks: Sequence[int], rounds: int, ft_rounds: int) -> Iterator[tuple[s
         for ours in ("ft float", "ft exact"):
             pair = (ours, f"{PEER} ft")
             yield title, ft_rounds, dict.fromkeys(pair, works[ours]), [pair]
+
+
+def chosen(all_heats: Iterable[Heat], only: str) -> Iterator[Heat]:
+    """The heats cut down to the ratios that have a text in their name."""
+    for title, rounds, works, pairs in all_heats:
+        if wanted := [pair for pair in pairs if only in name_of(pair, title)]:
+            yield title, rounds, {name: works[name] for name in works if any(name in pair for pair in wanted)}, wanted
+
+
+def name_of(pair: tuple[str, str], title: str) -> str:
+    """A ratio's key in the result."""
+    return f"{' / '.join(pair)}, {title}"
 
 
 def wait_for_quiet(share: float, patience_s: float) -> float:
@@ -152,13 +165,17 @@ def main() -> None:
     parser.add_argument("--ft-rounds", type=int, default=3)
     parser.add_argument("--others", type=float, default=0.05)
     parser.add_argument("--patience", type=float, default=0.0, help="before each round")
+    parser.add_argument("--only", default="", help="a part of the names of the ratios to measure")
     given = parser.parse_args()
+    wanted = list(chosen(heats(given.ranks, given.rounds, given.ft_rounds), given.only))
+    if given.only and not wanted:
+        parser.exit(2, f"bench/compare.py: no ratio has {given.only!r} in its name: expected a part like 'batch 8'\n")
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Stopped processes don't end by themselves.
         signal.signal(number, lambda got, _: sys.exit(128 + got))
     folder = Path(tempfile.mkdtemp(prefix="outlast_compare_"))
     peer = [given.peer_python, str(given.peer / "bench.py")] if find_peer(given.peer, given.peer_python) else []
     result, others = dict[str, Any](), 0.0
-    for title, rounds, works, pairs in heats(given.ranks, given.rounds, given.ft_rounds):
+    for title, rounds, works, pairs in wanted:
         seconds = dict[str, list[float]]()
         for _ in range(rounds if peer or not any(name.startswith(PEER) for name in works) else 0):
             others = max(others, wait_for_quiet(given.others, given.patience))
@@ -168,7 +185,7 @@ def main() -> None:
             except (ChildProcessError, TimeoutError) as e:
                 raise SystemExit(f"bench/compare.py: {e}; see the logs in {folder}") from None
         for ours, theirs in pairs:
-            name = f"{ours} / {theirs}, {title}"
+            name = name_of((ours, theirs), title)
             result[name] = ratio(seconds[ours], seconds[theirs]) if seconds else None
             print(f"{name}: {result[name] or 'left out'}", file=sys.stderr, flush=True)
     shutil.rmtree(folder)

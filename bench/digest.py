@@ -1,0 +1,63 @@
+"""Measure the share of a run's time that its digests take, on the device that the config chooses.
+
+    python bench/digest.py [CONFIG.toml …]
+
+Prints one JSON line: for each config (without one, for the default settings and the two quickest configs) the median
+seconds of a step and of a digest, `metrics.digest_every`, and the share in percent. That is of one group with one
+thread. Groups share a step's units and each makes the whole digest, so N of them have up to N times the share.
+"""
+
+import argparse
+import json
+import sys
+import tempfile
+from contextlib import redirect_stdout
+from pathlib import Path
+from statistics import median
+from timeit import timeit
+
+import torch
+from step import make_corpus
+
+from outlast.base.memory import keep_memory
+from outlast.config import load_config
+from outlast.errors import UserError
+from outlast.events import NoEvents
+from outlast.trainer import Trainer
+
+ROOT = Path(__file__).resolve().parents[1]
+CONFIGS = (None, ROOT / "src/outlast/demo.toml", ROOT / "configs/llama3_debug.toml")
+ROUNDS = 5
+
+
+def measure(file: Path | None, folder: Path) -> dict[str, float]:
+    """Make steps and digests in turn."""
+    make_corpus(folder, 2048)
+    args = [f"--data.path={folder / 'corpus'}", f"--job.run_dir={folder / 'run'}", "--checkpoint.enable=false"]
+    config = load_config(file, [*args, "--metrics.enable_tensorboard=false"])
+    trainer = Trainer(config, NoEvents(group=0, life="digest", rank=0))
+    rounds = [(timeit(trainer.train_step, number=1), timeit(trainer.digest, number=1)) for _ in range(ROUNDS)]
+    step_s, digest_s = map(median, zip(*rounds, strict=True))
+    every = config.metrics.digest_every or config.training.steps
+    percent = 100 * digest_s / (digest_s + every * step_s)
+    return {"step_s": round(step_s, 3), "digest_s": round(digest_s, 4), "every": every, "percent": round(percent, 2)}
+
+
+def main() -> None:
+    """Measure, and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("configs", type=Path, nargs="*")
+    torch.set_num_threads(1)
+    keep_memory()
+    result = dict[str, dict[str, float]]()
+    for file in parser.parse_args().configs or CONFIGS:
+        with tempfile.TemporaryDirectory(prefix="outlast_digest_") as folder, redirect_stdout(sys.stderr):
+            try:
+                result[file.stem if file else "default"] = measure(file, Path(folder))
+            except UserError as e:
+                parser.exit(e.exit_code, f"bench/digest.py: {e}\n")
+    print(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main()
