@@ -13,6 +13,7 @@ from forked import outlast
 
 from outlast.errors import EXIT_REFUSED, ConfigError
 from outlast.launch.options import check_gpus, read_options
+from outlast.loop.units import Unit
 from outlast.loop.write import Write
 from outlast.ranks import Ranks
 from outlast.ranks.devices import adopt, check_nccl, on_stream, pick_device, see_own_gpu
@@ -108,6 +109,20 @@ def test_a_script_computes_on_its_models_gpu_with_kernels_that_repeat(
     assert not asked and not two_gpus
     adopt(torch.device("cuda", 1), deterministic)
     assert two_gpus == [torch.device("cuda", 1)] and any(asked) is deterministic
+
+
+def test_a_script_waits_for_its_loss_and_not_for_the_backward(monkeypatch: pytest.MonkeyPatch) -> None:
+    class OnGpu(torch.Tensor):
+        is_cuda = True
+
+    order = list[str]()
+    event = SimpleNamespace(record=lambda _: order.append("marked"), synchronize=lambda: order.append("waited"))
+    monkeypatch.setattr(torch.cuda, "Event", lambda blocking: event)
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: None)
+    weight, unit = torch.tensor(3.0, requires_grad=True), Unit(0, 1.0)
+    weight.register_hook(lambda _: order.append("backward"))
+    unit.backward(weight.square().as_subclass(OnGpu), 2)
+    assert order == ["marked", "backward", "waited"] and (unit.loss, weight.grad) == (18.0, 12.0)
 
 
 def test_a_thread_sets_its_gpu_before_its_stream_and_waits_for_it_after_an_error(

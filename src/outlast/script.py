@@ -53,7 +53,7 @@ def _run(config: Config, life: str, script: Sequence[str]) -> int:
     if UNDER_TORCHRUN not in os.environ:
         if seat.size == 1:
             see_own_gpu(seat.local_rank, uses_nccl(config.fault_tolerance))
-        else:  # They see each other's GPUs, as NCCL wants it, and "cuda" is each one's own.
+        elif config.training.device != "cpu":  # They see all GPUs, as NCCL wants it, and "cuda" is each one's own.
             pick_device("auto", seat.local_rank)
         store = _serve_ranks(config.fault_tolerance.host)
     sys.argv = [*script]

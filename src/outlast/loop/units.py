@@ -9,6 +9,7 @@ from torch import Tensor
 from outlast.errors import UserError
 from outlast.loop.own import OwnLoop
 from outlast.loop.sums import LOSS_BITS
+from outlast.ranks.devices import fetch
 from outlast.ranks.layout import reshard
 
 
@@ -30,9 +31,12 @@ class Unit:
 
     def backward(self, loss: Tensor, weight: int = 1) -> None:
         """Of a mean loss, and of how many targets it is the mean. Several calls a unit add up."""
-        if weight:  # else it is a mean of nothing
-            (loss * (weight * self.scale)).backward()
-        self.count(loss, weight)
+        if not weight:  # It is a mean of nothing.
+            self.count(0.0, 0)
+            return
+        fetched = fetch(loss.detach())  # Before the backward, so that a GPU is busy with that while the host goes on.
+        (loss * (weight * self.scale)).backward()
+        self.count(fetched(), weight)
 
     def count(self, loss: Tensor | float, weight: int = 1) -> None:
         """The same where the backward has run elsewhere, on `loss * weight * unit.scale`."""

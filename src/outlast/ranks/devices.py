@@ -1,7 +1,7 @@
 """Which device a rank has, and its threads."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -89,6 +89,20 @@ def check_nccl(process_group: str, device: torch.device) -> None:
 def put(batch: torch.Tensor, device: torch.device) -> torch.Tensor:
     """A batch on its device, without a wait for what a GPU has in hand."""
     return batch.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else batch.to(device)
+
+
+def fetch(scalar: torch.Tensor) -> Callable[[], float]:
+    """Begin to copy a number from its device. The result waits for that copy, and for no work given after it."""
+    if not scalar.is_cuda:
+        return lambda: float(scalar)
+    copy, copied = scalar.to("cpu", non_blocking=True), torch.cuda.Event(blocking=True)
+    copied.record(torch.cuda.current_stream(scalar.device))
+
+    def wait() -> float:
+        copied.synchronize()
+        return float(copy)
+
+    return wait
 
 
 def wait_for(device: torch.device) -> None:
