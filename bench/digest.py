@@ -1,6 +1,6 @@
 """Measure the share of a run's time that its digests take, on the device that the config chooses.
 
-    python bench/digest.py [CONFIG.toml …]
+    python bench/digest.py [--config FILE_OR_NAME …]
 
 Prints one JSON line: for each config (without one, for the default settings and the two quickest configs) the median
 seconds of a step and of a digest, `metrics.digest_every`, and the share in percent. That is of one group with one
@@ -8,8 +8,8 @@ thread. Groups share a step's units and each makes the whole digest, so N of the
 """
 
 import argparse
+import io
 import json
-import sys
 import tempfile
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -21,6 +21,7 @@ from step import make_corpus
 
 from outlast.base.memory import keep_memory
 from outlast.config import load_config
+from outlast.config.shipped import config_file
 from outlast.errors import UserError
 from outlast.events import NoEvents
 from outlast.trainer import Trainer
@@ -34,7 +35,7 @@ def measure(file: Path | None, folder: Path) -> dict[str, float]:
     """Make steps and digests in turn."""
     make_corpus(folder, 2048)
     args = [f"--data.path={folder / 'corpus'}", f"--job.run_dir={folder / 'run'}", "--checkpoint.enable=false"]
-    config = load_config(file, [*args, "--metrics.enable_tensorboard=false"])
+    config = load_config(config_file(str(file)) if file else None, [*args, "--metrics.enable_tensorboard=false"])
     trainer = Trainer(config, NoEvents(group=0, life="digest", rank=0))
     rounds = [(timeit(trainer.train_step, number=1), timeit(trainer.digest, number=1)) for _ in range(ROUNDS)]
     step_s, digest_s = map(median, zip(*rounds, strict=True))
@@ -46,12 +47,12 @@ def measure(file: Path | None, folder: Path) -> dict[str, float]:
 def main() -> None:
     """Measure, and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("configs", type=Path, nargs="*")
+    parser.add_argument("--config", type=Path, nargs="+")
     torch.set_num_threads(1)
     keep_memory()
     result = dict[str, dict[str, float]]()
-    for file in parser.parse_args().configs or CONFIGS:
-        with tempfile.TemporaryDirectory(prefix="outlast_digest_") as folder, redirect_stdout(sys.stderr):
+    for file in parser.parse_args().config or CONFIGS:
+        with tempfile.TemporaryDirectory(prefix="outlast_digest_") as folder, redirect_stdout(io.StringIO()):
             try:
                 result[file.stem if file else "default"] = measure(file, Path(folder))
             except UserError as e:

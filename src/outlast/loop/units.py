@@ -32,7 +32,7 @@ class Unit:
     def backward(self, loss: Tensor, weight: int = 1) -> None:
         """Of a mean loss, and of how many targets it is the mean. Several calls a unit add up."""
         if not weight:  # It is a mean of nothing.
-            self.count(0.0, 0)
+            self.count(0.0, weight)
             return
         fetched = fetch(loss.detach())  # Before the backward, so that a GPU is busy with that while the host goes on.
         (loss * (weight * self.scale)).backward()
