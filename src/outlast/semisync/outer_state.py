@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 import xxhash
@@ -14,6 +15,7 @@ from outlast.numerics.tensor_hash import tensor_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local
+from outlast.protocol.leases import LeaseTable
 from outlast.semisync.fragments import split_into_fragments
 from outlast.semisync.method import Method
 
@@ -122,6 +124,17 @@ class OuterState:
             f"{exchange_bytes / 1e6:,.1f} MB more during an exchange"
         )
 
+    def startup_lines(self) -> list[str]:
+        """Return the lines to log once the run has started or resumed."""
+        return [f"semi-synchronous: {self}"]
+
+    def metadata(self) -> dict[str, Any]:
+        """Return the outer optimizer's non-tensor state as JSON, for checkpoints and peers."""
+        return {}
+
+    def load_metadata(self, metadata: Mapping[str, Any]) -> None:
+        """Restore what `metadata()` returned."""
+
     def numel(self, fragment: int) -> int:
         """Return how many elements this rank holds of a fragment (a subset of the weights that is synced together)."""
         return sum(self.inner_weights[name].numel() for name in self.fragments[fragment])
@@ -164,7 +177,7 @@ class OuterState:
             offset += sharded.numel()
         return out
 
-    def apply_update(self, fragment: int, mean: Tensor) -> None:
+    def apply_update(self, fragment: int, mean: Tensor, round: int, work: LeaseTable) -> None:
         """Step the outer optimizer on a fragment with the groups' mean pseudo-gradient, and update the model.
 
         The model gets the new outer weights, mixed with a fraction `alpha` of its own. Buffers are simply averaged.

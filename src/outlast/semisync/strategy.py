@@ -95,7 +95,6 @@ class SemiSync:
         self._last_loss = math.nan
         self._committed_at = time.perf_counter()
         self.start_round()
-        engine.log(f"semi-synchronous: {self.outer}")
 
     # Inner steps -----------------------------------------------------------------------------------
 
@@ -296,7 +295,7 @@ class SemiSync:
 
     def _outer_step(self, fragment: int, mean: FragmentMean) -> None:
         if any(mean.weights):
-            self.outer.apply_update(fragment, mean.values)
+            self.outer.apply_update(fragment, mean.values, self.round, self.work)
         if mean.residual is not None and mean.local_weight:  # without weight, this group's part wasn't counted
             self.outer.residuals[fragment] = mean.residual
         self._unsent_tokens[fragment] -= mean.local_weight
@@ -324,7 +323,8 @@ class SemiSync:
         self.outer.check_trained(names)
 
     def metadata(self) -> dict[str, Any]:
-        return {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
+        progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
+        return progress | self.outer.metadata()
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the round and microbatch counters after a load, and reset the model to the outer weights.
@@ -340,11 +340,14 @@ class SemiSync:
             )
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
         self.round, self._engine.step = int(metadata["round"]), self._step_of(self.work)
+        self.outer.load_metadata(metadata)
         self._reset_to_outer_weights()
 
     def on_resume(self) -> None:
         """Clear the stop request that the checkpoint recorded, so that the resumed run continues."""
         self.work = replace(self.work, stopping=False)
+        for line in self.outer.startup_lines():
+            self._engine.log(line)
 
     def discard(self) -> None:
         """Undo the inner steps since the last committed round. Their microbatches will be assigned again."""
