@@ -34,7 +34,7 @@ def builtin(run_dir):
 
 def semi_sync(run_dir):
     settings = {"semi_sync_method": "diloco", "sync_steps": 2, "num_fragments": 2}
-    tiny_trainer(tiny_config(run_dir, fault_tolerance=settings)).train()
+    tiny_trainer(tiny_config(run_dir, fault_tolerance=settings, outer_optimizer={"lr": 0.7})).train()
 
 
 def custom_loop(run_dir):

@@ -86,7 +86,7 @@ class FaultTolerance:
     """Inner steps that overlap with a fragment's asynchronous synchronization (τ in Streaming DiLoCo)."""
     fragment_update_alpha: float = semi_sync(0.0)
     """Weight of a group's local parameters when they are mixed with a synchronized fragment (α in Streaming DiLoCo). 0:
-    replace the local parameters.
+    replace the local parameters, which discards their updates during `fragment_sync_delay`.
     """
     codec: Literal["", "fp32", "bf16", "int8", "int4", "e3m0"] = semi_sync("")
     """Number format in which groups send their updates. Empty: fp32, or int8 with `should_quantize`."""
@@ -117,6 +117,11 @@ class FaultTolerance:
         """Inner steps per round. Each round synchronizes one fragment."""
         return self.sync_steps // self.num_fragments
 
+    @property
+    def discards_delayed_steps(self) -> bool:
+        """Whether a synchronized fragment overwrites the updates that it received while it was being exchanged."""
+        return self.fragment_sync_delay > 0 and not self.fragment_update_alpha
+
     def busy(self, present: int, units: int) -> int:
         """Return how many of `present` groups would receive work, given `units` microbatches per step."""
         if not self.semi_sync_method:
@@ -130,8 +135,10 @@ class OuterOptimizer:
     """The optimizer that applies the groups' averaged update to the outer weights in semi-synchronous training."""
 
     lr: float | None = semi_sync(None)
-    """Outer learning rate. Default: 0.7, which was tuned for Nesterov momentum 0.9; required with other settings."""
+    """Outer learning rate. Default: automatic, which chooses the rate, the momentum and their warm-up from the numbers
+    of rounds and groups when the run begins.
+    """
     momentum: float = semi_sync(0.9)
-    """Outer momentum factor. 0: no momentum."""
+    """Outer momentum factor. 0: no momentum. Applies only if `lr` is set."""
     nesterov: bool = semi_sync(True)
-    """Use Nesterov momentum."""
+    """Use Nesterov momentum. Applies only if `lr` is set."""

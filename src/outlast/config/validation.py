@@ -310,11 +310,6 @@ def _check_semi_sync(c: Config, ranks: int) -> None:
             f"fault_tolerance.fragment_sync_delay = {f.fragment_sync_delay}: expected less than sync_steps / "
             f"num_fragments = {f.round_steps} steps, so that each synchronization finishes before the next one starts"
         )
-    if f.fragment_sync_delay and not f.fragment_update_alpha:
-        raise ConfigError(
-            f"fault_tolerance.fragment_sync_delay = {f.fragment_sync_delay} with fragment_update_alpha = 0: the "
-            "updates made during the delay would be discarded; set fragment_update_alpha (0.5 is typical)"
-        )
     if f.module_fqns_per_model_fragment and len(f.module_fqns_per_model_fragment) != f.num_fragments:
         raise ConfigError(
             f"fault_tolerance.module_fqns_per_model_fragment names {len(f.module_fqns_per_model_fragment)} fragments, "
@@ -369,7 +364,7 @@ def check_method(name: str, outer: OuterOptimizer) -> None:
     if outer.lr is None and (outer.momentum, outer.nesterov) != (0.9, True):
         raise ConfigError(
             f"outer_optimizer.momentum = {outer.momentum}, nesterov = {str(outer.nesterov).lower()} without a learning "
-            "rate: the default of 0.7 was tuned for Nesterov momentum 0.9 only; set outer_optimizer.lr"
+            "rate: the automatic setting chooses both; set outer_optimizer.lr, or remove these settings"
         )
 
 

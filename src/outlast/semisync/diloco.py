@@ -8,12 +8,14 @@ from torch import Tensor
 from outlast.config import Config
 from outlast.semisync.average import CHUNK_NUMEL
 from outlast.semisync.method import Method
+from outlast.semisync.outer_schedule import FORMER_DEFAULT
 
 
 class DiLoCo(Method):
     """DiLoCo's outer optimizer: SGD with momentum on the groups' mean pseudo-gradient (outer minus inner weights).
 
-    With a learning rate of 1 and no momentum, it is plain weight averaging.
+    With a learning rate of 1 and no momentum, it is plain weight averaging. If `outer_optimizer.lr` is unset,
+    `OuterState` sets `lr` and `momentum` before each update.
 
     Products are computed as separate tensors, because `add_(x, alpha=a)` rounds once on processors with fused
     multiply-add and twice on others.
@@ -23,7 +25,7 @@ class DiLoCo(Method):
 
     def __init__(self, config: Config) -> None:
         outer = config.outer_optimizer
-        self.lr = 0.7 if outer.lr is None else outer.lr
+        self.lr = FORMER_DEFAULT.lr if outer.lr is None else outer.lr
         self.momentum, self.nesterov = outer.momentum, outer.nesterov
 
     def move(self, outer: Tensor, gradient: Tensor, state: Mapping[str, Tensor]) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict
 from typing import Any
 
 import torch
@@ -16,8 +17,10 @@ from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local
 from outlast.protocol.leases import LeaseTable
+from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.fragments import split_into_fragments
 from outlast.semisync.method import Method
+from outlast.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule, is_known_poor
 
 
 class OuterState:
@@ -61,6 +64,10 @@ class OuterState:
         self.weights = {name: t.to(device, torch.float32, copy=True) for name, t in self.inner_weights.items()}
         """Θ, in float32."""
         self.method = load_class("fault_tolerance.semi_sync_method", METHODS[settings.semi_sync_method], Method)(config)
+        self._settings, self._rounds = settings, -(-config.training.steps // settings.sync_steps)
+        is_automatic = type(self.method) is DiLoCo and config.outer_optimizer.lr is None
+        self.schedule = automatic_schedule(self._rounds, settings.groups) if is_automatic else None
+        """DiLoCo's setting if `outer_optimizer.lr` is unset. It is chosen once and stored with the run."""
         self.method_state = {
             name: {k: torch.zeros_like(self.weights[name]) for k in self.method.state} for name in trained
         }
@@ -126,14 +133,43 @@ class OuterState:
 
     def startup_lines(self) -> list[str]:
         """Return the lines to log once the run has started or resumed."""
-        return [f"semi-synchronous: {self}"]
+        lines, settings = [f"semi-synchronous: {self}"], self._settings
+        if type(self.method) is DiLoCo:
+            lines += self._describe_setting(self.schedule or OuterSchedule(self.method.lr, self.method.momentum))
+        if settings.discards_delayed_steps:
+            lines.append(
+                f"warning: fault_tolerance.fragment_sync_delay = {settings.fragment_sync_delay} with "
+                f"fragment_update_alpha = 0 discards the updates of {settings.fragment_sync_delay} of every "
+                f"{settings.sync_steps} inner steps, as torchft does; set fragment_update_alpha = 0.5 to mix them in"
+            )
+        return lines
+
+    def _describe_setting(self, setting: OuterSchedule) -> Iterator[str]:
+        """Yield a line that states DiLoCo's setting and its origin, and a warning if it is known to be poor."""
+        rounds, groups = self._rounds, self._settings.groups
+        automatic = automatic_schedule(rounds, groups)
+        run = f"{rounds} round{'s' * (rounds != 1)} and {groups} group{'s' * (groups != 1)}"
+        if self.schedule is None:
+            origin, remedy = "as configured", "remove the [outer_optimizer] settings"
+        else:
+            origin = f"automatic for {run}" if setting == automatic else "stored with the run"
+            remedy = "start a new run in another directory"
+        yield f"outer optimizer: {setting} ({origin})"
+        if is_known_poor(setting, rounds, groups):
+            yield (
+                f"warning: outer {setting} amplifies updates {setting.gain:.2g} times, which raises the final loss "
+                f"with {run}; {remedy} to get the automatic setting: {automatic}"
+            )
 
     def metadata(self) -> dict[str, Any]:
         """Return the outer optimizer's non-tensor state as JSON, for checkpoints and peers."""
-        return {}
+        return {"outer_schedule": asdict(self.schedule)} if self.schedule else {}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
-        """Restore what `metadata()` returned."""
+        """Restore what `metadata()` returned. An explicit `outer_optimizer.lr` takes precedence."""
+        if self.schedule:
+            stored = metadata.get("outer_schedule")
+            self.schedule = OuterSchedule(**stored) if stored else FORMER_DEFAULT
 
     def numel(self, fragment: int) -> int:
         """Return how many elements this rank holds of a fragment (a subset of the weights that is synced together)."""
@@ -181,7 +217,17 @@ class OuterState:
         """Step the outer optimizer on a fragment with the groups' mean pseudo-gradient, and update the model.
 
         The model gets the new outer weights, mixed with a fraction `alpha` of its own. Buffers are simply averaged.
+
+        Args:
+            fragment: The index of the fragment.
+            mean: The flat mean pseudo-gradient. It may be overwritten.
+            round: The number of committed rounds before this one.
+            work: The lease table before this round's commit.
         """
+        if self._settings.discards_delayed_steps and not work.left and work.closed == len(self.fragments) - 1:
+            return  # this closing round would send the discarded steps, so only momentum would move the weights
+        if self.schedule and isinstance(self.method, DiLoCo):
+            self.method.lr, self.method.momentum = self.schedule.at(round // len(self.fragments))
         self._refresh_inner_weights()
         with torch.no_grad():
             for name, part in self._views(fragment, mean):

@@ -328,7 +328,6 @@ def test_invalid_fault_tolerance_settings_are_rejected(args: list[str], expected
             ["semi_sync_method=diloco", "fragment_pattern=sequential"],
             "fragment_pattern = 'sequential' would be ignored",
         ),
-        (["semi_sync_method=diloco", "fragment_sync_delay=2"], "made during the delay would be discarded"),
         (["semi_sync_method=diloco", "fragment_sync_delay=30"], "expected less than sync_steps / num_fragments"),
         (["semi_sync_method=diloco", "num_fragments=4"], "sync_steps = 30 is not a multiple of num_fragments"),
         (["semi_sync_method=diloco", "error_feedback"], "which is lossless"),

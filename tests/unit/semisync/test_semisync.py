@@ -188,6 +188,7 @@ def test_groups_are_weighted_by_their_token_counts(tmp_path: Path) -> None:
 def test_diloco_is_streaming_with_one_fragment_and_no_delay(tmp_path: Path) -> None:
     """Both also match the paper's algorithm, implemented here in plain PyTorch."""
     settings: dict[str, Any] = {"sync_steps": 3, "training": {"steps": 6, "max_norm": 0.0}, "lr_scheduler": CONSTANT}
+    settings["outer_optimizer"] = {"lr": 0.7}
     unfragmented = run(tmp_path / "unfragmented", **settings)
     named = ("tok_embeddings layers norm output",)
     streaming = run(tmp_path / "streaming", module_fqns_per_model_fragment=named, **settings)
