@@ -79,7 +79,7 @@ class WandB(Backend):
         except FileExistsError:
             pass
         if wandb.setup().settings.mode == "online" and not wandb.login(prompt=False, verify=False):
-            raise RuntimeError("no API key found: run `wandb login`, or set WANDB_MODE=offline")
+            raise RuntimeError("no Weights & Biases API key found: run `wandb login`, or set WANDB_MODE=offline")
         self.run = wandb.init(
             project=config.wandb_project,
             dir=run_dir,
@@ -163,7 +163,9 @@ class _BackendThread(threading.Thread):
             self._calls.put_nowait(call)
         except queue.Full:
             if not self._has_dropped and self.is_alive():
-                logger.warning(f"outlast: {self.backend} is too slow, so some metrics are dropped", extra=STDERR)
+                logger.warning(
+                    f"outlast: the metric logger {self.backend} is too slow, so some metrics are dropped", extra=STDERR
+                )
             self._has_dropped = True
 
     def run(self) -> None:
@@ -174,7 +176,7 @@ class _BackendThread(threading.Thread):
             backend.close()
         except (Exception, SystemExit) as e:
             error = " ".join(f"{type(e).__name__}: {e}".split())
-            logger.warning(f"outlast: {self.backend} was disabled: {error}", extra=STDERR)
+            logger.warning(f"outlast: the metric logger {self.backend} was disabled: {error}", extra=STDERR)
 
 
 def _close(threads: Sequence[_BackendThread], wait_s: float) -> None:

@@ -19,7 +19,7 @@ _PREFIX = "rollback: "
 
 @dataclass(frozen=True)
 class Rollback:
-    """One rollback.
+    """A record that the run was rolled back, discarding all steps after `step`.
 
     Attributes:
         machine: The rollback's key: the name of a faulty host, or a result of `rollback_key`.
@@ -86,15 +86,15 @@ def parse(lines: bytes) -> list[Rollback]:
 def last_rollback_time(run_dir: str | Path) -> float:
     """Return the Unix time of the last rollback, or 0. If several groups logged it, the earliest time counts."""
     first: dict[str, float] = {}
-    for u in read_all(run_dir):
-        first[u.machine] = min(u.t, first.get(u.machine, u.t))
+    for rollback in read_all(run_dir):
+        first[rollback.machine] = min(rollback.t, first.get(rollback.machine, rollback.t))
     return max(first.values(), default=0.0)
 
 
 def discarded_by(metadata: Mapping[str, Any], rollbacks: Collection[Rollback]) -> Rollback | None:
     """Return a rollback that invalidates the checkpoint with this metadata, or None if it is valid."""
     return next(
-        (u for u in rollbacks if metadata["step"] > u.step and u.machine not in metadata.get("barred", ())), None
+        (r for r in rollbacks if metadata["step"] > r.step and r.machine not in metadata.get("barred", ())), None
     )
 
 

@@ -20,7 +20,7 @@ _DEPENDENT_HOOKS = {
     "open_data": ("data_facts", "batch", "build_model"),
     "data_facts": ("batch",),
 }
-"""For each hook, the hooks whose default implementations rely on its default implementation."""
+"""Maps a `Trainer` method to those that must also be overridden if it is replaced without calling `super()`."""
 
 
 def load_trainer(spec: str) -> "type[Trainer]":
@@ -36,15 +36,16 @@ def load_trainer(spec: str) -> "type[Trainer]":
     cls = load_class("job.trainer", spec, Trainer)
     if inspect.isabstract(cls):
         missing = ", ".join(sorted(getattr(cls, "__abstractmethods__", ())))
-        raise ConfigError(f"job.trainer = {spec!r}: {cls.__name__} is missing {missing}: define them")
+        raise ConfigError(f"job.trainer = {spec!r}: {cls.__name__} is missing {missing}: define these abstract methods")
     for hook, dependents in _DEPENDENT_HOOKS.items():
         if not replaces_hook(cls, hook):
             continue
         missing = [name for name in dependents if getattr(cls, name) is getattr(Trainer, name)]
         if missing:
             raise ConfigError(
-                f"job.trainer = {spec!r}: {cls.__name__} replaces {hook} and is missing {', '.join(missing)}: define "
-                f"them too, or call super().{hook}()"
+                f"job.trainer = {spec!r}: {cls.__name__} replaces {hook} and is missing {', '.join(missing)}: the "
+                f"default versions of these methods rely on Trainer.{hook}(), so override them too, or call "
+                f"super().{hook}()"
             )
     reject_shadowed_methods(cls)
     return cls

@@ -8,70 +8,70 @@ from outlast.events import from_ranges
 
 
 def count(value: Any) -> int:
-    """Validate a non-negative 64-bit integer."""
+    """Check that an event field is a non-negative 64-bit integer."""
     if type(value) is not int or value < 0:
-        raise ValueError("a non-negative integer")
+        raise ValueError("expected a non-negative integer")
     if value >= 2**63:
-        raise ValueError("an integer below 2**63")
+        raise ValueError("expected an integer below 2**63")
     return value
 
 
 def num_units(value: Any) -> int:
-    """Validate an event field that holds the number of microbatches in a step."""
+    """Check that an event field is a valid number of microbatches in a step."""
     if type(value) is not int or not 0 <= value <= MAX_UNITS:
-        raise ValueError(f"an integer from 0 to {MAX_UNITS}")
+        raise ValueError(f"expected an integer from 0 to {MAX_UNITS}")
     return value
 
 
 def integer(value: Any) -> int:
-    """Validate an integer of any sign."""
+    """Check that an event field is an integer."""
     if type(value) is not int:
-        raise ValueError("an integer")
+        raise ValueError("expected an integer")
     return value
 
 
 def number(value: Any) -> float:
-    """Validate an integer or float, and return it as a float."""
+    """Check that an event field is an integer or float, and return it as a float."""
     if type(value) not in (int, float):
-        raise ValueError("a number")
+        raise ValueError("expected a number")
     try:
         return float(value)
     except OverflowError:
-        raise ValueError("a number within the range of float64") from None
+        raise ValueError("expected a number within the range of float64") from None
 
 
 def string(value: Any) -> str:
-    """Validate a string."""
+    """Check that an event field is a string."""
     if not isinstance(value, str):
-        raise ValueError("a string")
+        raise ValueError("expected a string")
     return value
 
 
 def boolean(value: Any) -> bool:
-    """Validate a boolean."""
+    """Check that an event field is a boolean."""
     if not isinstance(value, bool):
-        raise ValueError("true or false")
+        raise ValueError("expected true or false")
     return value
 
 
 def json_object(value: Any) -> dict[str, Any]:
-    """Validate a JSON object."""
+    """Check that an event field is a JSON object."""
     if not isinstance(value, dict):
-        raise ValueError("a JSON object")
+        raise ValueError("expected a JSON object")
     return value
 
 
 def setting_changes(value: Any) -> dict[str, tuple[Any, Any]]:
-    """Validate a mapping from each changed setting to its old and new value."""
+    """Check that an event field is a mapping from each changed setting to its old and new value."""
     if not all(isinstance(pair, list) and len(pair) == 2 for pair in json_object(value).values()):
-        raise ValueError("a JSON object of [old, new] pairs")
+        raise ValueError("expected a JSON object of [old, new] pairs")
     return {key: (old, new) for key, (old, new) in value.items()}
 
 
 def span(value: Any) -> tuple[int, int]:
-    """Validate a pair of integers `[first, end]` that denotes a range excluding `end`."""
+    """Check that an event field is a pair of integers `[first, end]` that denotes a range excluding `end`."""
     if not isinstance(value, list) or len(value) != 2:
-        raise ValueError("[first, end)")
+        raise ValueError("expected a range as two integers, [first, end), that excludes end")
     return count(value[0]), count(value[1])
 
 
@@ -80,7 +80,7 @@ def microbatch_ranges(value: Any) -> frozenset[int]:
     try:
         return frozenset(from_ranges(string(value), MAX_LEASED))
     except ValueError:
-        raise ValueError('ranges of microbatches, like "0-3,7"') from None
+        raise ValueError('expected ranges of microbatch indices, like "0-3,7"') from None
 
 
 def work_unit_ranges(value: Any) -> frozenset[int]:
@@ -88,7 +88,7 @@ def work_unit_ranges(value: Any) -> frozenset[int]:
     try:
         return frozenset(from_ranges(string(value), max_count=MAX_LEASED))
     except ValueError:
-        raise ValueError('ranges of work units, like "120-155,168"') from None
+        raise ValueError('expected ranges of work units, like "120-155,168"') from None
 
 
 def mapping_of(read: Callable[[Any], Any]) -> Callable[[Any], dict[str, Any]]:
@@ -97,16 +97,16 @@ def mapping_of(read: Callable[[Any], Any]) -> Callable[[Any], dict[str, Any]]:
 
 
 def member_names(value: Any) -> tuple[str, ...]:
-    """Validate the names of a quorum's groups, given as a list or as the keys of a JSON object."""
+    """Check that an event field names replica groups, as a list or as the keys of a JSON object."""
     if not isinstance(value, list | dict) or not all(isinstance(name, str) for name in value):
-        raise ValueError("a list of member names")
+        raise ValueError("expected a list of replica group names")
     return tuple(value)
 
 
 def numbers(value: Any) -> tuple[int, ...]:
-    """Validate a list of non-negative integers."""
+    """Check that an event field is a list of non-negative integers."""
     if not isinstance(value, list):
-        raise ValueError("a list of numbers")
+        raise ValueError("expected a list of non-negative integers")
     return tuple(count(v) for v in value)
 
 

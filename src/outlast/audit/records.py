@@ -380,4 +380,4 @@ def _read_field(event: Mapping[str, Any], name: str, read: Callable[[Any], Any])
     try:
         return read(event[name])
     except ValueError as e:
-        raise ValueError(f"has {name} = {str(event[name])[:60]!r}; expected {e}") from None
+        raise ValueError(f"has {name} = {str(event[name])[:60]!r}; {e}") from None

@@ -33,15 +33,15 @@ SOCKET_CLOSED = "Socket closed"
 """gRPC's error when the other end closes the connection."""
 FATAL_ERRORS = {
     "OUTLAST_TOKEN": "a token is required; set OUTLAST_TOKEN to the same value on all groups of the job",
-    "certificate has expired": "its certificate has expired; renew it and restart the lighthouse",
-    "CERTIFICATE_VERIFY_FAILED": "its certificate isn't signed by a trusted authority; set OUTLAST_LIGHTHOUSE_CA to "
-    "the signer's PEM file",
-    "Hostname Verification": "its certificate doesn't match this address; expected the address in the certificate's "
-    "subjectAltName, such as IP:10.0.0.1 or DNS:name",
-    "WRONG_VERSION_NUMBER": "it doesn't use TLS; use http://, or start it with --tls-cert and --tls-key",
-    "http1.x server": "the server on that port isn't a lighthouse",
+    "certificate has expired": "the server's TLS certificate has expired; renew it and restart the lighthouse",
+    "CERTIFICATE_VERIFY_FAILED": "the server's TLS certificate isn't signed by a trusted authority; set "
+    "OUTLAST_LIGHTHOUSE_CA to the signer's PEM file",
+    "Hostname Verification": "the server's TLS certificate doesn't match this address; expected the address in the "
+    "certificate's subjectAltName, such as IP:10.0.0.1 or DNS:name",
+    "WRONG_VERSION_NUMBER": "the server doesn't use TLS; use http://, or start it with --tls-cert and --tls-key",
+    "http1.x server": "the server on that port isn't a lighthouse; use the port of the lighthouse's --bind option",
 }
-"""Substring of an error that retrying can't fix -> explanation and remedy."""
+"""Maps a substring of a gRPC error that retrying can't fix to an explanation and a remedy."""
 FATAL_ERRORS["is not in peer certificate"] = FATAL_ERRORS["Hostname Verification"]  # the wording of older grpcio
 
 
@@ -87,7 +87,7 @@ class LighthouseClient:
         else:
             self._channel = grpc.insecure_channel(target, options)
         self.remembers = False
-        """Whether the last reply said that the lighthouse waits for the last quorum's members after a restart."""
+        """Whether the lighthouse, according to its last reply, remembers the last quorum's groups across a restart."""
         self._metadata = ((messages.JOB, job_key(token)),) if token else ()
 
     def check(self, timeout_s: float) -> None:
@@ -121,7 +121,7 @@ class LighthouseClient:
         )
 
     def quorum(self, member: Any, timeout_s: float, cancelled: Callable[[], bool] = lambda: False) -> Any:
-        """Request a quorum and wait for it.
+        """Ask the lighthouse to include this replica group in the next quorum, and wait until that quorum forms.
 
         Args:
             member: A `messages.QuorumMember`.
@@ -178,7 +178,7 @@ class LighthouseClient:
         return response.peer_step if response.peer_alive else None
 
     def attend(self, name: str, probe: str) -> Iterator[tuple[str, str, bool, int]]:
-        """Yield (name, reason, gone, after) from a `messages.Departure` whenever a group leaves the job.
+        """Yield `(name, reason, is permanent, time of the preceding quorum in ns)` whenever a group leaves the job.
 
         The stream stays open for the lifetime of this process, so that the lighthouse notices when the process dies.
 
@@ -203,7 +203,7 @@ class LighthouseClient:
         raise LighthouseError("the lighthouse closed the connection")
 
     def vouch(self, name: str, members: Collection[str], timeout_s: float) -> None:
-        """Report that data is arriving from `members`, so they are alive even if that data delays their heartbeats.
+        """Report the groups `members` as alive, because their data is arriving and may be delaying their heartbeats.
 
         Raises:
             UnknownCallError: This lighthouse relies on heartbeats alone.
@@ -257,7 +257,7 @@ class LighthouseClient:
         while not done.wait(POLL_S):
             if cancelled():
                 call.cancel()
-                raise LighthouseError("the request was cancelled")
+                raise LighthouseError("the request to the lighthouse was cancelled")
         if error := call.exception():
             raise _error(error)
         return call.result()
@@ -266,7 +266,7 @@ class LighthouseClient:
 def _error(error: Any) -> LighthouseError:
     code, details = error.code(), error.details() or ""
     if code == grpc.StatusCode.UNIMPLEMENTED:
-        return UnknownCallError(details or "unknown call")
+        return UnknownCallError(details or "the lighthouse doesn't implement this gRPC method")
     text = "the request timed out" if code == grpc.StatusCode.DEADLINE_EXCEEDED else details
     text = re.sub(r"^failed to connect to all addresses; last error: [A-Z_]+: \S+: ", "", text)
     return LighthouseError(text or code.name.lower().replace("_", " "))

@@ -52,8 +52,8 @@ def _parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
 
-    def add(name: str, help: str, **more: object) -> None:
-        parser.add_argument(name, help=help, **more)  # type: ignore[arg-type]
+    def add(name: str, help: str, **options: object) -> None:
+        parser.add_argument(name, help=help, **options)  # type: ignore[arg-type]
 
     text = f"address to listen on; can be repeated (default: 127.0.0.1:{PORT})"
     add("--bind", text, type=_address, metavar="HOST:PORT", action="append")
@@ -64,7 +64,7 @@ def _parser() -> argparse.ArgumentParser:
         default=1,
         metavar="N",
     )
-    text = "how long to wait for live groups that haven't requested a quorum (default: 60000)"
+    text = "how long a quorum waits for live groups that haven't asked to join it yet (default: 60000)"
     add("--join-timeout-ms", text, type=_positive_int, default=60_000, metavar="MS")
     text = "time without a heartbeat after which a group counts as dead (default: 5000)"
     add("--heartbeat-timeout-ms", text, type=_positive_int, default=5_000, metavar="MS")
@@ -146,7 +146,8 @@ async def _serve(
                 status_server = await status_http.serve(server, host, port)
             except OSError as e:
                 raise ConfigError(
-                    f"can't listen on {host_port(host, port)}: {os_error_message(e)}; see --http"
+                    f"the status page can't listen on {host_port(host, port)}: {os_error_message(e)}; pass a "
+                    "different --http, or --http none"
                 ) from None
             _log(f"status on http://{host_port(host, status_server.sockets[0].getsockname()[1])}")
         await stop.wait()
@@ -160,9 +161,15 @@ async def _serve(
 
 def _exposure_warning(settings: ServerSettings) -> str:
     if settings.tls:
-        return "anyone who can reach this port can disrupt jobs without a token; --require-token rejects such jobs"
-    more = "" if settings.require_token else " and disrupt jobs without a token"
-    return f"without TLS, anyone who can read this network can join any job{more}: keep it private, or use --tls-cert"
+        return (
+            "anyone who can reach this port can disrupt jobs that have no OUTLAST_TOKEN; pass --require-token to "
+            "reject such jobs"
+        )
+    extra_risk = "" if settings.require_token else " and disrupt jobs that have no OUTLAST_TOKEN"
+    return (
+        f"without TLS, anyone who can read this network's traffic can join any job{extra_risk}: keep the network "
+        "private, or use --tls-cert"
+    )
 
 
 def _is_loopback(host: str) -> bool:

@@ -39,11 +39,11 @@ class SendQueue(Protocol):
     """The interface through which gRPC calls queue response messages, so that the server can limit unsent bytes."""
 
     def enqueue(self, call: "Call", message: bytes) -> None:
-        """Append a message to `call.unsent`."""
+        """Append a response message to a gRPC call's send queue, `call.unsent`."""
         ...
 
     def release(self, call: "Call") -> None:
-        """Remove the first message from `call.unsent`."""
+        """Remove the first response message from a gRPC call's send queue, `call.unsent`."""
         ...
 
 
@@ -128,13 +128,13 @@ class Call:
         return bool(self.unsent or self._trailers)
 
     def send(self, message: bytes) -> None:
-        """Send a message and keep the call open."""
+        """Send a response message and keep the gRPC call open."""
         if self.connection.calls.get(self._id) is self:  # otherwise the caller has disconnected
             self.connection.server.enqueue(self, message)
             self.flush()
 
     def respond(self, message: bytes) -> None:
-        """Send a message and end the call."""
+        """Send a response message and end the gRPC call."""
         self.lost, self._trailers = None, _DONE
         self.send(message)
 

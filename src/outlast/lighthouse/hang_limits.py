@@ -15,11 +15,11 @@ from outlast.config.timeouts import Timeouts
 
 SETTING = "fault_tolerance.microbatch_timeout_ms"
 GROWTH = 2.0
-"""After a kill, a microbatch may run this many times as long as the killed one had."""
+"""The factor by which a microbatch's time limit grows after its group was killed as hung."""
 SLOWDOWN = 2.0
-"""A group may be this many times slower than a peer that computes the same microbatch."""
+"""The factor by which a group may be slower than a peer on the same microbatch before it counts as hung."""
 MAX_RECORD_S = 1e8
-"""A record above this (three years) is damaged, and would overflow the timeouts of collectives."""
+"""The longest plausible duration in a kill record (three years). Larger ones would overflow collectives' timeouts."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class PeerProgress:
 
 
 def hang_timeout(times: Timeouts, killed_after_s: float) -> float:
-    """Return the seconds after which a microbatch counts as hung, whatever the peers do.
+    """Return the seconds after which a microbatch counts as hung, regardless of the other groups' progress.
 
     Args:
         times: The job's timeouts.

@@ -1,4 +1,4 @@
-"""A watchdog process per rank that sends heartbeats, and that the trainer can't block. Imports no torch.
+"""A watchdog process per rank, which sends heartbeats even while the trainer is blocked. Imports no torch.
 
 The watchdog is forked before torch has run anything, so it shares the trainer's memory and costs little. The trainer
 writes the deadline of its current phase to shared memory, and rank 0's watchdog sends the group's heartbeats until that
@@ -51,7 +51,7 @@ def watchdog_action(
     if state in ("T", "t"):
         return "silent", STOPPED
     if late_s > stuck_s:
-        return "kill", f"no progress for {stuck_s:g} s more than expected: stuck"
+        return "kill", f"the training process is stuck: it made no progress for {stuck_s:g} s more than expected"
     if late_s:
         return "silent", LATE
     return ("silent", away) if away else ("beat", "")
@@ -88,7 +88,7 @@ class Heartbeat:
     """
 
     current: ClassVar["Heartbeat"]
-    """The instance of this process."""
+    """This process's only `Heartbeat` instance."""
 
     def __init__(self, address: str, times: Timeouts, is_sender: bool) -> None:
         self._times, self._is_sender = times, is_sender
@@ -114,7 +114,7 @@ class Heartbeat:
         return self._shared.beats
 
     def start(self, name: str) -> None:
-        """Start sending heartbeats as the member `name`."""
+        """Start sending heartbeats to the lighthouse under the replica group name `name`."""
         self._shared.name = name.encode()
         self._shared.ready = True
         os.eventfd_write(self._wake, 1)
@@ -134,7 +134,7 @@ class Heartbeat:
 
     @contextmanager
     def phase(self, seconds: float, stuck: float = math.inf) -> Iterator[None]:
-        """Expect the enclosed block to take at most `seconds`, and kill the trainer if it takes `stuck` longer.
+        """Expect the enclosed block to take at most `seconds`; kill the trainer if it overruns by `stuck` seconds.
 
         Outside any phase, `times.phase` applies.
 
@@ -142,7 +142,7 @@ class Heartbeat:
             StorageError: The watchdog process has exited.
         """
         if self._pid and self._has_exited():
-            raise StorageError("this group's heartbeat process has exited; the group must restart")
+            raise StorageError("this group's heartbeat process has exited unexpectedly; restart the group")
         self.expect(seconds, stuck)
         try:
             yield
@@ -266,7 +266,7 @@ class _Watchdog:
         reason = hang_limits.hang_reason(expected_s + late_s, expected_s, self._peers, self._times, shared.killed_after)
         if reason and shared.until == until:  # otherwise the microbatch has just ended
             self._kill(
-                f"{reason}: killed as hung, to be restarted {self._record_kill(expected_s + late_s)}. "
+                f"{reason}, so this group is killed as hung, to be restarted {self._record_kill(expected_s + late_s)}. "
                 f"If microbatches can take this long, raise {hang_limits.SETTING}"
             )
 
@@ -332,7 +332,7 @@ class _Watchdog:
                 stuck += 0.0 if peer_has_state else self._times.phase
             action, cause = watchdog_action(trainer, late_s, stuck, away)
             if action == "kill":
-                self._kill(f"{cause}; killed, to be restarted")
+                self._kill(f"{cause}; killing it so that it can be restarted")
             elif action == "silent":
                 # Report once. Ranks other than the sender repeat it, because the sender's heartbeats cancel the report.
                 if (cause != reported or not is_sender) and leave(cause, gone=False):

@@ -46,7 +46,7 @@ MAX_UNFINISHED = 64 << 20
 MAX_UNSENT = 256 << 20
 """Maximum total bytes of unsent responses. Above it, the connections that have waited longest are dropped."""
 CALL_BYTES = 2 << 10
-"""The approximate memory overhead of a call."""
+"""The approximate memory overhead of one gRPC call, in bytes."""
 MAX_CALLS = 1000
 """Maximum concurrent calls per connection."""
 MAX_HEADERS = 16 << 10
@@ -111,11 +111,11 @@ class Connection(asyncio.Protocol):
         self._drop_all_calls()
 
     def pause_writing(self) -> None:
-        """Stop sending, because the peer reads too slowly."""
+        """Stop sending responses, because the client reads them too slowly."""
         self.is_full = True
 
     def resume_writing(self) -> None:
-        """Resume sending."""
+        """Resume sending responses, now that the client has read the earlier ones."""
         self.is_full = False
         self._pump()
 
@@ -191,12 +191,12 @@ class Connection(asyncio.Protocol):
         elif kind == PING and not flags & ACK:
             self._reply(frame(PING, ACK, 0, payload[:8]))
         elif kind == WINDOW_UPDATE:
-            (more,) = struct.unpack(">L", payload)
+            (increment,) = struct.unpack(">L", payload)
             if stream == 0:
-                self.window = min(self.window + more, MAX_WINDOW)
+                self.window = min(self.window + increment, MAX_WINDOW)
                 self._pump()
             elif call := self.calls.get(stream):
-                call.window = min(call.window + more, MAX_WINDOW)
+                call.window = min(call.window + increment, MAX_WINDOW)
                 call.flush()
         elif kind == PUSH:
             raise _ProtocolError(1)
@@ -242,11 +242,11 @@ class Connection(asyncio.Protocol):
         call.body += payload
         self.server.unfinished += len(payload)
         if len(call.body) > MAX_REQUEST + 5:
-            call.fail("RESOURCE_EXHAUSTED", f"a request of more than {MAX_REQUEST >> 20} MiB")
+            call.fail("RESOURCE_EXHAUSTED", f"the request exceeds the lighthouse's limit of {MAX_REQUEST >> 20} MiB")
         elif flags & END_STREAM:
             self._dispatch(stream)
         elif self.server.unfinished > MAX_UNFINISHED:  # members' requests usually fit in one frame
-            call.fail("RESOURCE_EXHAUSTED", "too many large requests are arriving at once")
+            call.fail("RESOURCE_EXHAUSTED", "the lighthouse is receiving too many large requests at once; retry later")
 
     def _dispatch(self, stream: int) -> None:
         """Pass a completely received request to the server's handler."""
@@ -256,7 +256,10 @@ class Connection(asyncio.Protocol):
         data, call.body = bytes(call.body), None
         self.server.unfinished -= len(data)
         if len(data) < 5 or data[0] or int.from_bytes(data[1:5]) != len(data) - 5:
-            call.fail("UNIMPLEMENTED" if data[:1] == b"\1" else "INTERNAL", "expected one message, not compressed")
+            call.fail(
+                "UNIMPLEMENTED" if data[:1] == b"\1" else "INTERNAL",
+                "the gRPC request body must be exactly one uncompressed message",
+            )
             return
         self.server.handler(call, data[5:])
         call.headers.clear()  # free the memory, because the call may stay open for long
@@ -323,7 +326,7 @@ class Connection(asyncio.Protocol):
 
 
 class GrpcServer:
-    """Accepts connections and dispatches their calls.
+    """A gRPC server that accepts HTTP/2 connections and passes each call to a handler.
 
     Args:
         handler: Called with each call and its request.
@@ -370,7 +373,7 @@ class GrpcServer:
             asyncio.get_running_loop().call_soon(self._shed_load)
 
     def release(self, call: Call) -> None:
-        """Remove a call's first queued message."""
+        """Remove the first response message from a gRPC call's send queue."""
         message = call.unsent.popleft()
         self._unsent[id(message)] -= 1
         self.unsent -= CALL_BYTES

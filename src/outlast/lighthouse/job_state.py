@@ -15,9 +15,9 @@ MAX_MEMBERS = 10_000
 MAX_NUMBER = 10**9
 """The upper bound on the replica IDs that launchers are given."""
 COMPRESS_BYTES = 16 << 10
-"""Smaller responses aren't compressed."""
+"""The size in bytes from which a quorum response is compressed."""
 STARVATION_FACTOR = 10
-"""A member that is alive but too starved of CPU to send heartbeats gets this many times `heartbeat_s`."""
+"""The multiple of the heartbeat timeout granted to a group that is alive but too starved of CPU to send heartbeats."""
 
 
 class RejectedError(Exception):
@@ -124,9 +124,9 @@ class JobState:
     numbers: dict[str, int] = field(default_factory=dict)
     counts: JobCounters = field(default_factory=JobCounters)
     until: float = 0.0
-    """When to decide again if nothing else happens."""
+    """The time at which to check again whether a quorum can form, if no request or heartbeat arrives first."""
     _dirty: bool = False
-    """Whether something changed beyond one more request arriving."""
+    """Whether the quorum decision must be recomputed, because more has changed than the arrival of another request."""
 
     def restore(
         self, quorum_id: int, previous: list[str] | None, gone: dict[str, str], numbers: dict[str, int], now: float
@@ -157,7 +157,9 @@ class JobState:
         taken = {*self.numbers.values()}
         if not 0 <= previous < MAX_NUMBER or previous in taken:
             if self.previous is None and now < self.opens_at:
-                raise RejectedError("the lighthouse has just started and is discovering live members", "ABORTED")
+                raise RejectedError(
+                    "the lighthouse has just started and is discovering live members; retry in a few seconds", "ABORTED"
+                )
             groups = [_group(name)[1:] for name in (*self.last_seen, *self.gone)]
             taken |= {
                 int(n) // REPLICA_IDS_PER_LAUNCHER * REPLICA_IDS_PER_LAUNCHER
@@ -171,7 +173,7 @@ class JobState:
         return previous
 
     def heartbeat(self, name: str, now: float, host: str = "") -> bool:
-        """Record a heartbeat from a member on `host`, and return whether the member is new.
+        """Record a heartbeat from a replica group on `host`, and return whether the group has just joined.
 
         Raises:
             RejectedError: The member left permanently, or the job has too many members.
@@ -180,11 +182,14 @@ class JobState:
         if is_new:
             if name in self.gone:
                 raise RejectedError(
-                    f"{name} has left permanently ({self.gone[name]}) and can't rejoin; start it under another name",
+                    f"replica group {name} has left permanently ({self.gone[name]}) and can't rejoin; restart its "
+                    "process, which then joins under another name",
                     "FAILED_PRECONDITION",
                 )
             if len(self.last_seen) >= MAX_MEMBERS:
-                raise RejectedError(f"a job can have at most {MAX_MEMBERS} members", "RESOURCE_EXHAUSTED")
+                raise RejectedError(
+                    f"the job already has the maximum of {MAX_MEMBERS} replica groups", "RESOURCE_EXHAUSTED"
+                )
             self.since[name] = now
             self.away.pop(_group(name), None)
             self._dirty |= name in self.requests
@@ -204,7 +209,12 @@ class JobState:
         name = request.member.replica_id
         self.heartbeat(name, request.since)
         if earlier := self.requests.pop(name, None):
-            earlier.respond(RejectedError(f"{name} has sent a newer request", "ABORTED"))
+            earlier.respond(
+                RejectedError(
+                    f"this quorum request was cancelled, because replica group {name} replaced it with a newer request",
+                    "ABORTED",
+                )
+            )
         self._dirty |= not self.requests
         self.requests[name] = request
 
@@ -214,7 +224,7 @@ class JobState:
             del self.requests[request.member.replica_id]
 
     def leave(self, name: str, reason: str, gone: bool) -> bool:
-        """Remove a member, permanently if `gone` is set, else until its next heartbeat. Return whether it was alive."""
+        """Remove a group, permanently if `gone` is set, else until its next heartbeat. Return whether it was alive."""
         if gone and name not in self.gone:
             self.gone[name] = reason
             if len(self.gone) > MAX_MEMBERS:

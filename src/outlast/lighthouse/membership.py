@@ -1,4 +1,4 @@
-"""A watcher that aborts an all-reduce when a peer leaves, and vouches for peers that send data. Imports no torch."""
+"""A watcher that aborts an all-reduce when a peer leaves, and reports peers that send data as alive."""
 
 import threading
 from collections.abc import Callable, Collection, Mapping
@@ -45,7 +45,7 @@ class MembershipWatcher:
         threading.Thread(target=self._vouch, name="vouching", daemon=True).start()
 
     def reset(self) -> None:
-        """Forget known departures before a new quorum request, because every member of that quorum will be alive."""
+        """Forget which peers have left. Call it before a quorum request, since the new quorum has only live groups."""
         with self._changed:
             self._departed, self._watched = {}, ()
 

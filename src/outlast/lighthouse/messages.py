@@ -11,18 +11,18 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, ti
 QUORUM = "/torchft.LighthouseService/Quorum"
 HEARTBEAT = "/torchft.LighthouseService/Heartbeat"
 LEAVE = "/outlast.Lighthouse/Leave"
-"""Unary. Reports that a member has left, permanently or temporarily."""
+"""The unary gRPC method that reports that a replica group has left, permanently or temporarily."""
 ATTEND = "/outlast.Lighthouse/Attend"
-"""Streaming. Stays open while a member lives, so a break suggests its death. The responses announce departures."""
+"""The streaming gRPC method that a process keeps open while it lives. Its responses announce departures of peers."""
 
 WAITS = "/outlast.Lighthouse/Waits"
-"""Unary. Describes what a member's pending quorum is waiting for."""
+"""The unary gRPC method that describes what a replica group's pending quorum request is waiting for."""
 
 VOUCH = "/outlast.Lighthouse/Vouch"
-"""Unary. Reports members from which data arrives, because on a slow link their heartbeats queue behind it."""
+"""The unary gRPC method that reports peers as alive because their data arrives, even if their heartbeats are late."""
 
 NUMBER = "/outlast.Lighthouse/Number"
-"""Unary. Reserves a block of replica IDs for a launcher, so that no two launchers of a job use the same ID."""
+"""The unary gRPC method that reserves a block of replica IDs for a launcher, so that no two launchers share an ID."""
 
 JOB = "outlast-job"
 """The metadata key that carries `job_key(token)` in each call. Jobs are isolated from each other."""

@@ -16,7 +16,7 @@ from outlast.errors import ConfigError
 from outlast.utils.atomic_fs import claim
 
 FORGET_S = 30 * 86400.0
-"""A job that hasn't changed for this long is deleted at the next start."""
+"""Seconds after which a job whose state hasn't changed is deleted from the file, when the lighthouse next starts."""
 
 
 class JobRecord(NamedTuple):
@@ -77,7 +77,10 @@ class StateStore:
                 ) from None
             problem = e
         backup = path.with_name(f"{path.name}.damaged")
-        self._warn(f"{path} is damaged ({problem}): moved to {backup.name} and reset; departed members may rejoin")
+        self._warn(
+            f"the state file {path} is damaged ({problem}): moved to {backup.name} and reset; groups that had left "
+            "permanently may be able to rejoin"
+        )
         try:
             path.replace(backup)
             for suffix in ("-wal", "-shm"):
@@ -87,7 +90,10 @@ class StateStore:
             return self._in_memory(str(e))
 
     def _in_memory(self, problem: str) -> tuple[sqlite3.Connection, dict[str, JobRecord]]:
-        self._warn(f"{self._path} can't be written: {problem}; a restart will lose the last quorum")
+        self._warn(
+            f"the state file {self._path} can't be written: {problem}; training continues, but a restarted lighthouse "
+            "won't remember the last quorum"
+        )
         return _open(":memory:")
 
     def save(self, job: str, row: JobRecord | None) -> None:
@@ -115,7 +121,10 @@ class StateStore:
                     )
         except sqlite3.Error as e:
             if str(e) != self._last_error:
-                self._warn(f"{self._path} can't be written: {e}; a restart will lose the last quorum")
+                self._warn(
+                    f"the state file {self._path} can't be written: {e}; training continues, but a restarted "
+                    "lighthouse won't remember the last quorum"
+                )
             self._last_error = str(e)
 
     def close(self) -> None:
@@ -156,7 +165,7 @@ def _open(path: Path | str) -> tuple[sqlite3.Connection, dict[str, JobRecord]]:
         ):
             row = JobRecord(int(quorum_id), *map(json.loads, columns))
             if not isinstance(row.members, list | None) or not all(isinstance(d, dict) for d in row[2:]):
-                raise ValueError("unexpected row contents")
+                raise ValueError("a row of the job table has values of the wrong type")
             jobs[key] = row
     except BaseException:
         db.close()

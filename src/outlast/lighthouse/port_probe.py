@@ -1,4 +1,4 @@
-"""Detection of a dead member by probing a port that its process listens on."""
+"""Detection of a dead training process by probing a TCP port that it listens on."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import ipaddress
 from typing import Literal
 
 PROBE_TIMEOUT_S = 1.0
-"""Time limit for a member's host to respond. A dead host is left to the heartbeat timeout."""
+"""Time limit for a host to answer a port probe. If the host itself is down, the heartbeat timeout detects that."""
 PROBE_DELAYS_S = (0.0, 0.02, 0.1, 0.3)
 """Delays before each probe. Several are needed because an exiting process closes its sockets one by one."""
 

@@ -66,7 +66,7 @@ def decide(
     ready = alive & requested_at.keys()
     until = min((last_seen[name] for name in alive), default=float("inf")) + rules.heartbeat_s
     if not ready:
-        return QuorumDecision(None, "no member has requested a quorum", until)
+        return QuorumDecision(None, "no replica group has requested a quorum", until)
     members = sorted(ready)
     if previous is not None:
         if any(name in ready and name in previous for name in shrinking):  # a newcomer can't request that
@@ -75,20 +75,34 @@ def decide(
             return QuorumDecision(members, f"all {len(previous)} members of the last quorum are ready", until)
     missing = alive - ready
     if len(ready) < rules.min_replicas:
-        return QuorumDecision(None, f"{len(ready)} ready, but {rules.min_replicas} required (min_replicas)", until)
+        return QuorumDecision(
+            None, f"too few groups: {len(ready)} ready, but {rules.min_replicas} required (min_replicas)", until
+        )
     if len(ready) <= len(missing):
-        reason = f"{len(ready)} ready of {len(alive)} alive, but a majority is required; missing: {_names(missing)}"
+        reason = (
+            f"{len(ready)} of {len(alive)} live groups are ready, but a majority is required; missing: "
+            f"{_names(missing)}"
+        )
         return QuorumDecision(None, reason, until)
     if not missing:
         return QuorumDecision(members, f"all {len(ready)} live members are ready", until)
     if (live_holders := alive.intersection(holders)) and not live_holders & ready:
         return QuorumDecision(
-            None, f"{len(ready)} ready; waiting for the newest state, held by {_names(live_holders)}", until
+            None,
+            f"{len(ready)} of {len(alive)} live groups are ready; waiting for the newest state, held by "
+            f"{_names(live_holders)}",
+            until,
         )
     deadline = min(requested_at[name] for name in ready) + rules.join_s
     if now < deadline:
-        return QuorumDecision(None, f"{len(ready)} ready; still waiting for {_names(missing)}", min(until, deadline))
-    return QuorumDecision(members, f"waited {rules.join_s:g} s for {_names(missing)}", until)
+        return QuorumDecision(
+            None,
+            f"{len(ready)} of {len(alive)} live groups are ready; still waiting for {_names(missing)}",
+            min(until, deadline),
+        )
+    return QuorumDecision(
+        members, f"the quorum forms without {_names(missing)}, after waiting {rules.join_s:g} s", until
+    )
 
 
 def _names(names: Collection[str]) -> str:

@@ -1,4 +1,4 @@
-"""The lighthouse server, which handles calls from members and launchers. `job_state` decides the responses."""
+"""The lighthouse server, which handles gRPC calls from replica groups and launchers. `job_state` has the logic."""
 
 import asyncio
 import re
@@ -27,7 +27,7 @@ MAX_JOBS = 1000
 MAX_NAME = 256
 MAX_REASON = 300
 MAX_ATTENDING = 20_000
-"""Maximum number of open Attend streams, over all jobs."""
+"""Maximum number of training processes that hold a stream open to the lighthouse, over all jobs."""
 MAX_CONNECTIONS = 20_000
 CHECK_S = 5.0
 """The interval between checks for idle and dead connections."""
@@ -37,7 +37,7 @@ _EMPTY = message(b"")
 
 @dataclass(frozen=True)
 class ServerSettings:
-    """The server's settings.
+    """The lighthouse server's settings.
 
     Attributes:
         binds: The (host, port) pairs to listen on.
@@ -151,7 +151,7 @@ class LighthouseServer:
                 ports.append(await self.net.listen(host, port, self.settings.tls))
             except OSError as e:
                 raise ConfigError(
-                    f"can't listen on {host_port(host, port)}: {os_error_message(e)}; see --bind"
+                    f"can't listen on {host_port(host, port)}: {os_error_message(e)}; pass a different --bind"
                 ) from None
         self._spawn(self._tick())
         return ports
@@ -188,7 +188,9 @@ class LighthouseServer:
         entry = self._job_entry(call)
         size = len(data) + http2.CALL_BYTES
         if self._pending_bytes + size > MAX_WAITING:
-            raise RejectedError("too many pending quorum requests", "RESOURCE_EXHAUSTED")
+            raise RejectedError(
+                "the lighthouse has too many pending quorum requests; retry later", "RESOURCE_EXHAUSTED"
+            )
         pending = PendingRequest(request.requester, request.packs, partial(self._respond, call, size), self.clock())
         entry.job.add_request(pending)
         self._pending_bytes += size
@@ -236,7 +238,10 @@ class LighthouseServer:
         if cause := entry.job.gone.get(name):
             raise RejectedError(f"{name} has left permanently: {cause}", "FAILED_PRECONDITION")
         if self._attending >= MAX_ATTENDING:
-            raise RejectedError("too many open Attend streams", "RESOURCE_EXHAUSTED")
+            raise RejectedError(
+                f"the lighthouse already watches its maximum of {MAX_ATTENDING} training processes",
+                "RESOURCE_EXHAUSTED",
+            )
         self._attending += 1
         is_local = bool(self._machine) and request.machine == self._machine
         entry.attending[call] = Attendee(name, request.pid if is_local else 0)
@@ -328,11 +333,16 @@ class LighthouseServer:
         if entry := self.jobs.get(key):
             return entry
         if not _KEY.fullmatch(key):
-            raise RejectedError(f"metadata {messages.JOB}: expected 64 hexadecimal digits")
+            raise RejectedError(
+                f"the gRPC metadata {messages.JOB} is malformed: expected a job key of 64 hexadecimal digits"
+            )
         if len(self.jobs) >= MAX_JOBS:
             idle = next((entry for entry in self.jobs.values() if entry.is_idle()), None)
             if idle is None:
-                raise RejectedError(f"a lighthouse serves at most {MAX_JOBS} jobs", "RESOURCE_EXHAUSTED")
+                raise RejectedError(
+                    f"a lighthouse serves at most {MAX_JOBS} jobs; start another lighthouse for this job",
+                    "RESOURCE_EXHAUSTED",
+                )
             self._evict(idle)
         entry = self.jobs[key] = JobEntry(key, JobState(self.settings.rules, self._opens_at))
         return entry

@@ -74,18 +74,21 @@ def metrics(server: LighthouseServer) -> str:
     def add_per_job(name: str, kind: str, help: str, value: Callable[[JobState], float]) -> None:
         add(f"outlast_lighthouse_{name}", kind, help, [(label, value(job)) for label, job in jobs.items()])
 
-    add_per_job("members", "gauge", "Live members.", lambda job: len(job.last_seen))
-    add_per_job("asking", "gauge", "Members that wait for a quorum.", lambda job: len(job.requests))
-    add_per_job("quorum_members", "gauge", "Members of the last quorum.", lambda job: len(job.previous or ()))
+    add_per_job("members", "gauge", "Replica groups that are alive.", lambda job: len(job.last_seen))
+    add_per_job("asking", "gauge", "Replica groups that are waiting for a quorum.", lambda job: len(job.requests))
+    add_per_job("quorum_members", "gauge", "Replica groups in the last quorum.", lambda job: len(job.previous or ()))
     add_per_job("quorums_total", "counter", "Quorums formed.", lambda job: job.counts.quorums)
     add_per_job("changes_total", "counter", "Quorums whose membership changed.", lambda job: job.counts.changes)
     add_per_job(
-        "departures_total", "counter", "Members that left, fell silent or died.", lambda job: job.counts.departures
+        "departures_total",
+        "counter",
+        "Replica groups that left, stopped sending heartbeats or died.",
+        lambda job: job.counts.departures,
     )
-    text = "Time from the first request to the response, summed over all quorums."
+    text = "Seconds from a quorum's first request until it formed, summed over all quorums."
     add_per_job("quorum_wait_seconds_total", "counter", text, lambda job: round(job.counts.waited_s, 6))
-    add("outlast_lighthouse_connections", "gauge", "Open connections.", [("", len(server.net.connections))])
-    add("outlast_lighthouse_refused_total", "counter", "Calls rejected.", [("", server.refused)])
+    add("Open gRPC connections to the lighthouse.", "gauge", "Open connections.", [("", len(server.net.connections))])
+    add("gRPC calls that the lighthouse rejected.", "counter", "Calls rejected.", [("", server.refused)])
     add("process_cpu_seconds_total", "counter", "CPU time.", [("", round(cpu.ru_utime + cpu.ru_stime, 2))])
     memory = int(pages) * os.sysconf("SC_PAGE_SIZE")
     add("process_resident_memory_bytes", "gauge", "Resident memory.", [("", memory)])

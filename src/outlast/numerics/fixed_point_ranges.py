@@ -17,7 +17,7 @@ Exponents = np.ndarray[Any, np.dtype[np.int16]]
 
 DEFAULT_LIMIT = 10
 NO_PEAK = -(2**14)
-"""The peak of a gradient that is zero or absent. It fits every range."""
+"""The exponent that stands for the largest element of a zero or absent gradient. It fits every fixed-point range."""
 MIN_BITS = 24
 """Bits of a parameter's largest gradient element that are always kept: as many as float32 has."""
 DOUBLE_SLACK = 18
@@ -36,7 +36,7 @@ class OutOfRangeError(Exception):
     """A step's gradients don't fit the fixed-point ranges, and must be accumulated again with the new `limits`."""
 
     def __init__(self, limits: Exponents) -> None:
-        super().__init__("the gradients don't fit the fixed-point range")
+        super().__init__("the step's gradients don't fit the fixed-point range and must be accumulated again")
         self.limits = limits
 
 

@@ -34,12 +34,18 @@ def check_unchanged(modules: Sequence[nn.Module], before: dict[str, int], number
 
 def buffer_change_error(name: str, where: str) -> UserError:
     """Build the error to raise when a parameter or buffer has changed outside the optimizer step."""
-    is_batch_norm = name.endswith(("running_mean", "running_var", "num_batches_tracked"))
-    remedy = (
-        "replace BatchNorm with GroupNorm or LayerNorm, or put it into eval mode for fine-tuning"
-        if is_batch_norm
-        else "change it together with the optimizer step"
-    )
+    if name.endswith(("running_mean", "running_var", "num_batches_tracked")):
+        remedy = "replace BatchNorm with GroupNorm or LayerNorm, or put it into eval mode for fine-tuning"
+    elif name.endswith(("weight_u", "weight_v", "._u", "._v")):
+        remedy = (
+            "keep the spectral_norm layer in eval mode, and after each optimizer step run its power iteration with "
+            "one forward pass in training mode under torch.no_grad()"
+        )
+    else:
+        remedy = (
+            "change it together with the optimizer step, or, if a library's layer changes it only in training mode, "
+            "keep that layer in eval mode"
+        )
     return UserError(
         f"{name} changed during {where}: expected only the update to change the model, because each group computes "
         f"different microbatches; {remedy}"
@@ -69,5 +75,6 @@ def check_repeated(number: int, first: tuple[float, int, int], second: tuple[flo
         what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
         raise UserError(
             f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
-            f"({first[0]!r}, {second[0]!r}): expected a pure function of unit.number and the weights"
+            f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of unit.number and the weights; look "
+            "for a data iterator, a private RNG or a nondeterministic kernel in the microbatch loop"
         )

@@ -85,7 +85,7 @@ IN_FLIGHT = 2
 
 
 _SPARSE = "outlast.sparse"
-"""Key of the side value that maps each parameter's position to the indices of its sparse gradient."""
+"""The key under which a microbatch sends the indices of its sparse gradients, along with its `unit.values`."""
 
 Segment = tuple[int, int, float]
 """A start and an end in the flat sums, and the factor that turns that range into means."""
@@ -160,7 +160,7 @@ class GradientAccumulator:
         self._sizes = [flat_size(p) for p in self.params]
         self.size = sum(self._sizes)
         self.grad = torch.zeros(self.size, dtype=flat_dtype(self.params), device=self.device)
-        """The flat mean gradient from the last `settle`, which `hand_out` assigns to the parameters."""
+        """The flat mean gradient from the last all-reduce (`settle`), which `hand_out` assigns to the parameters."""
         self._flat = torch.zeros(self.size, dtype=self.dtype, device=self.device)
         self._parts = self.split(self._flat)
         self.piece = PIECE_BYTES.get(self.device.type, _ACCELERATOR_PIECE_BYTES) // self.dtype.itemsize
@@ -168,11 +168,11 @@ class GradientAccumulator:
         self.means = [shaped_like(part, p) for part, p in zip(self.split(self.grad), self.params, strict=True)]
         """Views of `grad` in the shape of each parameter."""
         self.ledger = StepCounters.empty(self.all_units, len(self.params))
-        """The step counters of the microbatches that this group has accumulated."""
+        """The losses, token counts and gradient statistics of the microbatches that this group has accumulated."""
         self.settled = self.ledger
-        """The step counters of all groups from the last `settle`."""
+        """The losses, token counts and gradient statistics of all groups, from the last all-reduce (`settle`)."""
         self._device_stats = torch.zeros(2 * self.all_units + len(self.params), dtype=torch.float64, device=self.device)
-        """Losses, non-finite flags and peaks, which stay on the device until `join` to avoid synchronizing with it."""
+        """Losses, non-finite flags and largest gradient magnitudes, kept on the device until `join` to avoid syncs."""
         self._losses, self._flags, self._peaks = self._device_stats.split(
             [self.all_units, self.all_units, len(self.params)]
         )
@@ -183,7 +183,7 @@ class GradientAccumulator:
 
     @property
     def dtype(self) -> torch.dtype:
-        """The dtype of the sums."""
+        """The dtype in which gradients are summed."""
         raise NotImplementedError
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
@@ -321,7 +321,7 @@ class GradientAccumulator:
             p.grad = None
 
     def rescale(self, limits: Exponents) -> bool:
-        """Change the current step's fixed-point limits after an `OutOfRangeError`.
+        """Change the fixed-point ranges in which this step's gradients are summed, because they didn't fit.
 
         Returns:
             Whether the sums were cleared, in which case their microbatches must be recomputed.
@@ -484,7 +484,9 @@ class GradientAccumulator:
     def _check(self, counts: Tensor, where: str) -> None:
         wrong = (counts.cpu() != self._expected_counts).nonzero().flatten()[:5].tolist()
         if wrong:
-            raise IncompleteStepError(f"{where}: microbatches {wrong} aren't in the sum exactly once")
+            raise IncompleteStepError(
+                f"the all-reduce is incomplete: microbatches {wrong} aren't in the sum exactly once ({where})"
+            )
 
     def _finish(self, total: Tensor, start: int, segments: Sequence[Segment]) -> None:
         """Convert a slice of the gradient sums, beginning at element `start`, to means, and write them to `grad`."""
@@ -514,7 +516,7 @@ class ExactAccumulator(GradientAccumulator):
 
     @property
     def dtype(self) -> torch.dtype:
-        """The dtype of the sums."""
+        """The dtype in which gradients are summed."""
         return torch.int64
 
     def _take(self, flats: Flats, factor: float) -> Tensor:
@@ -543,7 +545,7 @@ class FloatAccumulator(GradientAccumulator):
 
     @property
     def dtype(self) -> torch.dtype:
-        """The dtype of the sums."""
+        """The dtype in which gradients are summed."""
         return self.grad.dtype
 
     def _take(self, flats: Flats, factor: float) -> Tensor:

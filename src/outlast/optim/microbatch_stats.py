@@ -15,8 +15,8 @@ from torch import Tensor
 from outlast.numerics.fixed_point_ranges import NO_PEAK, Exponents
 
 COUNT, BAD, LOSS, TOKENS, DATA, LENGTH = range(6)
-"""Columns of a slot: times added, non-finite flag, float64 bits of the summed loss, number of targets, hash of the
-samples, size of the side values in bytes."""
+"""Columns of a microbatch's row: times added, non-finite flag, float64 bits of the summed loss, target count, hash of
+the samples, size of the side values in bytes."""
 ABSENT, SPARSE, DENSE = range(3)
 """Layouts of a parameter's gradient. As in autograd, a step's layout is the maximum over its microbatches."""
 
@@ -60,7 +60,7 @@ class StepCounters:
             return float(self.losses[units].sum()) / max(int(self.slots[units, TOKENS].sum()), 1)
 
     def merge(self, other: "StepCounters") -> None:
-        """Add the microbatches recorded in `other`."""
+        """Add the losses, token counts and gradient statistics of the microbatches in `other` to these counters."""
         self.slots += other.slots
         np.maximum(self.layouts, other.layouts, out=self.layouts)
         np.maximum(self.peaks, other.peaks, out=self.peaks)

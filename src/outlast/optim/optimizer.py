@@ -45,7 +45,8 @@ def build_optimizer(model: nn.Module, config: Optimizer) -> torch.optim.Optimize
         return torch.optim.AdamW([g for g in groups if g["params"]], **common)
     if not matrices:
         raise ConfigError(
-            f'optimizer.name = "Muon", and {type(model).__name__} has no matrix in an nn.ModuleList: use "AdamW"'
+            'optimizer.name = "Muon" applies to the weight matrices of layers in an nn.ModuleList, but '
+            f'{type(model).__name__} has no matrix in an nn.ModuleList: use "AdamW"'
         )
     groups = [g | {"momentum": None} for g in groups if g["params"]]
     muons = {"params": matrices, "momentum": config.momentum, "lr_factor": config.muon_lr_factor}

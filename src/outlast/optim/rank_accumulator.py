@@ -99,7 +99,7 @@ class PerRankAccumulator:
         return self.group.settled
 
     def rescale(self, limits: Exponents) -> bool:
-        """Change the current step's fixed-point limits. See `GradientAccumulator.rescale`."""
+        """Change the fixed-point ranges for summing this step's gradients. See `GradientAccumulator.rescale`."""
         return self.group.rescale(limits)
 
     def drop(self) -> None:
@@ -170,11 +170,11 @@ class ShardedModelAccumulator(PerRankAccumulator):
         super().__init__(make(unsharded), make(params), ranks, on_join)
         self.hand_out, self.means = self.group.hand_out, self.group.means
         self.factor = 1.0
-        """The `factor` of `add`, needed in advance because gradients leave this rank during the backward pass."""
+        """The multiplier for the next backward pass's gradients, needed early because the pass sends them."""
         self.discards = False
         """Whether to discard the received shards, while all ranks compute a microbatch that doesn't count."""
         self.hasher: xxhash.xxh3_64 | None = None
-        """If set, it is updated with this rank's unsharded gradients before they are scattered."""
+        """An optional hash that is updated with this rank's unsharded gradients before they are scattered."""
         self._is_bad = torch.zeros((), dtype=torch.bool, device=ranks.device)
         self._pending: tuple[Tensor, Tensor] | None = None
         scatter = UnreducedScatter(self._weighted, self._receive)
@@ -219,7 +219,8 @@ class ShardedModelAccumulator(PerRankAccumulator):
                 if grad.numel() and grad.untyped_storage().data_ptr() != output.untyped_storage().data_ptr():
                     raise ConfigError(
                         f"{self.ranges.names[i]} is sharded with a reduce_dtype or an offload policy that copies its "
-                        "gradient: expected gradients that are reduced in the parameter's dtype and stay on its device"
+                        "gradient, which isn't supported; call fully_shard without offload_policy, and reduce "
+                        "gradients in the parameter's dtype"
                     )
                 start = int(grad.storage_offset() - output.storage_offset())
                 slices[i] = slice(start, start + grad.numel())
@@ -233,7 +234,7 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self.group.ledger.layouts[list(slices)] = DENSE
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
-        """Return this rank's tasks, padded so that all ranks run the same number of passes."""
+        """Return this rank's microbatches, padded so that all ranks run the same number of backward passes."""
         is_short = self.ranks.rank >= len(indices) % self.ranks.size > 0
         return [*super().rank_tasks(indices), *(Task(index, TaskKind.PADDING) for index in indices[:is_short])]
 
@@ -268,7 +269,7 @@ class ShardedModelAccumulator(PerRankAccumulator):
                 target.add_(part)
 
     def spread(self) -> None:
-        """Do nothing: each rank needs only its own shards."""
+        """Skip the all-gather of the reduced gradient, because each rank needs only its own shards."""
 
     def drop(self) -> None:
         """Discard the gradients of the current microbatch."""

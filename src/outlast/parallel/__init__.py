@@ -28,7 +28,7 @@ from outlast.utils.rank_env import RankEnv
 
 T = TypeVar("T")
 _SHORT_BYTES = 248
-"""Values up to this size are sent together with their length, in one collective. Most values in a step fit."""
+"""The size in bytes up to which a value is sent in the same collective as its length. Most values in a step fit."""
 
 
 class RankZeroFailedError(Exception):
@@ -60,7 +60,10 @@ class Ranks:
             return
         if dist.is_initialized():
             if dist.get_world_size() != self.size:
-                raise ConfigError(f"torch's process group has {dist.get_world_size()} ranks: expected {self.size}")
+                raise ConfigError(
+                    f"torch's process group has {dist.get_world_size()} ranks: expected {self.size}, the size of this "
+                    "replica group; call init_process_group() without overriding rank or world_size"
+                )
             self.group = self.apart().group
             return
         backend = "cpu:gloo,cuda:nccl" if self.device.type == "cuda" else "gloo"

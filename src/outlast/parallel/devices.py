@@ -110,8 +110,8 @@ def check_nccl(process_group: str, device: torch.device) -> None:
     """
     if process_group == "nccl" and device.type != "cuda":
         raise ConfigError(
-            f'fault_tolerance.process_group = "nccl", and the model is on the {device.type.upper()}: expected a GPU '
-            'for each group; use "gloo"'
+            f'fault_tolerance.process_group = "nccl", but the model is on the {device.type.upper()}: expected a GPU '
+            'for each group; move the model to a GPU, or use "gloo"'
         )
 
 

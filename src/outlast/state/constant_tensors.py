@@ -1,4 +1,4 @@
-"""Presumably constant tensors, which checkpoints omit: frozen parameters, non-persistent buffers.
+"""Frozen parameters and non-persistent buffers, which checkpoints omit for as long as they don't change.
 
 A tensor whose content differs from its initial content is stored after all. That depends only on the content, so all
 groups agree on it, whenever they check and however often they were restarted.

@@ -27,8 +27,8 @@ from outlast.state.tensor_inventory import buffers, set_modes, submodules
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")
 _UNREPEATABLE = (
-    "which this process can't repeat: expected modules that are built before outlast.run, frozen if need be; resume "
-    "from a step before the change with load_step"
+    "which this process can't repeat; create all modules before outlast.run (frozen, if they are needed only later), "
+    "or use load_step to resume from a step before the change"
 )
 
 
@@ -120,8 +120,9 @@ class _Restore:
         changed = objects.constants.changed_parameters(capture.constant_parameters, objects.ranks)
         if stale := [name for name in changed if name not in self._registered and not self._is_migrated]:
             raise StorageError(
-                f"the frozen parameter {stale[0]} has its initial values in {self._stored.source}, but this process "
-                "has changed it: start the process again"
+                f"this process has modified the frozen parameter {stale[0]}, and {self._stored.source} can't reset "
+                "it, because unmodified frozen parameters aren't stored; restart the process to get the initial "
+                "values back"
             )
         return capture
 
@@ -256,7 +257,10 @@ class _Restore:
             state = unflatten(self._plain[key], tensors, objects.references)
             if groups := self._layout["groups"].get(key):
                 if missing := [name for name in self._optimized[key] if name not in parameters]:
-                    raise UserError(f"{display_name(key)} trained {missing[0]}, but this process has no such parameter")
+                    raise UserError(
+                        f"in the stored state, {display_name(key)} trained {missing[0]}, but this process has no such "
+                        "parameter; create the parameter before outlast.run"
+                    )
                 set_groups(o, [[parameters[name] for name in group] for group in groups], state)
             if isinstance(o, nn.Module) and isinstance(state, dict):
                 loaded, state = state, o.state_dict()  # keeps `_metadata`, which has the submodules' versions
@@ -293,8 +297,9 @@ class _Restore:
         with self._on_all_ranks():
             for o, path in errors[:1]:
                 raise UserError(
-                    f"after {object_label(o)}.load_state_dict(), state_dict() has another {path} than was stored: "
-                    "expected that it restores all of its state; if this is intended, set `verified = False` on it"
+                    f"after {object_label(o)}.load_state_dict(), state_dict() returns a different {path} than was "
+                    "stored; make load_state_dict() restore all state, or set `verified = False` on the object if "
+                    "the difference is intended"
                 )
         return capture
 

@@ -101,7 +101,10 @@ def _infer_layout(objects: StatefulObjects, stored: StoredState, outer: Mapping[
     registered = {name: node for name, node in nodes.items() if name in known}
     for name in registered.keys() & specs.keys() & set(capture.parameter_names):
         if [*live[name].shape] != specs[name]["shape"]:
-            raise DataError(f"{stored.source}: {name} has shape {specs[name]['shape']}, not {[*live[name].shape]}")
+            raise DataError(
+                f"{stored.source}: {name} has shape {specs[name]['shape']}, not {[*live[name].shape]} as in this "
+                "model; resume with the model that wrote the checkpoint"
+            )
     used = {aliases.get(name, name) for name in needed | registered.keys()}
     return {
         **capture.structure,

@@ -13,7 +13,7 @@ class ModuleAttributes:
 
     _outlast_label = "ModuleAttributes"
     compared = False
-    """A forward pass may record a value from the last microbatch that this group computed."""
+    """Not compared between replica groups, because a forward pass may set an attribute from its own microbatch."""
 
     def __init__(self, objects: Sequence[object]) -> None:
         self._initial = {

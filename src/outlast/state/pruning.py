@@ -1,4 +1,4 @@
-"""Repeating `torch.nn.utils.prune` in a process that loads a state, because it renames parameters and adds a hook."""
+"""Restoring `torch.nn.utils.prune` when a state is loaded: pruning renames parameters and adds a hook."""
 
 from collections.abc import Collection, Mapping, Sequence
 

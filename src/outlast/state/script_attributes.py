@@ -15,11 +15,11 @@ from torch.optim import Optimizer
 from outlast.numerics.tensor_hash import tensor_bytes
 
 MAX_VALUES = 1000
-"""The most values in one attribute. Attributes are compared in every step, so this bounds the cost."""
+"""The maximum number of elements in a tracked attribute. It bounds the cost of comparing attributes in every step."""
 MAX_BYTES = 64 << 20
-"""The largest tensor that is stored."""
+"""The size in bytes of the largest tensor attribute that is stored in checkpoints."""
 MAX_COUNTER_BYTES = 1 << 20
-"""The largest tensor that is copied to undo the effects of a repeated microbatch."""
+"""The size in bytes of the largest tensor attribute that is copied to undo the effects of a recomputed microbatch."""
 
 _BUILTIN = frozenset(vars(nn.Module()))
 _OPTIMIZER_BUILTIN = frozenset({"state", "param_groups", "defaults", "step", "_opt_called"})
@@ -37,43 +37,43 @@ class _Snapshot:
 
     Attributes:
         value: The live object.
-        marks: A signature that is equal for two snapshots if nothing has changed between them.
+        signature: A signature that is equal for two snapshots if nothing has changed between them.
         parts: All objects that the value contains, referenced so that their ids aren't reused.
         is_storable: Whether the value consists of plain values and tensors without an autograd graph.
     """
 
     value: Any
-    marks: list[Any]
+    signature: list[Any]
     parts: list[Any]
     is_storable: bool
 
     @classmethod
     def of(cls, value: Any) -> "_Snapshot":
-        marks, parts, is_storable = list[Any](), [value], True
+        signature, parts, is_storable = list[Any](), [value], True
         for part in parts:
             if isinstance(part, _SCALARS):
-                marks.append(repr(part))
+                signature.append(repr(part))
             elif type(part) in _CONTAINERS and len(parts) + len(part) <= MAX_VALUES:
-                marks.append((type(part), len(part)))
+                signature.append((type(part), len(part)))
                 parts += [*part, *part.values()] if isinstance(part, dict) else part
             elif type(part) is Tensor and not (part.requires_grad or part.is_inference() or part.is_meta):
                 is_dense = part.layout == torch.strided and not (part.is_quantized or part.is_nested)
                 is_small = is_dense and part.is_cpu and 0 < part.numel() <= MAX_VALUES  # `.data` bypasses the version
-                marks.append((id(part), part._version, is_small and bytes(tensor_bytes(part.resolve_conj()))))
+                signature.append((id(part), part._version, is_small and bytes(tensor_bytes(part.resolve_conj()))))
                 is_storable &= is_dense and part.nbytes <= MAX_BYTES
             elif type(part) is torch.Generator and part is value:
-                marks.append(bytes(tensor_bytes(part.get_state())))
+                signature.append(bytes(tensor_bytes(part.get_state())))
             elif type(part) is np.ndarray and part.size <= MAX_VALUES and part.dtype.kind in "biuf":
-                marks.append(part.tobytes())
+                signature.append(part.tobytes())
             else:
-                marks.append(id(part))
+                signature.append(id(part))
                 is_storable &= part is _MISSING
-        return cls(value, marks, parts, is_storable)
+        return cls(value, signature, parts, is_storable)
 
     def differs(self, value: Any) -> bool:
         if value is self.value and isinstance(value, _SCALARS):
             return False
-        return _Snapshot.of(value).marks != self.marks
+        return _Snapshot.of(value).signature != self.signature
 
 
 _ABSENT = _Snapshot.of(_MISSING)
@@ -91,9 +91,9 @@ class ScriptAttributes:
 
     _outlast_label = "ScriptAttributes"
     compared = False
-    """The leader may evaluate alone, and fill a cache."""
+    """Not compared between replica groups, because the leader may fill a cache when it evaluates alone."""
     followed = False
-    """A group that replays an update makes the changes itself."""
+    """Not sent to a group that replays an optimizer step, because its script makes the same changes."""
 
     def __init__(self, owners: Callable[[], Mapping[str, Any]], warn: Callable[[str], None]) -> None:
         self._list_owners, self._warn = owners, warn
@@ -135,16 +135,17 @@ class ScriptAttributes:
         """
         self._owners = self._list_owners()
         changed = {key: v for key, v in self._changed(self._initial).items() if key[0] in self._initial_owners}
-        lost = {key for key, value in changed.items() if not self._is_storable(key, value)}
-        for prefix, name in sorted(lost):
+        unstorable = {key for key, value in changed.items() if not self._is_storable(key, value)}
+        for prefix, name in sorted(unstorable):
             value = changed[prefix, name]
             if callable(value) or not (name[0] == "_" or isinstance(value, Tensor)):  # the others are caches
                 self._warn(
-                    f"warning: {prefix}.{name} has changed and can't be stored, so a resume resets the plain "
-                    "attributes of that object: if training depends on them, use buffers or get_extra_state"
+                    f"warning: {prefix}.{name} has changed and can't be stored in a checkpoint, so a resume resets "
+                    f"all plain Python attributes of {prefix}; if training depends on them, use register_buffer() or "
+                    "get_extra_state()"
                 )
                 break
-        skipped = {prefix for prefix, _ in lost}
+        skipped = {prefix for prefix, _ in unstorable}
         return {
             f"{key[0]}.{key[1]}": {
                 "value": _copied(value, clones=False),
@@ -194,7 +195,7 @@ class ForwardCounters:
             for prefix, module in modules.items()
             for name in sorted({*vars(module), *module._non_persistent_buffers_set} - _BUILTIN)
         ]
-        """All candidates, until `narrow` is called."""
+        """The counters' module and attribute names. Until `narrow` is called, every attribute is a candidate."""
 
     def values(self) -> dict[Key, Any]:
         """Return a copy of each counter's current value, for a later `restore`."""

@@ -1,4 +1,4 @@
-"""Tracking of what a custom loop changes outside its objects' `state_dict()`. The integrations have their own."""
+"""Tracking of the changes that a custom training loop makes to its objects and that their `state_dict()` misses."""
 
 from argparse import Namespace
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -86,8 +86,8 @@ class ScriptChanges:
             self._attributes.add_counter(key)
         for prefix, name in counters.keys[:1]:
             self._warn(
-                f"warning: {prefix}.{name} changes with every forward pass, so each group has its own value: if "
-                "training depends on it, derive it from unit.number or collect it through unit.values"
+                f"warning: {prefix}.{name} changes with every forward pass, so its value differs between replica "
+                "groups; if training depends on it, derive it from unit.number or collect it through unit.values"
             )
 
     @contextmanager

@@ -67,7 +67,7 @@ class StatefulObjects:
         self.ranks = Ranks()
         """The ranks of this replica group. `CustomLoop` sets them."""
         self.named = {object_key(i, o): o for i, o in enumerate(self.others)}
-        """Each object but the model, by its key: position and class."""
+        """All stateful objects except the model, by checkpoint key (argument position and class, as in `0.AdamW`)."""
         self.named_optimizers = {key: o for key, o in self.named.items() if isinstance(o, torch.optim.Optimizer)}
         self.optimizers = list(self.named_optimizers.values())
         self.named_modules = {"model": self.model} | {k: o for k, o in self.named.items() if isinstance(o, nn.Module)}
@@ -83,7 +83,7 @@ class StatefulObjects:
         self.initial_slots = {
             prefix: {*m._parameters, *m._buffers} for prefix, m in submodules(self.named_modules).items()
         }
-        """Submodule -> the names that it had registered initially."""
+        """Maps each submodule to the names of the parameters and buffers that it had when the run started."""
         self._averages = tuple(f"{key}." for key, o in self.named.items() if isinstance(o, AveragedModel))
         self._frozen_names = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
         self.trained_names = set[str]()
@@ -95,7 +95,7 @@ class StatefulObjects:
         self.constants = ConstantTensors(constants)
         dense = {name: t for name, t in constants.items() if t.layout == torch.strided}
         self.initial_storages = {name: memory_of(t)[0] for name, t in (dense | initial.tensors).items()}
-        """Name -> initial storage. A tensor that still has it is updated in place, and the script may reference it."""
+        """Each tensor's initial storage, by name. The script may hold references to it, so it is loaded in place."""
         self._watches_buffers = bool(initial.constant_buffers)
 
     def _check_objects(self) -> None:
@@ -104,7 +104,8 @@ class StatefulObjects:
         for o in self.others:
             if not (hasattr(o, "state_dict") and hasattr(o, "load_state_dict")):
                 raise UserError(
-                    f"outlast.run: {_class_name(o)} has no state_dict() and load_state_dict(): it can't be saved"
+                    f"outlast.run: {_class_name(o)} has no state_dict() and load_state_dict(), so it can't be saved; "
+                    "define both methods, or put plain values in run.state"
                 )
         self._check_schedulers()
         for prefix, module in submodules(self.named_modules).items():
@@ -125,8 +126,8 @@ class StatefulObjects:
         for optimizer in self.optimizers:
             if getattr(optimizer.step, "_wrapped_by_lr_sched", False) and id(optimizer) not in scheduled:
                 raise UserError(
-                    f"outlast.run: {_class_name(optimizer)} has a scheduler that wasn't given: pass it after the "
-                    "optimizer, or a restarted group would have a different learning rate"
+                    f"outlast.run: {_class_name(optimizer)} has a scheduler that wasn't given to outlast.run; pass "
+                    "the scheduler after the optimizer, or a restarted group would have a different learning rate"
                 )
 
     # Parameters ------------------------------------------------------------------------------------
@@ -226,7 +227,7 @@ class StatefulObjects:
         )
 
     def plain(self) -> dict[str, Any]:
-        """Return the encoded `state_dict()` of each object but the model, by the object's key."""
+        """Return the JSON-encoded `state_dict()` of every object except the model, by checkpoint key."""
         return {key: flatten(o.state_dict(), key, {}, self.references) for key, o in self.named.items()}
 
     def compared(self, plain: Mapping[str, Any]) -> dict[str, Any]:

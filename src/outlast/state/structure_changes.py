@@ -19,7 +19,7 @@ from outlast.errors import UserError
 from outlast.state.unregistered_optimizers import holds_reference
 
 STRUCTURE = "structure"
-"""The entry of `allow_change` that permits resuming without the changes."""
+"""The entry of `allow_change` that permits resuming without the layers, hooks or schedulers that a run had added."""
 
 _MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _TENSOR_HOOKS = ("_backward_hooks", "_post_accumulate_grad_hooks")
@@ -59,9 +59,9 @@ class StructureChanges:
 
     _outlast_label = "StructureChanges"
     compared = False
-    """The leader may have hooks for logging."""
+    """Not compared between replica groups, because only the leader may have hooks for logging."""
     followed = False
-    """A group that replays an update makes the changes itself."""
+    """Not sent to a group that replays an optimizer step, because its script makes the same changes."""
 
     def __init__(
         self,
@@ -141,23 +141,25 @@ class StructureChanges:
         changes, loaded, self._loaded = self._changes(), self._loaded or [], None
         if not self._is_allowed and (missing := [change for change in loaded if change not in changes]):
             raise UserError(
-                f"before the loaded state was stored, {missing[0]}, which no checkpoint can hold: expected that the "
-                "script does this before outlast.run (schedulers: SequentialLR) or repeats it above the microbatch "
-                f"loop; resume from an earlier step with load_step, or drop it with allow_change=[{STRUCTURE!r}]"
+                f"the state being loaded was saved after {missing[0]}, a change that no checkpoint can hold and this "
+                "process hasn't made; make the change before outlast.run (for schedulers, use SequentialLR) or "
+                "repeat it above the microbatch loop, resume from an earlier step with load_step, or continue "
+                f"without the change with allow_change=[{STRUCTURE!r}]"
             )
         stale, self._stale = [change for change in self._stale if change in changes], []
         if stale and not self._is_allowed:
             raise UserError(
-                f"in this process {stale[0]}, which the state that it then loaded no longer has: expected that the "
-                "script derives such changes from the step, above the microbatch loop, or makes them before outlast.run"
+                f"in this process {stale[0]}, but the state that was loaded afterwards doesn't have that change; make "
+                "such changes before outlast.run, or derive them from the step number above the microbatch loop"
             )
         earlier = {change.partition(" (")[0] for change in self._previous}
         lasting = [subject for change in changes if (subject := change.partition(" (")[0]) in earlier]
         if lasting and not self._has_warned:
             self._has_warned = True
             self._warn(
-                f"warning: {lasting[0]} during the run, which no checkpoint can hold. A resume or heal is rejected "
-                "unless the script repeats it above the microbatch loop; preferably do it before outlast.run"
+                f"warning: {lasting[0]} during the run, a change that no checkpoint can hold. Resuming or recovering "
+                "from a peer will fail unless the script repeats the change above the microbatch loop; preferably "
+                "make it before outlast.run"
             )
         self._previous = changes
         self._num_steps += 1

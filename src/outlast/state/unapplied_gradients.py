@@ -28,7 +28,7 @@ class UnappliedGradients:
     def __init__(self, watches_top: bool) -> None:
         self._watches_top = watches_top
         self._applied: list[str] = []
-        """Parameters whose gradient the last step has applied and not cleared."""
+        """The parameters whose gradient the last optimizer step used, and that weren't zeroed afterwards."""
         self._placeholders: list[tuple[Tensor, Tensor, int]] = []
         self._has_cleared = self._has_warned = False
         self._grads: dict[str, Tensor] = {}
@@ -38,7 +38,10 @@ class UnappliedGradients:
         self._markers: list[tuple[str, Tensor, Tensor]] = []
 
     def state_dict(self) -> dict[str, Tensor | bool | None]:
-        """Return the carried-over gradients by parameter name. None means zeros; True means applied but not cleared."""
+        """Return the gradients kept for the next step, by parameter name.
+
+        The value None stands for zeros, and True for a gradient that the optimizer used and the script didn't clear.
+        """
         return {**self._grads, **dict.fromkeys(self._zeroed), **dict.fromkeys(self._applied, True)}
 
     def load_state_dict(self, grads: Mapping[str, Tensor | bool | None]) -> None:
@@ -81,12 +84,12 @@ class UnappliedGradients:
             p.grad = None
         is_untouched = bool(untouched) and len(untouched) == len(placeholders)
         self._has_cleared |= bool(placeholders) and not is_untouched
-        warns = is_untouched and self._has_cleared and not self._has_warned
-        self._has_warned |= warns
-        return warns
+        should_warn = is_untouched and self._has_cleared and not self._has_warned
+        self._has_warned |= should_warn
+        return should_warn
 
     def mark(self, params: Mapping[str, Tensor]) -> None:
-        """Put a marker in `p.grad` of each carried-over gradient, to detect whether a microbatch calls `zero_grad`."""
+        """Put a marker tensor in `p.grad` of parameters with a kept gradient, to detect a microbatch's `zero_grad`."""
         self._markers = [
             (name, p, torch.zeros_like(grad, device=p.device))
             for name, grad in self._grads.items()

@@ -1,4 +1,4 @@
-"""Transfer of objects with `compared = False` from the group that made an update to a group that replays it."""
+"""Sending state that may differ between replica groups (`compared = False`) to a group that replays a missed step."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,7 +13,7 @@ from outlast.state.export_restore import load_object
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
 
 MAX_BYTES = 1024
-"""Larger tensors aren't sent with each update, so the replaying group keeps its own."""
+"""The size limit for a tensor that is sent with each step. The receiving group keeps its own copy of larger ones."""
 
 
 def export_uncompared(objects: StatefulObjects, capture: CapturedState) -> dict[str, Any]:
@@ -38,7 +38,7 @@ def export_uncompared(objects: StatefulObjects, capture: CapturedState) -> dict[
 
 
 def load_uncompared(objects: StatefulObjects, capture: CapturedState, exported: Mapping[str, Any]) -> bool:
-    """Load a peer's result of `export_uncompared` into this group's objects, and return whether it differed."""
+    """Load a peer's state of the objects that groups don't compare, and return whether anything changed."""
     if not objects.ranks.any(exported != export_uncompared(objects, capture)):
         return False
     tensors: dict[str, Tensor] = dict(capture.tensors)

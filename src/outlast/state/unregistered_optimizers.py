@@ -9,7 +9,7 @@ from outlast.errors import UserError
 from outlast.state.stateful_objects import StatefulObjects
 
 _DEPTH = 4
-"""Levels of attributes and containers in which a stateful object may hold an optimizer."""
+"""How many levels of attributes and containers are searched for an optimizer inside a stateful object."""
 
 
 class UnregisteredOptimizerCheck:
@@ -35,8 +35,8 @@ class UnregisteredOptimizerCheck:
             elif optimizer in self._suspects:
                 raise UserError(
                     f"{type(optimizer).__name__} updates the model but was not passed to outlast.run, so a resume "
-                    "would lose its state: create every optimizer before the run and pass it, also one that is used "
-                    "only later"
+                    "would lose its state: create every optimizer before the run and pass it to outlast.run, even if "
+                    "it is used only later"
                 )
             else:
                 self._suspects.add(optimizer)

@@ -67,7 +67,7 @@ def encode_prompt(corpus: Corpus, prompt: str) -> list[int]:
     try:
         ids = corpus.begin(prompt)
     except UnicodeEncodeError:
-        raise UserError("the prompt isn't UTF-8 text") from None
+        raise UserError("the prompt isn't UTF-8 text; check the encoding of your terminal or config file") from None
     if not ids:
         raise UserError("the prompt is empty; pass some text to continue")
     return ids

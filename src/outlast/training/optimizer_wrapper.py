@@ -1,4 +1,4 @@
-"""Wrappers that step a `Trainer`'s optimizer and expose its state for digests, checkpoints and heals.
+"""Wrappers that step a `Trainer`'s optimizer and expose its state for hashing, checkpoints and recovery from peers.
 
 A parameter's optimizer state is stored as `optimizer.PARAMETER.KEY`. The built-in optimizers have all of these tensors
 from the start, and no other state. A custom optimizer creates its state when it would in plain PyTorch, so its
@@ -80,8 +80,9 @@ class TrainerOptimizer:
             if p.grad is not None:
                 name = next((name for name, q in self._model.named_parameters() if q is p), "an optimizer's parameter")
                 raise UserError(
-                    f"{name} has a gradient, but wasn't a trainable parameter of the model when the trainer was built: "
-                    "return it from build_model() with requires_grad=True, and freeze or unfreeze it by step in loss()"
+                    f"{name} has a gradient, but wasn't a trainable parameter of the model when the trainer was "
+                    "built: create it in build_model() with requires_grad=True, and freeze or unfreeze it in loss(), "
+                    "depending on the step"
                 )
 
 
@@ -258,8 +259,9 @@ class CustomOptimizer(TrainerOptimizer):
         paths = [*differences(node, loaded, self._label, lambda a, b: hashes[a] == content_hash(optimizer_tensors[b]))]
         if path := self._ranks.error(paths[0] if paths and getattr(self.optimizer, "verified", True) else ""):
             raise DataError(
-                f"after {self._label}.load_state_dict(), state_dict() has another {path} than was stored: expected "
-                "that it restores all of its state; if this is intended, set `verified = False` on the optimizer"
+                f"after {self._label}.load_state_dict(), state_dict() returns a different {path} than was stored; "
+                "make load_state_dict() restore all state, or set `verified = False` on the optimizer if the "
+                "difference is intended"
             )
 
 

@@ -54,7 +54,7 @@ class Profiler:
         try:
             self._directory.mkdir(exist_ok=True)
             self._profile.export_chrome_trace(str(file))
-            logger.info(f"profile: {file}; open it in https://ui.perfetto.dev")
+            logger.info(f"wrote the profile {file}; open it in https://ui.perfetto.dev")
         except (OSError, RuntimeError) as e:
-            logger.warning(f"profile: {file} can't be written: {e}")
+            logger.warning(f"the profile {file} can't be written: {e}")
         self._profile, self._is_pending = None, False

@@ -1,4 +1,4 @@
-"""The released members of `Trainer` that the training loop itself doesn't need to show.
+"""Public methods and attributes of `Trainer` that are kept for existing subclasses, outside the main training loop.
 
 Subclasses may call or override any of them. Each one forwards to the engine or the evaluator, and `TrainerEngine`
 routes the engine's own calls back through them, so that an override takes effect everywhere.
@@ -207,7 +207,7 @@ class ReleasedTrainerApi:
 
     @property
     def current(self) -> Any:
-        """The plan of the current step, or None."""
+        """The description of the step in progress, which lists this group's microbatches, or None between steps."""
         plan = self._outlast_engine.plan
         return plan and _OldNames(plan, _PLAN_NAMES)
 
@@ -229,11 +229,11 @@ class ReleasedTrainerApi:
 
     @property
     def has_to_end(self) -> bool:
-        """Whether a requested stop leaves no more time for the current step."""
+        """Whether a stop was requested and its deadline is so close that the current step must be abandoned."""
         return self._outlast_engine.stop.must_abandon_step()
 
     def reached(self, every: int) -> bool:
-        """Return whether the last commit took the step counter to or past a multiple of `every`."""
+        """Return whether the last completed step or round took the step counter to or past a multiple of `every`."""
         return self._outlast_engine.reached_multiple(every)
 
     def is_done(self) -> bool:
@@ -292,7 +292,7 @@ class ReleasedTrainerApi:
         self._outlast_engine.advance()
 
     def come_to(self, step: int, values: dict[str, float], totals: Totals, seconds: float) -> None:
-        """Advance to the step that a semi-synchronous round has reached, and report the round."""
+        """Set the step counter after a round of semi-synchronous training (DiLoCo, LocalSGD), and log its metrics."""
         Engine.commit_round(self._outlast_engine, step, values, totals, seconds)
 
     # Validation ------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Forward and backward passes of a `Trainer` that leave no trace in training: warm-up, numerics probe and recheck."""
+"""Passes of a `Trainer` whose gradients are discarded: for warm-up, kernel comparison and corruption checks."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -40,7 +40,7 @@ def probe(trainer: AnyTrainer, engine: Engine) -> str:
     """Return a test gradient's hash, which groups compare to verify that their kernels give identical results.
 
     GPUs and compilers choose kernels by tensor sizes, which the generic numerics probe doesn't cover. The result is
-    empty if neither is used, or if groups needn't compute the same bits.
+    empty if neither is used, or if groups needn't be bitwise identical.
     """
     chooses_kernels = engine.ranks.device.type != "cpu" or engine.config.compile.enable
     return probe_gradients(trainer) if chooses_kernels and engine.sync.is_synchronous else ""

@@ -90,7 +90,10 @@ class CrossGroupTransport:
         try:  # otherwise the store's client would wait twice its timeout for a dead host
             socket.create_connection(address, self._times.connect).close()
         except OSError as e:
-            raise TransportError(f"can't reach the first of {size} groups: {e.strerror or e}", unanswered=1) from None
+            raise TransportError(
+                f"can't reach the first of {size} groups, which hosts the rendezvous store: {e.strerror or e}",
+                unanswered=1,
+            ) from None
         before = open_sockets()
 
         def new_sockets(others: set[int]) -> dict[int, str]:

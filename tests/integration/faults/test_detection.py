@@ -45,7 +45,7 @@ def cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("S", 0.0, 10.0, "healing", "silent", "healing"),
         ("S", 0.1, 10.0, "", "silent", LATE),
         ("S", 0.1, 10.0, "healing", "silent", LATE),
-        ("S", 10.1, 10.0, "", "kill", "no progress for 10 s more than expected: stuck"),
+        ("S", 10.1, 10.0, "", "kill", "the training process is stuck: it made no progress for 10 s more than expected"),
         ("S", 1e9, math.inf, "", "silent", LATE),
         ("T", 0.0, 10.0, "", "silent", STOPPED),
         ("t", 1e9, 10.0, "", "silent", STOPPED),  # a debugger may hold it indefinitely
@@ -235,7 +235,9 @@ def test_a_hung_group_is_restarted_and_a_slow_one_is_waited_for(tmp_path: Path) 
 
     (died,) = (e for e in events if e["kind"] == "died" and e["code"])
     assert (died["group"], died["code"]) == (1, -signal.SIGKILL)
-    assert re.search(r"\[g1\] outlast: a microbatch has run for .* took over its work: killed as hung", run.output())
+    assert re.search(
+        r"\[g1\] outlast: a microbatch has run for .* took over its work, so .* killed as hung", run.output()
+    )
     causes = {e["cause"] for e in events if e["kind"] == "retry" and e["step"] == 9 and e["group"] != 1}
     assert f"g1: {LATE}" in causes
     alone = [e for e in commits if groups_of(e) == {0, 2}]

@@ -58,7 +58,7 @@ def test_the_lighthouse_reports_missing_members_with_hosts_and_times() -> None:
     assert job.wait_reason("g0:a", 3.0) == "", "it has no pending request"
     job.add_request(PendingRequest(messages.QuorumMember(replica_id="g0:a"), False, lambda _: None, 3.0))
     assert job.wait_reason("g0:a", 4.0) == (
-        "1 ready, but 2 required (min_replicas); g3 isn't ready; g1 (10.0.0.2) has been away for 4 s: "
+        "too few groups: 1 ready, but 2 required (min_replicas); g3 isn't ready; g1 (10.0.0.2) has been away for 4 s: "
         "killed by SIGKILL; g2 (10.0.0.3) has been away for 4 s: healing"
     )
     job.heartbeat("g1:restarted", 4.0, "10.0.0.2")

@@ -163,7 +163,7 @@ VIOLATIONS: dict[str, tuple[Callable[[list[Event]], Any], str, str]] = {
     "invalid ranges": (
         lambda e: change(e, "plan", {"held": "0-999999999"}, group=1),
         "the plan event of g1:life2 at step 1 has held = '0-999999999'; "
-        'expected ranges of microbatches, like "0-3,7"',
+        'expected ranges of microbatch indices, like "0-3,7"',
         "",
     ),
     "newer format version": (

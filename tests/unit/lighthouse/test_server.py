@@ -112,7 +112,7 @@ class Members:
         """Return a request that is known to be pending at the lighthouse, because it replaced an earlier one."""
         calls = [self.ask(name), self.ask(name)]
         replaced = next(as_completed(calls))
-        assert "has sent a newer request" in str(replaced.exception())
+        assert "replaced it with a newer request" in str(replaced.exception())
         return next(call for call in calls if call is not replaced)
 
     def silence(self, name: str) -> None:
@@ -424,7 +424,7 @@ def test_an_oversized_request_is_rejected_before_it_is_complete(server: Server) 
     with socket.create_connection((host, int(port)), 30) as s:
         s.sendall(HELLO + request(messages.QUORUM, b"", end=0) + frame(DATA, 0, 1, bytes(16384)) * 257)
         received = b""
-        while b"a request of more than 4 MiB" not in received:
+        while b"exceeds the lighthouse's limit of 4 MiB" not in received:
             received += s.recv(4096)
 
 
@@ -447,7 +447,7 @@ def test_the_status_shows_missing_members_and_no_job_key(server: Server, job: Ma
     answer = peers.ask("a")
     eventually(lambda: "missing: b" in page(server, "/"))
     (shown,) = [j for j in json.loads(page(server, "/"))["jobs"].values() if j["gone"] == {"z": "killed"}]
-    assert shown["decision"] == "1 ready of 2 alive, but a majority is required; missing: b"
+    assert shown["decision"] == "1 of 2 live groups are ready, but a majority is required; missing: b"
     assert shown["last_quorum"] == {"id": quorum.quorum_id, "members": ["a", "b"]}
     assert shown["members"]["a"]["asks_since"] and not shown["members"]["b"]["asks_since"]
     assert job_key("shown") not in page(server, "/") + page(server, "/metrics")
@@ -516,7 +516,9 @@ def test_missing_lock_support_is_not_mistaken_for_another_lighthouse(
 
 def test_torchfts_default_address_also_accepts_ipv4(tmp_path: Path, job: Make) -> None:
     server = Server(tmp_path, bind="[::]:0")
-    assert any("without TLS, anyone who can read this network can join any job" in line for line in server.output)
+    assert any(
+        "without TLS, anyone who can read this network's traffic can join any job" in line for line in server.output
+    )
     peers, lost = (job("any", server.url.replace("[::]", "127.0.0.1")) for _ in range(2))
     peers.meet("a", "b")
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -577,7 +579,7 @@ def test_launch_uses_an_existing_lighthouse(server: Server) -> None:
     port = torchft_side.address().rpartition(":")[2]
     for url in (server.url, f"http://127.0.0.1:{port}"):
         assert not choose_address(url).is_managed
-    with pytest.raises(ConfigError, match="it doesn't use TLS; use http://"):
+    with pytest.raises(ConfigError, match="the server doesn't use TLS; use http://"):
         choose_address(server.url.replace("http", "https"))
     torchft_side.shutdown()
     eventually(lambda: socket.socket().connect_ex(("127.0.0.1", int(port))) != 0)  # it closes with a delay

@@ -154,7 +154,7 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
         threading.Thread(target=impostor.serve_forever, args=(0.05,), daemon=True).start()
         try:
             for manifest in (genuine.manifest, trap, b"", b"{}"):  # noqa: B007
-                with pytest.raises(TransferError, match="it doesn't know the job's token"):
+                with pytest.raises(TransferError, match="the peer doesn't know the job's token"):
                     fetch_from(f"127.0.0.1:{impostor.server_port}")
         finally:
             impostor.shutdown()
@@ -163,7 +163,7 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
         # A donor that knows the token, but whose chunk doesn't match its manifest.
         for at in (0, CHUNK, len(genuine.body) - len(trap)):
             server.payloads[NAME] = corrupted(genuine, at, trap)
-            with pytest.raises(TransferError, match=f"chunk {at // CHUNK} doesn't match its manifest"):
+            with pytest.raises(TransferError, match=f"chunk {at // CHUNK} of the peer's state is corrupt"):
                 fetch_from(server.address)
         server.payloads[NAME] = corrupted(genuine, len(genuine.body) - 1, bytes([genuine.body[-1] ^ 1]))  # one bit
         with pytest.raises(TransferError, match="chunk 3 doesn't match"):

@@ -438,7 +438,7 @@ def test_an_object_that_does_not_restore_its_state_is_reported(tmp_path: Path, v
     loop = make_loop(tmp_path, model, [torch.optim.SGD(model.parameters(), 0.1), forgetful])
     snapshot = loop.state.snapshot()
     forgetful.values["total"] = value + 1
-    with pytest.raises(DataError, match=r"state_dict\(\) has another Forgetful\.total than was stored"):
+    with pytest.raises(DataError, match=r"state_dict\(\) returns a different Forgetful\.total than was stored"):
         loop.state.restore(snapshot)
     forgetful.verified = False
     loop.state.restore(snapshot)

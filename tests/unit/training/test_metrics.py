@@ -65,7 +65,7 @@ def test_backends_receive_metrics_and_cannot_affect_training(tmp_path: Path, cap
     assert all(k["memory_gb"] > 0.05 and 0 <= k["time/data"] < 1 for k in recorded)
 
     output = capsys.readouterr()
-    assert output.err == "outlast: Broken was disabled: OSError: the network is down\n"
+    assert output.err == "outlast: the metric logger Broken was disabled: OSError: the network is down\n"
     assert "tokens/s  MFU " in output.out
 
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

@@ -1,4 +1,4 @@
-"""Parallel download of a payload from the memory of several donors. `server.py` is the other side.
+"""Parallel download of training state (a *payload*) from the memory of several peers (*donors*). See `server.py`.
 
 Each donor sends chunks as fast as it can, and the others take over from one that is dead, slow or corrupt. Nothing is
 trusted: a manifest's sender must prove that it knows the job's token, the tensors must fit in memory, and every chunk
@@ -30,19 +30,19 @@ from outlast.replication.transfer.server import CHUNK, token_proof
 _MAX_MANIFEST = 64 << 20
 _PAUSE_S = 0.02
 _STREAMS = 2
-"""Connections per donor, so that one chunk arrives while another is hashed."""
+"""Connections per sending peer, so that one chunk arrives while another is hashed."""
 
 _PACE_S = 0.25
-"""The assumed time per chunk for a donor that hasn't sent one yet."""
+"""The assumed seconds per chunk for a peer that hasn't sent one yet."""
 
 
 class TransferError(Exception):
-    """The payload couldn't be fetched. No local state has changed."""
+    """The training state couldn't be downloaded from any peer. No local state has changed."""
 
 
 @dataclass(frozen=True)
 class Donor:
-    """A peer that may have a payload.
+    """A peer from which training state may be downloaded.
 
     Attributes:
         name: The member's name.
@@ -57,7 +57,7 @@ class Donor:
 
 @dataclass(frozen=True)
 class FetchedPayload:
-    """A complete and verified payload that isn't loaded yet. `donors` maps each donor to the bytes that it sent."""
+    """Downloaded and verified training state that isn't loaded yet. `donors` maps each peer to the bytes it sent."""
 
     metadata: Mapping[str, Any]
     tensors: Mapping[str, Tensor]
@@ -67,24 +67,24 @@ class FetchedPayload:
 
 @dataclass
 class ChunkScheduler:
-    """Decides which donor sends which chunk. It does no I/O, and callers pass in the time.
+    """Decides which peer (donor) sends which chunk of a download. It does no I/O, and callers pass in the time.
 
     The hashes of the first remaining donor are authoritative. Another donor sends only chunks for which its manifest
     agrees, so donors that differ in part of a payload still share the rest.
     """
 
     offers: dict[str, Sequence[str]] = field(default_factory=dict)
-    """Donor -> hashes of its chunks."""
+    """The hashes of the chunks that each peer offers, by peer name."""
     received: dict[int, str] = field(default_factory=dict)
-    """Chunk -> hash of the data received."""
+    """The hash of each received chunk, by chunk number."""
     sending: dict[int, dict[str, float]] = field(default_factory=dict)
-    """Chunk -> donors that are sending it, and when each started."""
+    """The peers that are sending each chunk, and when they started, by chunk number."""
     pace: dict[str, float] = field(default_factory=dict)
-    """Donor -> seconds that its last chunk took."""
+    """The seconds that each peer's last chunk took, by peer name."""
 
     @property
     def wanted(self) -> Sequence[str]:
-        """The authoritative hashes of all chunks."""
+        """The expected hashes of all chunks: those of the first peer that hasn't failed."""
         return next(iter(self.offers.values()), ())
 
     @property
@@ -93,7 +93,7 @@ class ChunkScheduler:
         return bool(self.offers) and all(self.received.get(i) == h for i, h in enumerate(self.wanted))
 
     def next(self, donor: str, now: float) -> int | None:
-        """Return the chunk that a donor should send now, if any.
+        """Return the number of the chunk to request from a peer now, or None if there is none.
 
         That is a chunk that no donor is sending, or else one that has been in flight for twice this donor's pace.
         """
@@ -122,7 +122,7 @@ class ChunkScheduler:
         return True
 
     def remove_donor(self, donor: str) -> None:
-        """Remove a failed donor."""
+        """Stop using a peer that failed, so that other peers send its chunks."""
         self.offers.pop(donor, None)
         for senders in self.sending.values():
             senders.pop(donor, None)
@@ -136,7 +136,7 @@ def fetch(
     stall_s: float,
     progress: Callable[[], None] = lambda: None,
 ) -> FetchedPayload:
-    """Download a payload from all donors that have it, and verify it.
+    """Download the named training state in parallel from all peers (donors) that have it, and verify it.
 
     Args:
         donors: The donors to try.
@@ -182,7 +182,7 @@ class _Download:
         self._progress_at = time.monotonic()
 
     def run(self, threads: Sequence[threading.Thread]) -> FetchedPayload:
-        """Run the threads until the payload is complete or no donor is left."""
+        """Run the download threads until all chunks have arrived or every peer has failed."""
         for thread in threads:
             thread.start()
         with self._changed:
@@ -190,12 +190,12 @@ class _Download:
                 if not any(thread.is_alive() for thread in threads):
                     problem = (
                         "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
-                        or "there is no donor"
+                        or "no peer is available to send the state"
                     )
                     raise TransferError(problem)
                 if time.monotonic() > self._progress_at + self._stall_s:
                     self._shut_down()
-                    raise TransferError(f"no data received for {self._stall_s:g} s")
+                    raise TransferError(f"no data received from any peer for {self._stall_s:g} s")
                 self._changed.wait(0.1)
             self._shut_down()
             assert self._body is not None
@@ -214,7 +214,7 @@ class _Download:
         return FetchedPayload(self._manifest["facts"], tensors, offset, self._bytes_by_donor)
 
     def _check_complete(self) -> None:
-        """Finish if all chunks have arrived, so that a later failure or a donor with another state has no effect."""
+        """End the download if all chunks have arrived, so that a peer that fails or disagrees later has no effect."""
         if self._manifest is None and self._scheduler.is_complete:
             self._manifest = self._manifests[next(iter(self._scheduler.offers))]
             self._done = True
@@ -233,7 +233,7 @@ class _Download:
             self._changed.wait(0.05)
 
     def read(self, donor: Donor) -> None:
-        """Read chunks over one connection until none is left for this donor. Runs in a thread."""
+        """Download chunks over one connection until none is left to request from this peer. Runs in a thread."""
         try:
             connection = http.client.HTTPConnection(donor.address, timeout=self._io_s)
             with self._changed:
@@ -268,7 +268,9 @@ class _Download:
             try:
                 self._get_into(connection, donor.token, chunk, buffer)
                 if xxhash.xxh3_128_hexdigest(buffer) != hashes[chunk]:
-                    raise TransferError(f"chunk {chunk} doesn't match its manifest")
+                    raise TransferError(
+                        f"chunk {chunk} of the peer's state is corrupt: its hash doesn't match the peer's manifest"
+                    )
                 with self._changed:
                     if self._scheduler.on_received(donor.name, chunk, hashes[chunk], time.monotonic()):
                         self._duplicates.pop(chunk, None)
@@ -285,21 +287,23 @@ class _Download:
                     self._changed.notify_all()
 
     def _register(self, connection: http.client.HTTPConnection, donor: Donor) -> Sequence[str]:
-        """Read and validate a donor's manifest, register the donor, and return its chunk hashes."""
+        """Read and validate a peer's list of tensors and chunk hashes (manifest), and return the hashes."""
         manifest = json.loads(self._get_manifest(connection, donor.token))
         if manifest["name"] != self._name:
-            raise TransferError("its manifest belongs to a different commit")
+            raise TransferError(
+                f"the peer sent the state {manifest['name']!r:.80} instead of the requested {self._name!r}"
+            )
         tensors, hashes = manifest["tensors"], [str(h) for h in manifest["hashes"]]
         size = _checked_size(tensors)
         if not isinstance(manifest["facts"], dict):
-            raise TransferError("its manifest has no metadata")
+            raise TransferError("the peer sent a malformed state manifest, which has no metadata")
         if len(hashes) != -(-size // CHUNK):
-            raise TransferError("its manifest's chunk count doesn't match its size")
+            raise TransferError("the peer sent a malformed state manifest, whose chunk count doesn't match its size")
         with self._changed:
             if self._body is None:
                 self._body = np.empty(size, np.uint8).data
             if len(self._body) != size:
-                raise TransferError("its tensors differ from the first donor's")
+                raise TransferError(f"the peer's state has {size} bytes, but another peer's has {len(self._body)}")
             if donor.name not in self._errors:
                 self._manifests[donor.name] = manifest
                 self._scheduler.offers[donor.name] = hashes
@@ -307,7 +311,7 @@ class _Download:
         return hashes
 
     def _get_manifest(self, connection: http.client.HTTPConnection, token: str) -> bytes:
-        """Return the authenticated manifest, retrying while the donor prepares the payload.
+        """Download and authenticate a peer's list of tensors and chunk hashes, retrying while the peer prepares it.
 
         The donor learns of this client from the same quorum, so it may not know of the payload yet.
         """
@@ -318,28 +322,32 @@ class _Download:
             if response.status == 200:
                 break
             if self._done or (response.status == 404 and time.monotonic() > until):
-                raise TransferError("it doesn't have the requested payload")
+                raise TransferError("the peer doesn't have the requested state")
             time.sleep(_PAUSE_S)
         if len(body) > _MAX_MANIFEST:
-            raise TransferError("its manifest is too large")
+            raise TransferError(f"the peer's state manifest is too large: the limit is {_MAX_MANIFEST >> 20} MiB")
         proof = response.headers.get("X-Proof", "").encode()
         if not hmac.compare_digest(proof, token_proof(token, nonce.encode(), body).encode()):
-            raise TransferError("it doesn't know the job's token")
+            raise TransferError(
+                "the peer doesn't know the job's token; set OUTLAST_TOKEN to the same value on all groups"
+            )
         return body
 
     def _get_into(self, connection: http.client.HTTPConnection, token: str, chunk: int, buffer: memoryview) -> None:
-        """Read a chunk directly into `buffer`, retrying while the donor is busy."""
+        """Download a chunk directly into `buffer`, retrying while the peer is busy."""
         while (response := _get(connection, token, f"/{self._name}/{chunk}")[1]).status == 503 and not self._done:
             response.read()
             time.sleep(_PAUSE_S)
         if response.status != 200:
-            raise TransferError("it no longer has the requested payload")
+            raise TransferError("the peer no longer has the requested state")
         if response.length != len(buffer):
-            raise TransferError(f"chunk {chunk} doesn't match its manifest")
+            raise TransferError(
+                f"chunk {chunk} of the peer's state has {response.length} bytes: expected {len(buffer)}"
+            )
         offset = 0
         while offset < len(buffer):
             if not (count := response.readinto(buffer[offset:])):
-                raise TransferError("the connection broke")
+                raise TransferError("the connection broke while the peer was sending its state")
             offset += count
 
     def _chunk_view(self, chunk: int) -> memoryview:
@@ -357,10 +365,12 @@ def _checked_size(tensors: Sequence[Mapping[str, Any]]) -> int:
         is_shape = isinstance(t["shape"], list) and all(type(n) is int and 0 <= n < 2**63 for n in t["shape"])
         size = math.prod(t["shape"]) * dtype_named(str(t["dtype"])).itemsize if is_shape else None
         if not isinstance(t["name"], str) or type(t["bytes"]) is not int or t["bytes"] != size:
-            raise TransferError("its manifest lists a tensor whose shape, dtype and size don't agree")
+            raise TransferError("the peer's state manifest lists a tensor whose shape, dtype and size don't agree")
     size, memory = sum(t["bytes"] for t in tensors), os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     if size > memory:
-        raise TransferError(f"its tensors take {size / 1e9:.3g} GB, and this machine has {memory / 1e9:.3g} GB")
+        raise TransferError(
+            f"the peer's state takes {size / 1e9:.3g} GB, but this machine has only {memory / 1e9:.3g} GB of memory"
+        )
     return size
 
 
@@ -376,7 +386,9 @@ def _get(connection: http.client.HTTPConnection, token: str, path: str) -> tuple
     )
     response = connection.getresponse()
     if response.status not in (200, 404, 503):
-        raise TransferError(f"it answered {response.status} {response.reason}")
+        raise TransferError(
+            f"the peer answered the request for its state with HTTP {response.status} {response.reason}"
+        )
     return nonce, response
 
 

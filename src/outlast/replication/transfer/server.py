@@ -1,4 +1,4 @@
-"""An HTTP server for payloads in memory: the complete training state at a commit, or one update.
+"""An HTTP server from which peers download *payloads*: the complete training state after a step, or one update.
 
 A payload consists of a manifest and numbered chunks. Client and donor prove to each other that they know the job's
 token without sending it. Nothing is unpickled, and the manifest has the hash of every chunk. `client.py` is the other
@@ -32,7 +32,7 @@ _WRITE = 1 << 20
 
 @dataclass(frozen=True)
 class Payload:
-    """A copy of some tensors, with metadata.
+    """A copy of training state that peers can download: tensors and metadata.
 
     Attributes:
         name: The name under which clients request it.
@@ -50,7 +50,7 @@ class Payload:
 
     @property
     def manifest(self) -> bytes:
-        """Everything except the body, as JSON."""
+        """The payload's name, tensor layout, chunk hashes and metadata, as JSON."""
         fields = {"name": self.name, "tensors": self.tensors, "hashes": self.hashes, "facts": self.metadata}
         return json.dumps(fields).encode()
 
@@ -68,7 +68,7 @@ def pack(
     metadata: Mapping[str, Any],
     buffer: "np.ndarray[Any, np.dtype[np.uint8]] | None" = None,
 ) -> Payload:
-    """Copy tensors into a payload, without holding the GIL for long however large they are.
+    """Copy tensors into one buffer for peers to download, without holding the GIL for long however large they are.
 
     Args:
         name: The name under which clients request it.
@@ -100,7 +100,7 @@ def token_proof(token: str, *parts: bytes) -> str:
 
 
 class PayloadServer:
-    """Serves payloads to clients that know the job's token.
+    """An HTTP server that sends training state to peers that know the job's token.
 
     Args:
         host: The address to listen on.
