@@ -1,7 +1,7 @@
 """Conversion of gradients to and from the int64 fixed-point format in which they are summed exactly.
 
 On a GPU each conversion is a Triton kernel that makes one pass over memory; without Triton, eager PyTorch gives bitwise
-identical results. Both conversions are custom operators, so that a `TorchDispatchMode` sees what they read and write.
+identical results. There both are custom operators, so that a `TorchDispatchMode` sees what they read and write.
 """
 
 import struct
@@ -81,25 +81,32 @@ def add_all(
 
 def mean(total: Tensor, out: Tensor, factor: float) -> None:
     """Write the fixed-point sums, multiplied by `factor` in float64, to the floating-point tensor `out`."""
-    torch.ops.outlast.mean_of_grid.default(total, out, factor)
+    if total.is_cpu:  # same result, without the cost of dispatching a custom operator
+        mean_eager(total, out, factor)
+    else:
+        torch.ops.outlast.mean_of_grid.default(total, out, factor)
 
 
 def add_eager(total: Tensor, grad: Tensor, factor: float, bits: int, first: bool) -> None:
     """Round one gradient to fixed point and add it to its int64 sum, without Triton. See `add_all`."""
-    size = min(_CHUNK.get(total.device.type, _ACCELERATOR_CHUNK), total.numel())
+    size = _CHUNK.get(total.device.type, _ACCELERATOR_CHUNK)
     dtype = torch.promote_types(grad.dtype, torch.float32)
+    if total.numel() <= size:  # for a small tensor, splitting and buffers would cost more than the arithmetic
+        rounded = _scale_and_round(grad.to(dtype), factor, bits)
+        total.copy_(rounded) if first else total.add_(rounded.long())
+        return
     floats, integers = grad.new_empty(size, dtype=dtype), total.new_empty(0 if first else size)
-    for chunk, g in zip(total.split(size or 1), grad.split(size or 1), strict=True):
+    for chunk, g in zip(total.split(size), grad.split(size), strict=True):
         scaled = floats[: g.numel()]
-        g = g if g.dtype == dtype else scaled.copy_(g)
-        if _fits_float32(factor, bits):
-            torch.mul(g, factor * 2.0**bits, out=scaled)
-        else:
-            scaled = torch.mul(g, factor, out=scaled).double().mul_(2.0**bits)
-        if first:
-            chunk.copy_(scaled.round_())
-        else:
-            chunk.add_(integers[: g.numel()].copy_(scaled.round_()))
+        rounded = _scale_and_round(g if g.dtype == dtype else scaled.copy_(g), factor, bits, out=scaled)
+        chunk.copy_(rounded) if first else chunk.add_(integers[: g.numel()].copy_(rounded))
+
+
+def _scale_and_round(grad: Tensor, factor: float, bits: int, out: Tensor | None = None) -> Tensor:
+    """Return `round(grad * factor * 2**bits)` in floating point. `out` is scratch memory that may hold the result."""
+    if _fits_float32(factor, bits):
+        return torch.mul(grad, factor * 2.0**bits, out=out).round_()
+    return torch.mul(grad, factor, out=out).double().mul_(2.0**bits).round_()
 
 
 def _fits_float32(factor: float, bits: int) -> bool:
@@ -108,9 +115,12 @@ def _fits_float32(factor: float, bits: int) -> bool:
 
 def mean_eager(total: Tensor, out: Tensor, factor: float) -> None:
     """Write the int64 sums times `factor` to the floating-point tensor `out`, without Triton."""
-    size = min(_CHUNK.get(total.device.type, _ACCELERATOR_CHUNK), total.numel())
+    size = _CHUNK.get(total.device.type, _ACCELERATOR_CHUNK)
+    if total.numel() <= size:
+        out.copy_(total.double().mul_(factor))
+        return
     wide = total.new_empty(size, dtype=torch.float64)
-    for t, g in zip(total.split(size or 1), out.split(size or 1), strict=True):
+    for t, g in zip(total.split(size), out.split(size), strict=True):
         g.copy_(wide[: t.numel()].copy_(t).mul_(factor))
 
 

@@ -140,7 +140,7 @@ def test_checkpoint_writer_selects_the_gpu_that_holds_the_state(
 
 def test_nccl_is_rejected_without_a_gpu() -> None:
     check_nccl("gloo", torch.device("cpu"))
-    with pytest.raises(ConfigError, match='the model is on the CPU: expected a GPU for each group; .* use "gloo"'):
+    with pytest.raises(ConfigError, match=r'the model is on the CPU: expected a GPU for each group; .* use "gloo"'):
         check_nccl("nccl", torch.device("cpu"))
 
 
