@@ -23,7 +23,7 @@ class AlertMarkers:
             self._earlier = set[str]()
 
     def claim(self, message: Alert) -> bool:
-        """Try to create an alert's marker file. Return False if another launcher already did and will send it."""
+        """Create the marker file that says this launcher sends an alert. Return False if another launcher was first."""
         digest = hashlib.sha256(message.key.encode(errors="replace")).hexdigest()[:16]
         names = (f"{digest}-{number}" for number in itertools.count())
         name = next(name for name in names if message.spans_launches or name not in self._earlier)

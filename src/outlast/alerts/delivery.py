@@ -47,7 +47,10 @@ def send(to: str, message: Mapping[str, Any]) -> str:
         return _post(to, message)
     except HTTPError as e:
         if 300 <= e.code < 400:
-            return f"got an HTTP redirect ({e.code}), which is not followed: put the final URL in alerts.to"
+            return (
+                f"the webhook answered with an HTTP redirect ({e.code}), which is not followed: put the final URL in "
+                "alerts.to"
+            )
         return f"HTTP status {e.code}"
     except URLError as e:
         return f"{getattr(e.reason, 'strerror', None) or type(e.reason).__name__}"
@@ -58,7 +61,7 @@ def send(to: str, message: Mapping[str, Any]) -> str:
 
 
 class _RejectRedirects(HTTPRedirectHandler):
-    """Turns a redirect into an error. urllib would follow it with a GET that lacks the alert, and report success."""
+    """Makes HTTP redirects errors. urllib would follow one with a GET that drops the alert, and report success."""
 
     def redirect_request(self, *args: Any, **kwargs: Any) -> None:
         return None
@@ -85,11 +88,11 @@ def _notify(to: str, message: Mapping[str, Any]) -> str:
     asset.http_redirects = False
     service = apprise.Apprise(asset=asset)
     if not service.add(to):
-        return "apprise doesn't support this URL"
+        return "apprise doesn't support this URL; correct it in alerts.to"
     return (
         ""
         if service.notify(body=apprise_text(to, message["text"]), body_format=apprise.NotifyFormat.TEXT)
-        else "apprise reported a failure"
+        else "apprise reported a failure; check the URL and its credentials in alerts.to"
     )
 
 
@@ -128,7 +131,7 @@ class Outbox:
         self._waiting += [_Delivery(to, message) for to in self._to]
 
     def flush(self, last: bool = False) -> list[str]:
-        """Send the alerts that are due, or all of them if `last` is set, and return messages about failures."""
+        """Send the queued alerts that are due (all of them if `last` is set), and return a message per failure."""
         failures: list[str] = []
         due, self._waiting = self._waiting, []
         for delivery in due:

@@ -1,4 +1,4 @@
-"""The alert process of a launch. It is separate so that slow deliveries never block training.
+"""A subprocess of the launcher that sends alerts, so that slow deliveries never block training.
 
 The launcher writes its settings to stdin as one line of JSON, and `over` when it exits cleanly. It relays this
 process's stdout to the console. The process outlives a killed launcher in order to report the kill.
@@ -40,13 +40,13 @@ def main() -> None:
     for file in (run_dir / "events").glob("*.jsonl"):
         if file.stat().st_mtime < began - MAX_CLOCK_SKEW_S:  # written by an earlier launch
             tail.mark_finished(file.stem)
-    farewell, ended = b"", False
+    shutdown_message, ended = b"", False
     while not ended:
         if select.select([stdin], [], [], POLL_INTERVAL_S)[0]:
             data = stdin.read(64)
-            ended, farewell = not data, farewell + data
+            ended, shutdown_message = not data, shutdown_message + data
         if ended:
-            signal.alarm(SHUTDOWN_TIMEOUT_S if farewell else ORPHAN_TIMEOUT_S)
+            signal.alarm(SHUTDOWN_TIMEOUT_S if shutdown_message else ORPHAN_TIMEOUT_S)
         messages: list[Alert] = []
         for event in tail.read():
             if event["t"] >= began:
@@ -54,7 +54,7 @@ def main() -> None:
             else:
                 rules.on_past_event(event)
         messages += [] if ended else rules.on_tick(time.time())
-        messages += [rules.on_launcher_killed()] if ended and not farewell else []
+        messages += [rules.on_launcher_killed()] if ended and not shutdown_message else []
         for message in messages:
             if markers.claim(message):
                 outbox.put(as_json(run_dir, message))

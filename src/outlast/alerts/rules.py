@@ -34,9 +34,9 @@ class Alert:
 
     @property
     def spans_launches(self) -> bool:
-        """Whether a launcher that starts later derives the same `key` for this problem, and for no other.
+        """Whether a launcher that starts later gives this problem the same `key`, and so must not alert again.
 
-        If so, it must not send the alert again.
+        No other problem gets that key. This holds only for outages of the remote checkpoint store.
         """
         return self.cause == "store"
 
@@ -61,7 +61,7 @@ class AlertRules:
         """The alert key of each unresolved problem, by its cause and, where it has one, its subject."""
 
     def on_past_event(self, event: Mapping[str, Any]) -> None:
-        """Process an event from before this launch, so that an ongoing checkpoint store outage isn't reported again."""
+        """Record an event from before this launch, so that an ongoing remote store outage isn't reported again."""
         self._outage.close_if_over(event["t"])
         self._outage.observe(event)
         if event["kind"] == "end":
@@ -101,7 +101,9 @@ class AlertRules:
                 self._checkpoint_step = max(self._checkpoint_step, event["step"])
                 yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
             case "wrong":
-                text = f"{event['machine']} was quarantined for silent data corruption: run `outlast check` there"
+                text = (
+                    f"{event['machine']} was quarantined for silent data corruption: run `outlast check` on that host"
+                )
                 yield from self._open_problem("wrong", text, event["t"], event["machine"])
             case "end" if event["code"] != EXIT_STOPPED:
                 done = event["code"] == EXIT_OK
@@ -145,9 +147,8 @@ class AlertRules:
                 f"the loss has been NaN or infinite since step {self._step - MAX_NONFINITE_STEPS + 1}",
                 self._step,
             )
-        elif (
-            not self._num_nonfinite and self._step >= self._last_nonfinite_step
-        ):  # a restart replays steps that were finite before
+        # A restart replays steps that were finite before, which is no recovery.
+        elif not self._num_nonfinite and self._step >= self._last_nonfinite_step:
             yield from self._resolve_problem("loss", f"the loss is finite again at step {self._step}: {loss}")
         if self._save_every and self._step >= self._checkpoint_step + MAX_MISSED_CHECKPOINTS * self._save_every:
             yield from self._open_problem(

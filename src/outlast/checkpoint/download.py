@@ -14,8 +14,8 @@ from outlast.storage.checkpoint_store import CheckpointStore
 from outlast.storage.remote_fs import describe_error
 
 SCRIPT_RUN_MESSAGE = (
-    "this run was trained by a script, and only the script can build its model: save the model there, for example "
-    "with torch.save after the loop, if run.is_leader"
+    "this run was trained by a script, and only that script can build its model: save the model in the script, for "
+    "example with torch.save after the loop, if run.is_leader"
 )
 
 
@@ -56,6 +56,8 @@ def download_checkpoint(address: str, step: int | None) -> tuple[Path, int]:
     except UserError:
         raise
     except Exception as e:  # each storage backend has its own exception types
-        raise StorageError(f"{address} can't be read: {describe_error(e)}") from None
+        raise StorageError(
+            f"{address} can't be read: {describe_error(e)}; check the URL, credentials and network"
+        ) from None
     which = "no intact checkpoint" if step is None else f"no intact checkpoint of step {step}"
     raise UserError(f"{address} has {which}; available steps: {', '.join(map(str, reversed(stored))) or 'none'}")

@@ -34,9 +34,9 @@ from outlast.utils.stop_token import StopToken
 LAST_TRIES_S = (1, 2, 4, 8, 16, 32)
 """Delays between attempts to write a run's final checkpoint."""
 HEAD_START_S = 2.0
-"""How long the other groups wait for the leader to start the final checkpoint before they exit."""
+"""Seconds that the other replica groups wait for the leader group to start the final checkpoint before exiting."""
 STALLED_S = 120.0
-"""A writer that makes no progress for this long is considered dead."""
+"""Seconds without progress after which another group's checkpoint writer is considered dead."""
 
 StateSnapshot = tuple[Mapping[str, Tensor], Mapping[str, Any]]
 """Named tensors and their JSON metadata."""
@@ -72,7 +72,7 @@ class CheckpointManager:
         self.durable = 0
         """Step of the newest checkpoint on disk that this group knows of. Accurate while the group is the leader."""
         self.rollbacks: dict[str, int] = {}
-        """The rollbacks, as key -> step, that were known when the state was loaded; see `outlast.rollback_log`."""
+        """The step of each rollback that was known when the state was loaded, by key; see `outlast.rollback_log`."""
         self.awaits_peers = False
         """Whether a due checkpoint must wait until the other groups have verified the state."""
         self._damaged: set[int] = set()
@@ -125,7 +125,10 @@ class CheckpointManager:
             on_rank_zero(lambda: self._store.claim() if self._store else None)
         if marker and marker.get("step") != (saved.step if saved else 0) and self.ranks.rank == 0:
             checkpoint_files.unmark_done(self.run_dir)
-            self.log(f"reopening the run: its final checkpoint, of step {marker.get('step')}, is missing or superseded")
+            self.log(
+                "reopening the run: it is marked as finished, but its final checkpoint, of step "
+                f"{marker.get('step')}, is missing or superseded"
+            )
         return saved
 
     def _load_newest(self, request: ResumeRequest, load: Callable[[StoredState], None]) -> SavedCheckpoint | None:
@@ -134,18 +137,28 @@ class CheckpointManager:
             return None
         step, steps = saved.step, self.config.training.steps
         if step > steps:
-            raise UserError(f"{saved.path} is past training.steps = {steps}: set it to at least {step}")
+            raise UserError(f"checkpoint {saved.path} is past training.steps = {steps}: set it to at least {step}")
         changed = request.changes(saved.meta, saved.path)
         if changed:
             saved.meta["changes"] += [[step, key, *values] for key, values in changed.items()]
         if not self._load(saved, load):
             if again := self._load_newest(request, load):
                 return again
-            raise StorageError(f"{saved.path} was removed while it was being read")
+            raise StorageError(
+                f"checkpoint {saved.path} was removed while it was being read, and no other is left: restore it, or "
+                "restart to train from the beginning"
+            )
         self.emit_event("load", step, seconds=seconds_since(started))
         saved_ranks = saved.meta["ranks"]
         rounding_differs = self._uses_flags and saved_ranks != self.ranks.size  # scripts use one rank per microbatch
-        other = f"; groups had {saved_ranks} ranks: same samples, different rounding" if rounding_differs else ""
+        other = (
+            (
+                f"; groups had {saved_ranks} ranks when it was saved, so training continues with the same samples but "
+                "different rounding"
+            )
+            if rounding_differs
+            else ""
+        )
         self.log(f"resumed from step {step}, {saved.path}{other}")
         if changed:
             self.events.emit("change", step=step, changes=changed)
@@ -170,7 +183,7 @@ class CheckpointManager:
             )
 
     def _load(self, saved: SavedCheckpoint, load: Callable[[StoredState], None]) -> bool:
-        """Load a checkpoint on all ranks. Return False if a running group has pruned it in the meantime."""
+        """Load a checkpoint on all ranks. Return False if another replica group deleted it during the load."""
 
         def on_all_ranks(read: Callable[..., Any], *args: Any) -> Any:
             result, error = None, ""
@@ -191,7 +204,9 @@ class CheckpointManager:
             load(StoredState(str(saved.path), saved.meta, layout, read_into))
         except _UnreadableError as e:
             if self.ranks.first(saved.path.exists()):
-                raise StorageError(f"{saved.path} can't be read: {e}") from None
+                raise StorageError(
+                    f"checkpoint {saved.path} can't be read: {e}; check the disk and the file permissions, then restart"
+                ) from None
             return False
         return True
 
@@ -242,7 +257,7 @@ class CheckpointManager:
         )
 
     def is_due(self, step: int) -> bool:
-        """Return whether a checkpoint is due at this step: it is scheduled, or this group has one overdue."""
+        """Return whether a checkpoint is due at this step: by the interval, or because an earlier one was missed."""
         overdue = self._is_leader and not self._write and step >= self._next_due
         return overdue or step % self.settings.interval == 0
 
@@ -283,14 +298,14 @@ class CheckpointManager:
         if self._failures and unsaved >= limit:
             raise UnsavedError(
                 f"no checkpoint could be written for {unsaved} steps (checkpoint.max_unsaved_steps allows {limit}): "
-                f"free space in {checkpoint_files.checkpoints_dir(self.run_dir)} and restart {self._resume_hint()}"
+                f"free up space in {checkpoint_files.checkpoints_dir(self.run_dir)} and restart {self._resume_hint()}"
             )
 
     @contextmanager
     def final_save_pending(self, step: int) -> Iterator[None]:
-        """Context manager that shows other groups that the final checkpoint is pending, so that they wait for it.
+        """Signal to other replica groups, within this context, that a final checkpoint is coming, so that they wait.
 
-        It covers the final evaluation, which may take long.
+        The context covers the final evaluation, which may take long.
         """
         with ExitStack() as stack:
             if self.ranks.rank == 0:
@@ -301,7 +316,7 @@ class CheckpointManager:
     def finish(
         self, step: int, is_leader: bool, is_expired: Callable[[], bool], get_state: Callable[[], StateSnapshot]
     ) -> None:
-        """Write the final checkpoint, and wait until it and this group's events are uploaded to the store.
+        """Write the final checkpoint, and wait until it and this group's event log are uploaded to the remote store.
 
         Raises:
             UnsavedError: The checkpoint can't be written or uploaded, or time ran out.
@@ -320,7 +335,9 @@ class CheckpointManager:
         )
         if not self.ranks.first(store is not None and store.poll()) or not wrote:
             return
-        why = self.ranks.first(store.error if store else "") or "time ran out"
+        why = (
+            self.ranks.first(store.error if store else "") or "the upload didn't finish before the deadline for exiting"
+        )
         text = f"the checkpoint of step {step} is in {self.run_dir}, but not in {self.settings.store}: {why}"
         if self.ranks.first(store is not None and store.is_foreign):
             raise UnsavedError(text)
@@ -331,7 +348,7 @@ class CheckpointManager:
     def _save_final(
         self, step: int, is_leader: bool, is_expired: Callable[[], bool], get_state: Callable[[], StateSnapshot]
     ) -> None:
-        """Ensure that the final state is on disk and that no write is in progress.
+        """Ensure that a checkpoint of the final step is on disk and that no checkpoint write is in progress.
 
         The leader writes the checkpoint. The other groups wait for it, and write it themselves if the leader dies.
 
@@ -357,10 +374,12 @@ class CheckpointManager:
             self._start_write(step, get_state, last=True)
         if self.ranks.first(last_commit(self.run_dir) > step):
             return
-        raise UnsavedError(f"step {step} couldn't be saved before exiting: restart {self._resume_hint()}")
+        raise UnsavedError(
+            f"the checkpoint of step {step} couldn't be saved before exiting: restart {self._resume_hint()}"
+        )
 
     def _must_write_final(self, step: int, is_leader: bool, is_expired: Callable[[], bool]) -> bool:
-        """Wait for other writers, then return whether this group must write the final checkpoint itself."""
+        """Wait while another group writes the final checkpoint, then return whether this group must write it."""
         directory, started = checkpoint_files.checkpoints_dir(self.run_dir), time.monotonic()
         committed = max(step, last_commit(self.run_dir))  # an earlier incarnation may have got further
         begun, last_progress, since = is_leader, 0, started
@@ -396,7 +415,7 @@ class CheckpointManager:
         return True
 
     def _update_leadership(self, step: int, is_leader: bool) -> None:
-        """Record whether this group is the leader, which writes the run's checkpoints.
+        """Record whether this replica group is the leader, the one group that writes the run's checkpoints.
 
         A new leader continues the schedule from the newest checkpoint on disk.
         """
@@ -412,7 +431,7 @@ class CheckpointManager:
         return (step // self.settings.interval + 1) * self.settings.interval
 
     def _start_write(self, step: int, get_state: Callable[[], StateSnapshot], last: bool = False) -> None:
-        """Write a checkpoint: from a staged copy in the background, or blocking, per `checkpoint.async_mode`.
+        """Start a checkpoint write: in the background from a CPU copy, or blocking, as `checkpoint.async_mode` says.
 
         The final state no longer changes, so it needs no copy. It is always written in the background, so that the
         caller can enforce its deadline.
@@ -471,7 +490,8 @@ class CheckpointManager:
         self._next_due = min(self._next_due, step + 2 ** (self._failures - 1))
         newest = f"the newest is from step {self.durable}" if self.durable else "there is none yet"
         self.log(
-            f"the checkpoint of step {step} FAILED, {newest}; retrying at step {self._next_due} or at the end: {why}"
+            f"the checkpoint of step {step} FAILED, {newest}; retrying at step {self._next_due} or at the end of the "
+            f"run. Cause: {why}"
         )
         self.emit_event("fail", step, why=why)
 

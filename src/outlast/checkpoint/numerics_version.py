@@ -1,4 +1,4 @@
-"""Version numbers for the numerics of outlast and its libraries, which affect results as settings and data do.
+"""Versions that identify the numerical behavior of outlast and its libraries, which affects the trained weights.
 
 A run resumes, and groups train together, only if these versions match. PyTorch is compared by its full version,
 including patch release and build: it guarantees identical results only within one release, and a kernel fix can change
@@ -22,7 +22,7 @@ event, and adopts the fingerprint entries that it lacks. A run with a newer one 
 """
 
 SCRIPT_NUMERICS = "0.2.0"
-"""The numerics version of `outlast.run` and the integrations. Also raise it when their fingerprint keys change."""
+"""Like `NUMERICS`, for `outlast.run` and the integrations. Also raise it when their run fingerprint keys change."""
 
 ARITHMETIC = 2
 """The version of how reported losses and lineage hashes are computed, which doesn't affect the weights.

@@ -1,4 +1,4 @@
-"""Preparation of a run directory for resuming: download from the store, and rollback. Runs on rank 0."""
+"""Preparation of a run directory for resuming: downloading a remote checkpoint and applying rollbacks, on rank 0."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -48,8 +48,8 @@ class ResumeRequest:
             step, old, new = metadata["step"], metadata["trajectory"].get(NUMERICS_KEY), self.fingerprint[NUMERICS_KEY]
             self.events.emit("numerics", step=step, old=old, new=new)
             self.log(
-                f"notice: this run was trained with outlast's numerics {old} up to step {step}; any further steps use "
-                f"numerics {new}, so their results may differ from those of the older version"
+                f"notice: this run was trained with outlast's numerics {old} up to step {step}, and this version of "
+                f"outlast has numerics {new}: further steps may compute different weights than the older version would"
             )
         return changed
 
@@ -76,7 +76,9 @@ class ResumeRequest:
         """
         began, load_step = time.time(), self.config.checkpoint.load_step
         for directory, name in checkpoint_files.misnamed_dirs(self._run_dir):
-            self.log(f"ignoring {directory}: a checkpoint of that step must be named {name}")
+            self.log(
+                f"ignoring {directory}: a checkpoint of that step must be named {name}; rename the directory to use it"
+            )
         rollback.recover_log(self._run_dir)
         if store:
             store.fingerprint = self.fingerprint
@@ -104,7 +106,11 @@ class ResumeRequest:
         metadata = checkpoint_files.read_metadata(run_dir, step)
         if not metadata or not checkpoint_files.is_valid(run_dir, step):
             others = ", ".join(str(s) for s in reversed(steps) if s != step) or "none"
-            remedy = "; if another group's run directory has it, give this group an empty one" if is_replicated else ""
+            remedy = (
+                "; if another group's run directory has that checkpoint, start this group in an empty run directory"
+                if is_replicated
+                else ""
+            )
             raise UserError(
                 f"checkpoint.load_step = {step}, but {run_dir} has no intact checkpoint of that step: expected one "
                 f"of its checkpoints ({others}), or -1 for the newest{remedy}"

@@ -75,7 +75,7 @@ class References:
         """`id` of a parameter -> its name."""
 
     def close(self) -> None:
-        """Stop registering new objects, because other processes may not have those that appear from now on."""
+        """Stop registering objects to be stored by name, because other processes may lack those created from now on."""
         self._is_open = False
 
     def set_parameters(self, parameters: Mapping[str, Tensor]) -> None:
@@ -102,7 +102,10 @@ class References:
         for known in (self._parameters, self._objects):
             if name in known:
                 return known[name]
-        raise DataError(f"the stored state refers to {name}, which this process doesn't have: run the same script")
+        raise DataError(
+            f"the stored state refers to {name}, which doesn't exist in this process: run the same script that saved "
+            "the state"
+        )
 
 
 class _Typed(dict[str, Any]):
@@ -160,7 +163,7 @@ def dtype_named(name: str) -> torch.dtype:
     """
     dtype = vars(torch).get(name.removeprefix("torch."))
     if not isinstance(dtype, torch.dtype):
-        raise ValueError(f"{name!r} is not a dtype")
+        raise ValueError(f"{name!r} is not a dtype; expected a name such as torch.float32")
     return dtype
 
 
@@ -283,7 +286,7 @@ class _Encoder:
             return self._reference(value, name)
         raise UserError(
             f"{name} is a {type(value).__name__}, which can't be saved: expected tensors, NumPy arrays, Python's "
-            "numbers, strings and containers, enums or dataclasses; convert it to these"
+            "numbers, strings and containers, enums or dataclasses; convert it to one of these types"
         )
 
     def _reference(self, value: Any, name: str) -> dict[str, str]:
@@ -405,7 +408,10 @@ class _Decoder:
                 return self._references[name]
             case {"id": name}:
                 return id(self._references[name])
-        raise DataError(f"the stored state has a value of an unknown kind ({', '.join(node)}): update outlast")
+        raise DataError(
+            f"the stored state has a value of an unknown kind ({', '.join(node)}), probably from a newer version: "
+            "update outlast"
+        )
 
     def _items(self, items: list[Any]) -> dict[Any, Any]:
         return {_hashable(self.decode(key)): self.decode(value) for key, value in items}
@@ -453,7 +459,9 @@ def _find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> An
         named = [kind for kind in _subclasses(base) if kind.__qualname__ == path and kind.__module__ == module]
         found = named[-1] if named else None
     if found is None or not is_allowed(found):
-        raise DataError(f"the stored state holds a {path}, which isn't defined yet: define it before outlast.run")
+        raise DataError(
+            f"the stored state holds a {path}, which isn't defined yet: define that class before calling outlast.run()"
+        )
     return found
 
 

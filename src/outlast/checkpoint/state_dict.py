@@ -123,7 +123,7 @@ def slice_digest(
 
 _SLICE = 1 << 20
 _SHORT_HASH = 4
-"""Hex digits. These hashes only name the tensor of a divergence that a full hash has detected."""
+"""Length in hex digits of the per-tensor hashes, which only identify the tensor in which two replicas differ."""
 
 
 Layout = tuple[tuple[int, ...], torch.dtype]
@@ -165,7 +165,9 @@ class StoredState:
         if unmatched := sorted(
             n for n in self.layout() if n not in state and (n.startswith("model.") or not model_only)
         ):
-            raise DataError(f"{self.source}: {unmatched[0]} is not in this model; use the run's own config")
+            raise DataError(
+                f"{self.source}: stored tensor {unmatched[0]} is not in this model; use the run's own config"
+            )
         self.read_into(state)
 
 
@@ -241,10 +243,15 @@ def _check_layout(expected: Mapping[str, Layout], stored: Mapping[str, Layout], 
     if expected.keys() != stored.keys():
         name = sorted(expected.keys() ^ stored.keys())[0]
         problem = "missing" if name in expected else "not in this model"
-        raise DataError(f"{where}: {name} is {problem}; use the run's own config")
+        raise DataError(
+            f"{where}: {name} is {problem}; use the run's own config, so that the model matches the stored tensors"
+        )
     for name, (shape, dtype) in expected.items():
         if stored[name] != (shape, dtype):
-            raise DataError(f"{where}: {name} is {stored[name][1]} {stored[name][0]}; this model has {dtype} {shape}")
+            raise DataError(
+                f"{where}: {name} is {stored[name][1]} {stored[name][0]}; this model has {dtype} {shape}: use the "
+                "config that the run was trained with"
+            )
 
 
 def copy_state(into: Mapping[str, Tensor], source: Mapping[str, Tensor], where: str) -> None:

@@ -28,7 +28,7 @@ EVENTS_S = 30.0
 TRIES_S = (1, 2, 4, 8, 16, 32)
 """Delays between retries. A blocking caller gives up after the last; background uploads retry indefinitely."""
 ROLLBACK_S = 15.0
-"""Longest wait for the store to log a rollback before the process exits. The next start logs it otherwise."""
+"""Seconds to wait for a rollback to be recorded in the remote store. After that, the next start records it."""
 
 Validator = Callable[[Metadata, str], object]
 """Takes a stored checkpoint's metadata and URL, and raises `UserError` if the run can't resume from it."""
@@ -50,13 +50,13 @@ class StoreSync:
         self.run_dir, self.settings = Path(config.job.run_dir), config.checkpoint
         self.store = CheckpointStore(self.settings.store)
         self.fingerprint: Mapping[str, Any] = {}
-        """The fingerprint that this process started with: the run's identity until it has a checkpoint."""
+        """The run fingerprint (the settings that affect the weights), which identifies a run without checkpoints."""
         self.in_use: set[int] = set()
         """Steps of the local checkpoints that are being uploaded, which must not be pruned."""
         self.error = ""
         """The error message of the last upload attempt, or "" if it succeeded."""
         self.is_foreign = False
-        """Whether the last attempt failed because the store belongs to another run."""
+        """Whether the last upload attempt failed because the remote store belongs to another run."""
         self._claim = StoreClaim(self.settings.store, self.run_dir)
         self._outage = self._reachable = False
         self._damaged, self._emit_event, self._log = damaged, emit_event, log
@@ -106,7 +106,7 @@ class StoreSync:
             self._emit_event("store", step, path=self.store.checkpoint_url(step), bytes=size, seconds=seconds)
         if not self.error:
             if self._outage:
-                self._log(f"{self.store.address} works again, and all pending uploads are complete")
+                self._log(f"remote store {self.store.address} works again, and all pending uploads are complete")
                 self._emit_event(
                     "store_recovered", checkpoint_files.newest_unverified_step(self.run_dir), path=self.store.address
                 )
@@ -241,16 +241,20 @@ class StoreSync:
             self.schedule_upload()  # the upload reports the failure, and retries
 
     def log_rollbacks(self) -> None:
-        """Log this run's rollbacks in the store now, so that no other host resumes from a corrupt checkpoint."""
+        """Record this run's rollbacks in the remote store now, so that no host resumes from a corrupt checkpoint."""
         deadline = time.monotonic() + ROLLBACK_S
 
         def timeout_error() -> Exception | None:
-            return TimeoutError(f"no answer within {ROLLBACK_S:g} s") if time.monotonic() > deadline else None
+            is_late = time.monotonic() > deadline
+            return TimeoutError(f"the remote store gave no answer within {ROLLBACK_S:g} s") if is_late else None
 
         try:
             run_cancellable(lambda: self._acquire(self.store.steps()), timeout_error)
         except Exception as e:  # each storage backend has its own exception types
-            self._log(f"the rollback can't be logged in {self.store.address} until the next start: {describe_error(e)}")
+            self._log(
+                f"the rollback can't be logged in {self.store.address} now ({describe_error(e)}); the next start of "
+                "the run will try again"
+            )
 
     # Download --------------------------------------------------------------------------------------
 
@@ -260,7 +264,7 @@ class StoreSync:
         has_live_peers: Callable[[], bool] = lambda: False,
         load_step: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """Download the store's rollback log, and its newest valid checkpoint if that is newer than the local ones.
+        """Download the remote store's rollback log, and its newest valid checkpoint if that is newer than local ones.
 
         Args:
             validate: Checks a checkpoint before it is downloaded.
@@ -287,7 +291,8 @@ class StoreSync:
                     error = describe_error(e)
                     if steps is None and not local and is_permanent(e):
                         raise ConfigError(
-                            f'checkpoint.store = "{self.store.address}" can\'t be read: {error}'
+                            f'checkpoint.store = "{self.store.address}" can\'t be read: {error}; '
+                            "check the URL and credentials"
                         ) from None
                 if local or has_live_peers():
                     what = "resuming from the local checkpoint" if local else "recovering the state from other groups"
@@ -297,7 +302,10 @@ class StoreSync:
                     break
                 self._log(f"{self.store.address} can't be read, retrying in {wait_s} s: {error}")
                 time.sleep(wait_s)
-        raise StorageError(f"{self.store.address} can't be read, and there is no checkpoint on disk to resume: {error}")
+        raise StorageError(
+            f"{self.store.address} can't be read, and there is no checkpoint on disk to resume: {error}; check "
+            "checkpoint.store, the credentials and the network"
+        )
 
     def _candidates(
         self, steps: Mapping[int, Metadata | None], validate: Validator, load_step: Callable[[], int | None]

@@ -1,4 +1,4 @@
-"""Descriptions of a state's tensors, from which another process allocates tensors like them."""
+"""JSON descriptions of the tensors in a training state, from which another process allocates matching tensors."""
 
 from collections import Counter
 from collections.abc import Mapping

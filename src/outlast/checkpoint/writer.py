@@ -44,13 +44,13 @@ class WriterThread(Thread):
         self.config, self.ranks, self.step = config, ranks, step
         self.state, self.metadata, self.damaged, self.in_use = state, metadata, damaged, in_use
         self.blocked_s = self.duration_s = 0.0
-        """How long the write blocked training, and how long it took in total."""
+        """Seconds for which the checkpoint write blocked training, and seconds that it took in total."""
         self.num_bytes = 0
         self.error = ""
         """The error message if the write failed, or ""."""
 
     def run(self) -> None:
-        """Write the checkpoint, then prune the ones that it supersedes."""
+        """Write this rank's part of the checkpoint, then delete the older checkpoints that are no longer kept."""
         started, run_dir = time.perf_counter(), self.config.job.run_dir
         try:
             set_thread_device(self.ranks.device)  # the final state isn't staged, so it may be on the GPU

@@ -41,7 +41,9 @@ def load_class(setting: str, spec: str, base: type[T]) -> type[T]:
             f"{context}: no {name} in {module.__file__}" + (f"; did you mean {similar[0]}?" if similar else "")
         )
     if not isinstance(cls, type) or not issubclass(cls, base):
-        raise ConfigError(f"{context}: {name} isn't a subclass of {base.__module__}.{base.__name__}")
+        raise ConfigError(
+            f"{context}: {name} isn't a subclass of {base.__module__}.{base.__name__}; derive it from that class"
+        )
     return cls
 
 
@@ -56,7 +58,10 @@ def _import(context: str, name: str) -> ModuleType:
         if e.name and (name == e.name or name.startswith(e.name + ".")):
             if name.startswith("examples."):  # the name in a clone; an installation has outlast.examples
                 return _import(context, f"outlast.{name}")
-            raise ConfigError(f"{context}: no module {e.name} in {cwd} or among the installed packages") from None
+            raise ConfigError(
+                f"{context}: no module {e.name} in {cwd} or among the installed packages; correct the name, or run "
+                "the command in the module's directory"
+            ) from None
         raise ConfigError(f"{context}: {_error_location(e)}: {e}") from None
     except (Exception, SystemExit) as e:
         reason = e.msg if isinstance(e, SyntaxError) else e

@@ -13,7 +13,7 @@ import xxhash
 
 
 def code_hash(trainer: type) -> str:
-    """Return a hash of a trainer's classes, the imported user modules, and the environment variables that they name."""
+    """Hash a custom trainer's code: its classes, the user's modules, and the environment variables they mention."""
     classes = [cls for cls in trainer.__mro__[:-1] if cls.__module__ != "outlast.trainer"]
     texts = sorted(set(_sources({cls.__module__ for cls in classes})))
     names = {name for text in texts for name in re.findall(r"""["'](\w+)["']""", text)}

@@ -38,7 +38,10 @@ def check_class(cls: object) -> type[Config]:
         if kind is builtin.get(section.name):
             continue
         if not _is_frozen(kind):
-            raise ConfigError(f"{cls.__name__}.{section.name}: expected a section, a @dataclass(frozen=True)")
+            raise ConfigError(
+                f"{cls.__name__}.{section.name}: expected a section, a @dataclass(frozen=True); move this setting "
+                "into one"
+            )
         inner = typing.get_type_hints(kind)
         for f in dataclasses.fields(kind):
             where = f"{cls.__name__}: {section.name}.{f.name}"

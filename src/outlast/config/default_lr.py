@@ -39,7 +39,7 @@ def with_default_lr(c: C, earlier: float | None) -> C:
 
 
 def default_lr_note(c: Config) -> str:
-    """Return a note that explains a fine-tuning default learning rate, or "" for any other rate."""
+    """Return a log note that the learning rate is the fine-tuning default, or "" if it is any other rate."""
     if c.adapter.rank:
         return "the default for LoRA; override it with optimizer.lr" if c.optimizer.lr == LORA_LR else ""
     low = c.optimizer.lr == FINE_TUNING_LR and starts_from_weights(c.model)

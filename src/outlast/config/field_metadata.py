@@ -1,4 +1,4 @@
-"""Dataclass field helpers that mark a setting as part of the run fingerprint. Imports no torch."""
+"""Dataclass field helpers that mark a setting as affecting the trained weights, so that resumes compare it."""
 
 from dataclasses import field
 from typing import Any
@@ -8,20 +8,20 @@ TRAJECTORY: dict[str, Any] = {"trajectory": True}
 
 
 def trajectory(default: Any) -> Any:
-    """Return a dataclass field that is part of the run fingerprint (see `TRAJECTORY`)."""
+    """Return a dataclass field for a setting that affects the trained weights, and so must match on resume."""
     return field(default=default, metadata=TRAJECTORY)
 
 
 def if_changed(default: Any) -> Any:
-    """Return a field that is fingerprinted only if it differs from its default, so that older runs still resume."""
+    """Return a dataclass field that must match on resume, but is recorded only if it differs from its default."""
     return field(default=default, metadata={**TRAJECTORY, "if_changed": True})
 
 
 def lora(default: Any) -> Any:
-    """Return a field that is fingerprinted only in runs that train a LoRA adapter."""
+    """Return a dataclass field that must match on resume, but only in runs that train a LoRA adapter."""
     return field(default=default, metadata={**TRAJECTORY, "lora": True})
 
 
 def semi_sync(default: Any) -> Any:
-    """Return a field that is fingerprinted only in semi-synchronous runs."""
+    """Return a dataclass field that must match on resume, but only in semi-synchronous runs."""
     return field(default=default, metadata={**TRAJECTORY, "semi_sync": True})

@@ -17,7 +17,7 @@ HOOKS = frozenset(
         *("begin", "more", "begin_step", "run_unit", "settle", "commit", "finish"),
     }
 )
-"""The members that are meant to be overridden."""
+"""The members of `Trainer` that subclasses are meant to override."""
 METHODS = (HOOKS - {"config_class"}) | {
     *("_loss", "after_commit", "catch_up", "come_to", "compare", "digest", "forget", "generation", "gradients_of"),
     *("has_to_end", "hash_of_gradients", "is_done", "is_validation", "judge", "last_samples", "loss_of", "move"),
@@ -35,7 +35,7 @@ ATTRIBUTES = frozenset(
         *("step", "stop_by", "stopping", "sums", "unit_size", "units"),
     }
 )
-"""Its instance attributes, except those that `open_data` sets."""
+"""The instance attributes of `Trainer`, except those that `open_data` sets."""
 _DATA_ATTRIBUTES = frozenset(("corpus", "samples", "validation_samples"))
 
 
@@ -51,7 +51,7 @@ def reject_shadowed_methods(cls: type) -> None:
 
 
 def shadowing_warnings(cls: type) -> list[str]:
-    """Return a warning for each member, other than a hook, that a trainer replaces."""
+    """Return a warning for each `Trainer` member that a subclass replaces although it isn't meant to be overridden."""
     warnings = []
     for owner, tree, _ in _sources(cls):
         defined = {f.name for f in tree.body if isinstance(f, ast.FunctionDef) and not _calls_super(f)}
@@ -91,7 +91,7 @@ def _assigned(cls: ast.ClassDef) -> Iterator[tuple[str, ast.expr | None, int]]:
 
 
 def _is_function(value: ast.expr | None, owner: type) -> bool:
-    """Return whether the source shows that a value is callable."""
+    """Return whether an assigned expression is visibly callable: a lambda, or the name of a module-level function."""
     if isinstance(value, ast.Name):
         return callable(getattr(inspect.getmodule(owner), value.id, None))
     return isinstance(value, ast.Lambda)

@@ -67,7 +67,7 @@ class Model:
     """Epsilon of the RMSNorm layers."""
     weights: str = ""
     """Pretrained Llama weights to start from: a directory or Hugging Face Hub id with a config.json and safetensors
-    files. `outlast import` writes a matching config. The run fingerprint covers the contents, not the location.
+    files. `outlast import` writes a matching config. A resumed run needs the same weights, but they may have moved.
     """
     block_attention: bool = if_changed(False)
     """On CPUs, compute attention in blocks and skip most masked positions. Faster for 256 to 1024 tokens, and much
@@ -97,7 +97,7 @@ class Data:
     """The training data."""
 
     path: str = ""
-    """Corpus created by `outlast prepare`: a directory, or a URL such as s3://bucket/corpus, which is downloaded once.
+    """Tokenized dataset from `outlast prepare`: a directory, or a URL such as s3://bucket/corpus (downloaded once).
     Empty: the source code of the Python standard library, prepared and cached on first use.
     """
     tokenizer: str = ""
@@ -145,7 +145,7 @@ class Training:
     seq_len: int = trajectory(256)
     """Sequence length in tokens."""
     local_batch_size: int = trajectory(4)
-    """Sequences per rank in each forward pass. A microbatch has this many times the number of ranks per group."""
+    """Sequences per rank in each forward pass. The microbatch size is this times the number of ranks per group."""
     global_batch_size: int = trajectory(24)
     """Sequences per step, regardless of how many groups are alive. Must be a multiple of the microbatch size."""
     accumulation: Literal["exact", "float"] = trajectory("exact")
@@ -244,7 +244,7 @@ class Checkpoint:
     """
     stop_grace_s: float = 25.0
     """Seconds allowed after SIGTERM or Ctrl-C to finish the current step and write a checkpoint. After half of this
-    time, the group stops waiting for its peers to finish the step.
+    time, a replica group stops waiting for the other groups to finish the step.
     """
     allow_change: tuple[str, ...] = ()
     """Settings that may differ from those of the checkpoint being resumed, such as optimizer.lr; "corpus" for
@@ -286,8 +286,8 @@ class Parallelism:
     more all-gather per block. Results are bitwise identical either way.
     """
     keep_gathered_mb: int = 64
-    """Memory budget, in MB of float32, for the last blocks, which stay unsharded after forward because their backward
-    runs first. At least one block does. On CPUs, the blocks of the built-in Llama that fit are all-gathered in one
+    """Memory budget, in MB of float32 parameters, for keeping the last transformer blocks unsharded between forward and
+    backward. At least one block is kept. On CPUs, the blocks of the built-in Llama that fit are all-gathered in one
     collective.
     """
 
@@ -349,7 +349,7 @@ class Profiling:
     group: int = 0
     """Replica group to profile."""
     rank: int = 0
-    """Rank to profile within that group."""
+    """Rank to profile within the replica group `profiling.group`."""
 
 
 @dataclass(frozen=True)
@@ -433,7 +433,7 @@ def trajectory_fields(c: Config) -> dict[str, Any]:
 UNSAID: dict[str, Any] = {"lora.rank": 0} | {
     key: f.default for key, f in _BUILTIN_FIELDS.items() if f.metadata.get("if_changed")
 }
-"""Settings that a run fingerprint includes only when they are in use, with the value that their absence implies."""
+"""Settings that are recorded in a checkpoint's run fingerprint only when used, with the value that absence implies."""
 
 
 def is_fixed(key: str) -> bool:

@@ -26,7 +26,7 @@ class Timeouts:
 
     @classmethod
     def from_config(cls, config: FaultTolerance) -> "Timeouts":
-        """Derive the timeouts from a config."""
+        """Derive all fault-tolerance timeouts from the `[fault_tolerance]` config section."""
         beat = config.detection_s
 
         def wait(given_ms: int | None, beats: int) -> float:

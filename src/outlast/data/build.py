@@ -32,7 +32,7 @@ class RunData:
     validation: list[np.ndarray]
     """Held-out sequences in the same format as the samples; empty if validation is disabled."""
     metadata: dict[str, Any]
-    """Values outside the config that determine the samples; part of the run fingerprint."""
+    """Hashes and counts that identify the training data. They must match on resume, like the config's settings."""
     notes: list[str]
     """Warnings to show to the user."""
     epochs: float = 0.0
@@ -61,7 +61,7 @@ def open_data(config: Config) -> RunData:
     if corpora[-1].hash in {corpus.hash for corpus in corpora[:-1]}:
         notes.append(
             f"validation.path = {val_config.path!r} contains the training text, so its loss doesn't measure "
-            "generalization"
+            "generalization; use a corpus of held-out text"
         )
     overrides = [
         f"{f.name} = {getattr(val_config, f.name)!r}"
@@ -69,15 +69,18 @@ def open_data(config: Config) -> RunData:
         if getattr(val_config, f.name) != f.default
     ]
     if overrides and not val_config.enable:
-        notes.append(f"[validation] sets {', '.join(overrides)}, which has no effect: validation.enable is false")
+        notes.append(
+            f"[validation] sets {', '.join(overrides)}, which has no effect: validation.enable is false; set it to "
+            "true to run validation"
+        )
     held_out = val_config.samples if val_config.enable and not val_config.path else 0
     for number, count in enumerate(apportion(held_out, weights)):
         sequences = parts[number]
         if 2 * count > len(sequences):
             raise DataError(
                 f"corpus {corpora[number].path}: validation.samples = {val_config.samples} holds out {count} of its "
-                f"{len(sequences)} samples: expected at most half; lower it, prepare more text, or set "
-                "validation.path to another corpus"
+                f"{len(sequences)} samples: expected at most half; lower validation.samples, prepare more text, or "
+                "set validation.path to another corpus"
             )
         indices = evenly_spaced(len(sequences), count)
         validation += [sequences[i] for i in indices.tolist()]
@@ -131,9 +134,9 @@ def _make_sequences(corpus: Corpus, config: Config, notes: list[str]) -> Sequenc
     packed = PackedDocuments(corpus, seq_len)
     if packed.num_truncated:
         notes.append(
-            f"corpus {corpus.path}: {packed.num_truncated:,} of {corpus.manifest.num_documents:,} examples are "
-            f"longer than training.seq_len = {seq_len} and are truncated; {packed.num_dropped:,} of them have no "
-            "completion left and are skipped"
+            f"corpus {corpus.path}: {packed.num_truncated:,} of {corpus.manifest.num_documents:,} examples are longer "
+            f"than training.seq_len = {seq_len} and are truncated; {packed.num_dropped:,} of them have no completion "
+            "left and are skipped; raise training.seq_len to keep them complete"
         )
     return packed
 
@@ -162,5 +165,5 @@ def _check_same_tokenizer(corpora: list[Corpus]) -> None:
         if (corpus.start_of_text, corpus.end_of_text) != (first.start_of_text, first.end_of_text):
             raise DataError(
                 f"corpora {first.path} and {corpus.path} use different BOS or EOS tokens, because one of them was "
-                "prepared by an earlier version of outlast; prepare that one again"
+                "prepared by an earlier version of outlast; run `outlast prepare` again for the older corpus"
             )

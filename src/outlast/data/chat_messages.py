@@ -142,4 +142,6 @@ def _parse_json(value: Any, where: str) -> Any:
     try:
         return json.loads(value)
     except ValueError:
-        raise DataError(f"{where}: {value!r:.60} isn't JSON; expected tool definitions or tool arguments") from None
+        raise DataError(
+            f"{where}: {value!r:.60} isn't JSON; expected tool definitions or tool arguments in JSON format"
+        ) from None

@@ -52,10 +52,13 @@ def build_chat_prompt(text: str, corpus: Corpus, data: Data) -> ChatPrompt:
         prompt, end = template.render_prompt([{"role": "user", "content": text}]), template.stop_text()
         ids = corpus.encode(prompt)
     except UnicodeEncodeError:
-        raise UserError("the question isn't UTF-8 text") from None
+        raise UserError("the question isn't UTF-8 text; check the terminal's encoding") from None
     except DataError:
         raise
     except Exception as e:  # A template can raise anything.
         reason = " ".join(str(e).split())[:200]
-        raise DataError(f"corpus {directory}: the tokenizer's chat template rejected the question ({reason})") from None
+        raise DataError(
+            f"corpus {directory}: the tokenizer's chat template rejected the question ({reason}); use --prompt to "
+            "continue plain text instead"
+        ) from None
     return ChatPrompt(ids, [*corpus.stops, *manifest.stops], end)

@@ -76,7 +76,8 @@ class ChatTemplate:
             raise DataError(NO_TEMPLATE_MESSAGE)
         if len(self.hf_tokenizer) > vocab_size:
             raise DataError(
-                f"the tokenizer's {TOKENIZER_CONFIG} names special tokens that tokenizer.json doesn't have; add them"
+                f"the tokenizer's {TOKENIZER_CONFIG} names special tokens that tokenizer.json doesn't have; add them "
+                "to tokenizer.json"
             )
         self.date = date
         self.template = _pin_date(template, date)
@@ -167,8 +168,8 @@ class ChatTemplate:
             end = _longest_match(prompt, text[:content_start])
             if not end:
                 raise ValueError(
-                    "it renders the prompt differently once the answer follows; wrap the assistant's text in "
-                    "{% generation %} tags"
+                    "the template renders the prompt differently once the answer follows; wrap the assistant's text "
+                    "in {% generation %} tags"
                 )
             answer = text[text.rindex(end, 0, content_start) + len(end) :]
         # The generation prompt opens a reasoning block, but rendered answers omit it.

@@ -1,4 +1,4 @@
-"""The corpus: text that is tokenized once into a memory-mapped token store, and the `outlast prepare` command."""
+"""Corpora (datasets tokenized once into a memory-mapped file), and the `outlast prepare` command that creates them."""
 
 import datetime
 import functools
@@ -152,7 +152,9 @@ class Corpus:
             try:
                 eos_token = json.loads(file.read_text(encoding="utf-8")).get("eos_token")
             except (ValueError, AttributeError) as e:
-                raise DataError(f"corpus {self.path}: {file.name} can't be read ({e}); prepare it again") from None
+                raise DataError(
+                    f"corpus {self.path}: {file.name} can't be read ({e}); prepare the corpus again"
+                ) from None
             encoded = self.encode(eos_token["content"] if isinstance(eos_token, dict) else eos_token or "")
             ids += [i for i in encoded if len(encoded) == 1 and i not in ids]
         return ids
@@ -306,7 +308,7 @@ def _log_warnings(manifest: Manifest, encoder: ExampleEncoder) -> None:
 
 
 def _reuse_existing(existing: Corpus, new: Manifest) -> Manifest:
-    """Check that an existing corpus matches the one just prepared, and return the manifest that applies.
+    """Check that the corpus already in the output directory matches the new one, and return the manifest to report.
 
     Raises:
         DataError: The existing corpus is a different one.
@@ -316,7 +318,8 @@ def _reuse_existing(existing: Corpus, new: Manifest) -> Manifest:
         return new
     if old.num_bytes == new.num_bytes and token_store.is_legacy_store(existing.path):
         log_note(
-            f"{existing.path} was prepared by an earlier version with different BOS/EOS tokens; keeping it unchanged"
+            f"corpus {existing.path} was prepared by an earlier version of outlast, with different BOS/EOS tokens; "
+            "keeping it unchanged"
         )
         return old
     raise DataError(f"corpus {existing.path}: a different corpus already exists; remove it or choose another directory")
@@ -354,7 +357,10 @@ def prepare_command(args: Sequence[str]) -> int:
     """
     parser = Parser(
         prog="outlast prepare",
-        description="Tokenize text into a corpus for `outlast train --data.path=DIR`. It is created atomically.",
+        description=(
+            "Tokenize text into a corpus directory for `outlast train --data.path=DIR`. The directory is created "
+            "atomically."
+        ),
     )
     parser.add_argument(
         "sources",
@@ -365,7 +371,10 @@ def prepare_command(args: Sequence[str]) -> int:
         "the source of the local Python standard library",
     )
     parser.add_argument(
-        "--out", required=True, metavar="DIR", help="directory or s3:// URL to create; nothing is overwritten"
+        "--out",
+        required=True,
+        metavar="DIR",
+        help="directory or s3:// URL in which to create the corpus; nothing is overwritten",
     )
     tokenizer_options = parser.add_mutually_exclusive_group()
     tokenizer_options.add_argument(
@@ -381,12 +390,20 @@ def prepare_command(args: Sequence[str]) -> int:
         help="train a byte-level BPE tokenizer with N tokens on the sources, saved as DIR/tokenizer.json",
     )
     parser.add_argument(
-        "--column", default="", metavar="NAME", help="column that holds the text, or two columns as PROMPT,ANSWER"
+        "--column",
+        default="",
+        metavar="NAME",
+        help="dataset column that holds the text, or a prompt and an answer column as PROMPT,ANSWER",
     )
     parser.add_argument(
         "--split", default="train", metavar="NAME", help="split to read from dataset directories; default: train"
     )
-    parser.add_argument("--encoding", default="", metavar="NAME", help="encoding of non-Unicode files, such as cp1252")
+    parser.add_argument(
+        "--encoding",
+        default="",
+        metavar="NAME",
+        help="text encoding of source files that aren't Unicode, such as cp1252",
+    )
     parser.add_argument(
         "--date",
         default=DEFAULT_DATE,

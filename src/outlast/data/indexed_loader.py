@@ -17,7 +17,7 @@ from outlast.errors import DataError, UserError, exit_for_error
 from outlast.numerics.rng import seed_all
 
 _EPOCH = -1
-"""Precedes the epoch number when a seed is derived, so that sample orders and batches get different seeds."""
+"""A marker mixed into the seed of each epoch's sample order, so that it differs from the seeds of batches."""
 
 
 class LoaderOptions(TypedDict, total=False):
@@ -44,8 +44,8 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
         batches = outlast.batches(DataLoader(dataset, 16, shuffle=True, num_workers=2), seed=1)
         batches = outlast.batches(dataset, batch_size=16, num_workers=2, seed=1)  # the same
 
-        for unit in step:
-            x, y = batches[unit.number]
+        for microbatch in step:
+            x, y = batches[microbatch.number]
 
     After `len(batches)` batches the next epoch begins, in a new order if the loader shuffles. A number always yields
     the same batch. That includes random augmentation and masking, if they draw from the global generators of Python,
@@ -67,7 +67,7 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
 class Batches:
     """An endless sequence of a loader's batches, indexed by number from 0. Its `len` is that of one epoch.
 
-    `outlast.batches` returns it.
+    Create one with `outlast.batches`.
 
     Args:
         loader: Defines the batches and how they are loaded.
@@ -92,7 +92,7 @@ class Batches:
 
     def __getitem__(self, number: int) -> Any:
         if number < 0:
-            raise DataError(f"batches[{number}]: expected a non-negative batch number, such as unit.number")
+            raise DataError(f"batches[{number}]: expected a non-negative batch number, such as microbatch.number")
         epoch = number // len(self)
         self._enter(epoch)
         if self._loader.num_workers:
@@ -129,8 +129,8 @@ class Batches:
         if self._epoch is None and epoch and hasattr(dataset, "set_epoch") and self._snapshot.is_current():
             warnings.warn(
                 f"the first batch read is in epoch {epoch}, but {type(dataset).__name__}.set_epoch seems not to have "
-                "been called. A resumed run starts in mid-epoch: call it before every batch, with "
-                "unit.number // len(batches)",
+                "been called. A resumed run starts in mid-epoch, so call set_epoch(microbatch.number // "
+                "len(batches)) before every batch",
                 stacklevel=3,
             )
         if self._loader.num_workers and (epoch != self._epoch or not self._snapshot.is_current()):
@@ -171,18 +171,20 @@ class SampleOrders:
         try:
             self._length = len(self._sampler)
         except TypeError:
-            raise DataError(f"{self._name} has no length: expected a sampler with finite epochs") from None
+            raise DataError(
+                f"{self._name} has no length: expected a sampler with finite epochs; define its __len__"
+            ) from None
         if not self._length:
             raise DataError("the loader has no batch: expected at least one per epoch; check batch_size and drop_last")
         if any(getattr(sampler, "num_replicas", 1) > 1 for sampler in _with_inner(self._sampler)):
             raise DataError(
                 f"{self._name} gives each rank different samples: expected a sampler over the entire dataset, because "
-                "groups and ranks divide the microbatches instead; use shuffle=True"
+                "outlast divides the batches among groups and ranks itself; remove the sampler and use shuffle=True"
             )
         if not self._is_builtin and self._sampled_order(0) != self._sampled_order(0):
             raise DataError(
-                f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; have it "
-                "draw from torch's global generator or its own `generator`, or give it `set_epoch`"
+                f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; make the "
+                "sampler draw from torch's global generator or its own `generator`, or define `set_epoch` on it"
             )
 
     def __len__(self) -> int:
@@ -234,7 +236,7 @@ class SampleOrders:
             found = "more" if len(order) > self._length else str(len(order))
             raise DataError(
                 f"{self._name} yielded {found} in epoch {epoch}, but its length is {self._length}: expected epochs of "
-                "that length, so that a batch number determines its epoch"
+                "that length, so that a batch number determines its epoch; make its __len__ and __iter__ agree"
             )
         return order
 
@@ -259,7 +261,8 @@ def _loader(data: Any, options: LoaderOptions) -> "DataLoader[Any]":
     """Return the given loader, or build one for a dataset. Raise a `DataError` if the data is unsuitable."""
     if isinstance(data, DataLoader) and options:
         raise DataError(
-            f"outlast.batches(loader, {next(iter(options))}=…): options need a dataset; set it on the DataLoader"
+            f"outlast.batches(loader, {next(iter(options))}=…): options need a dataset, but a DataLoader was given; "
+            "set the option on the DataLoader instead"
         )
     dataset: Any = data.dataset if isinstance(data, DataLoader) else data
     if isinstance(dataset, IterableDataset) or not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
@@ -270,7 +273,7 @@ def _loader(data: Any, options: LoaderOptions) -> "DataLoader[Any]":
     if isinstance(data, DataLoader):
         return data
     if not len(dataset):
-        raise DataError("outlast.batches was given a dataset without samples")
+        raise DataError("outlast.batches was given a dataset without samples: expected at least one")
     if not {"shuffle", "sampler", "batch_sampler"} & options.keys():
         options["shuffle"] = True
     try:

@@ -1,4 +1,4 @@
-"""Worker processes that load batches by number, and prefetch the numbers that are predicted to come next.
+"""Worker processes that load batches by number, and prefetch the batches that are predicted to come next.
 
 Each reader is a `DataLoader` with one worker, which is sent one request at a time. So PyTorch's worker features apply
 here too: `worker_init_fn`, `get_worker_info`, shared memory, timeouts.
@@ -28,7 +28,7 @@ from outlast.utils.signals import block_stop_signals, shield_loader_workers
 
 CPU = torch.device("cpu")
 CLOSE_TIMEOUT_S = 5.0
-"""Time that a worker gets to finish its current batch before it is killed."""
+"""Seconds that a data loader worker gets to finish its current batch before it is killed."""
 
 
 class BatchRequest(NamedTuple):
@@ -90,9 +90,9 @@ def _identity(batch: Any) -> Any:
 
 
 class BatchPredictor:
-    """Predicts the next batch numbers from the length of the last consecutive range and the jump that followed it.
+    """Predicts which batch numbers will be requested next, by extrapolating the pattern of recent requests.
 
-    A group computes the same share of each step, so it requests ranges of equal length at equal distances.
+    A replica group computes the same share of each step, so it requests ranges of equal length at equal distances.
     """
 
     def __init__(self) -> None:
@@ -219,7 +219,7 @@ class _Reader:
             started.result()
         except (TypeError, AttributeError, PicklingError) as e:
             raise DataError(
-                f"the dataset can't be sent to a worker process ({e}): expected that it can be pickled, or "
+                f"the dataset can't be sent to a worker process ({e}): make it picklable, or pass "
                 'multiprocessing_context="fork"'
             ) from None
 
@@ -266,7 +266,7 @@ class _Reader:
         shield_loader_workers(sentinel)
         self._requests.clear()
         self._worker = DataLoader[Any](**self._options, sampler=self._requests, generator=torch.Generator())
-        # Libraries may start threads in the child before the shield is up. They inherit this thread's signal mask.
+        # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
         is_forked = self._options["multiprocessing_context"].get_start_method() == "fork"
         with block_stop_signals() if is_forked else nullcontext():
             self._iterator: Any = iter(self._worker)
@@ -292,7 +292,7 @@ class _Reader:
 
 
 class _RequestDataset(Dataset[Any]):
-    """The dataset that a worker sees: it is indexed by requests, and returns collated batches."""
+    """The dataset of a loader worker: indexing it with a `BatchRequest` returns the collated batch."""
 
     def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any]) -> None:
         self.dataset, self._collate_fn = dataset, collate_fn

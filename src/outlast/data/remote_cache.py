@@ -49,7 +49,9 @@ def local_corpus_dir(path: str) -> Path:
     except Exception as e:  # Each storage driver has different exception types.
         if cached := sorted(corpora_dir.glob(f"{name}-*"), key=lambda corpus_dir: corpus_dir.stat().st_mtime):
             return cached[-1]  # A restarting group must not depend on the bucket.
-        raise StorageError(f"corpus {path} can't be read: {describe_error(e)}") from None
+        raise StorageError(
+            f"corpus {path} can't be read: {describe_error(e)}; check the URL, credentials and network"
+        ) from None
     corpus_dir = corpora_dir / f"{name}-{hashlib.sha256(manifest).hexdigest()[:12]}"
     if not corpus_dir.exists():
         _fetch(remote, corpus_dir)
@@ -78,7 +80,8 @@ def _fetch(remote: RemoteFS, corpus_dir: Path) -> None:
         raise DataError(f"corpus {remote.address} is incomplete or corrupt: {e}") from None
     except Exception as e:  # Each storage driver has different exception types.
         raise StorageError(
-            f"corpus {remote.address} can't be downloaded to {corpus_dir}: {describe_error(e)}"
+            f"corpus {remote.address} can't be downloaded to {corpus_dir}: {describe_error(e)}; check the network and "
+            "the free disk space"
         ) from None
 
 
@@ -108,5 +111,7 @@ def prepare_remote(address: str, make: Callable[[Path], Manifest]) -> Manifest:
     except (DataError, StorageError):
         raise
     except Exception as e:  # Each storage driver has different exception types.
-        raise StorageError(f"corpus {address} can't be written: {describe_error(e)}") from None
+        raise StorageError(
+            f"corpus {address} can't be written: {describe_error(e)}; check the URL, credentials and network"
+        ) from None
     return manifest

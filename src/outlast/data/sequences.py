@@ -101,7 +101,8 @@ class PackedDocuments:
                 first += seq_len
         if not slices:
             raise DataError(
-                f"corpus {corpus.path}: no completion begins within training.seq_len = {seq_len} tokens; raise it"
+                f"corpus {corpus.path}: no completion begins within training.seq_len = {seq_len} tokens, so there is "
+                "nothing to train on; raise training.seq_len"
             )
         self._slices = np.array(slices).reshape(-1, 2)
         self._padding = ~(LAST | max(corpus.manifest.end_of_text, 0))

@@ -1,4 +1,4 @@
-"""Tokenization of fine-tuning examples into marked ids in which only completions and assistant answers are targets."""
+"""Tokenization of fine-tuning examples, in which only completions and assistant answers count toward the loss."""
 
 import functools
 from pathlib import Path
@@ -40,7 +40,10 @@ class ExampleEncoder:
         is_chat = example.messages and (self._has_template or not example.completion)
         documents = self._encode_chat(example) if is_chat else [self._encode_completion(example)]
         if not any((ids >= 0).any() for ids in documents):
-            raise DataError(f"{example.where}: no target tokens: the completion or assistant answer is missing")
+            raise DataError(
+                f"{example.where}: no target tokens: the completion or assistant answer is missing; add one, or "
+                "remove this row"
+            )
         for ids in documents:
             ids[-1] ^= LAST
         return np.concatenate(documents)
@@ -99,7 +102,9 @@ class ExampleEncoder:
             raise
         except Exception as e:  # A template can raise anything.
             reason = " ".join(str(e).split())[:200]
-            raise DataError(f"{example.where}: the tokenizer's chat template rejected the chat ({reason})") from None
+            raise DataError(
+                f"{example.where}: the tokenizer's chat template rejected the chat ({reason}); fix or remove this row"
+            ) from None
         ids = np.array(out["input_ids"], np.int32)
         return [np.where(np.array(out["assistant_masks"], bool), ids, ~ids)]
 

@@ -1,4 +1,4 @@
-"""On-disk format of a token store: `tokens.bin`, `manifest.json` and, for a Hugging Face tokenizer, `tokenizer.json`.
+"""On-disk format of a tokenized corpus: `tokens.bin`, `manifest.json` and optionally `tokenizer.json`.
 
 `tokens.bin` is a plain little-endian array. It is hashed in blocks, so that corruption can be located and a very large
 store needn't be read completely at every start. A store is written to a hidden sibling directory and then renamed, so
@@ -25,7 +25,7 @@ TOKENS = "tokens.bin"
 MANIFEST = "manifest.json"
 TOKENIZER = "tokenizer.json"
 MARKED_DTYPE = "int32"
-"""The dtype of a fine-tuning store, whose ids are marked."""
+"""The dtype of a fine-tuning corpus, whose token ids carry loss and end-of-document flags."""
 
 BLOCK_BYTES = 64 << 20
 CHECKED_BLOCKS = 64
@@ -222,7 +222,9 @@ def read_manifest(path: Path) -> Manifest:
             f"`outlast prepare --out corpus {path}` and use the result"
         ) from None
     except OSError as e:
-        raise DataError(f"corpus {path}: {MANIFEST} can't be read: {e.strerror}") from None
+        raise DataError(
+            f"corpus {path}: {MANIFEST} can't be read: {e.strerror}; check the file's permissions"
+        ) from None
     except (ValueError, RecursionError) as e:
         reason = " ".join(str(e).split())
         raise DataError(f"corpus {path}: {MANIFEST} isn't valid JSON ({reason}); {_rebuild_hint(path)}") from None
@@ -278,7 +280,7 @@ def _parse_manifest(path: Path, raw: Any) -> Manifest:
     version = raw.get("format_version") if isinstance(raw, dict) else None
     if version is not None and version != VERSION:
         raise DataError(
-            f"corpus {path}: format version {version!r}, this outlast reads version {VERSION}; update outlast or "
+            f"corpus {path}: format version {version!r}, but this outlast reads version {VERSION}; update outlast or "
             f"{_rebuild_hint(path)}"
         )
     fields = dataclasses.fields(Manifest)

@@ -42,7 +42,7 @@ _VOCAB_MULTIPLE = 64
 
 
 def model_args(model: config.Model, vocab_size: int, seq_len: int) -> LlamaArgs:
-    """Return the hyperparameters of the configured Llama: those of its flavor, overridden by explicit settings.
+    """Return the hyperparameters of the configured Llama: its size preset's, overridden by explicit settings.
 
     Args:
         model: The `[model]` section.
@@ -77,9 +77,14 @@ def _validate_args(args: LlamaArgs, names: tuple[str, ...], vocab_size: int) -> 
                 f"model.{name} = {getattr(args, name)}: expected a positive number, or 0 for the flavor's default"
             )
     if args.dim % args.n_heads:
-        raise ConfigError(f"model.dim = {args.dim} isn't a multiple of model.n_heads = {args.n_heads}")
+        raise ConfigError(
+            f"model.dim = {args.dim} isn't a multiple of model.n_heads = {args.n_heads}; change one of them"
+        )
     if args.n_heads % args.n_kv_heads:
-        raise ConfigError(f"model.n_heads = {args.n_heads} isn't a multiple of model.n_kv_heads = {args.n_kv_heads}")
+        raise ConfigError(
+            f"model.n_heads = {args.n_heads} isn't a multiple of model.n_kv_heads = {args.n_kv_heads}; change one of "
+            "them"
+        )
     if args.head_dim % 2:
         raise ConfigError(
             f"model.dim / model.n_heads = {args.dim} / {args.n_heads} = {args.head_dim} is odd; rotary embeddings "
@@ -88,7 +93,7 @@ def _validate_args(args: LlamaArgs, names: tuple[str, ...], vocab_size: int) -> 
     if args.vocab_size < vocab_size:
         raise ConfigError(
             f"model.vocab_size = {args.vocab_size} is less than the corpus vocabulary size {vocab_size}; set it to at "
-            "least that, or to 0"
+            f"least {vocab_size}, or to 0 to follow the corpus"
         )
 
 

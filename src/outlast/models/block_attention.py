@@ -14,11 +14,11 @@ import torch.nn.functional as F
 from torch import Tensor
 
 _MIN_QUERIES = 64
-"""With smaller blocks, the call overhead outweighs the skipped work."""
+"""Minimum number of queries per attention block. Below it, the call overhead outweighs the skipped work."""
 _MAX_BLOCKS = 8
-"""Limits memory: the backward pass holds the key gradients of all blocks at once."""
+"""Maximum number of attention blocks, which limits memory: backward holds all their key gradients at once."""
 _MAX_CAUSAL = 1024
-"""For longer single-document sequences, PyTorch's causal kernel skips enough by itself and needs no mask."""
+"""Sequence length above which PyTorch's own causal kernel is used for single-document sequences."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ class Transformers(nn.Module):
 
     Args:
         causal: The causal language model.
-        facts: See `Llama.facts`.
+        facts: Hashes and versions that identify the initial model, which must match on resume.
     """
 
     def __init__(self, causal: "PreTrainedModel", facts: dict[str, str]) -> None:
@@ -54,9 +54,8 @@ class Transformers(nn.Module):
         """
         positions = {}
         if documents is not None:
-            positions = {
-                "position_ids": document_positions(documents)
-            }  # transformers detects packed sequences from these.
+            # transformers detects packed sequences from the position ids.
+            positions = {"position_ids": document_positions(documents)}
         return self.causal(input_ids=tokens, use_cache=False, **positions).logits
 
     @torch.no_grad()
@@ -138,19 +137,27 @@ def build_transformers(model: config.Model, vocab_size: int, seq_len: int) -> Tr
     try:
         hf_config = AutoConfig.from_pretrained(path, **_LOAD_OPTIONS)
         if type(hf_config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
-            raise ValueError(f"{hf_config.model_type} isn't a causal language model in transformers")
+            raise ValueError(
+                f"{hf_config.model_type} isn't a causal language model in transformers; choose one that "
+                "AutoModelForCausalLM can load"
+            )
         text_config = hf_config.get_text_config()
         if (max_len := getattr(text_config, "max_position_embeddings", None) or seq_len) < seq_len:
             raise ValueError(
-                f"the model supports sequences of up to {max_len} tokens, but training.seq_len = {seq_len}"
+                f"the model supports sequences of up to {max_len} tokens, but training.seq_len = {seq_len}; lower "
+                "training.seq_len"
             )
         if text_config.vocab_size < vocab_size:
             raise ValueError(
-                f"its vocab_size = {text_config.vocab_size} is less than the corpus vocabulary size {vocab_size}"
+                f"the model's vocab_size = {text_config.vocab_size} is less than the corpus vocabulary size "
+                f"{vocab_size}; prepare the corpus with the model's tokenizer"
             )
         causal = _from_weights(path) if weights else _from_config(hf_config)
         if not _is_causal(causal):
-            raise ValueError(f"{type(causal).__name__} attends to future tokens (is_decoder = false?)")
+            raise ValueError(
+                f"{type(causal).__name__} attends to future tokens; expected a causal model: check is_decoder in its "
+                "config"
+            )
     except Exception as e:  # transformers can raise anything for an invalid config.
         raise ConfigError(f"{setting}: {' '.join(str(e).split())[:300] or type(e).__name__}") from None
     settings = {
@@ -181,7 +188,7 @@ def _from_weights(path: Path) -> "PreTrainedModel":
     causal, loading_info = loaded
     for kind, problem in (("missing_keys", "is missing"), ("mismatched_keys", "doesn't have the shape in the config")):
         if names := sorted(str(name) for name in loading_info[kind]):
-            raise ValueError(f"{names[0]} {problem}")
+            raise ValueError(f"tensor {names[0]} {problem}; download the model again")
     return causal
 
 

@@ -112,5 +112,5 @@ def read_json(file: Path) -> dict[str, Any]:
     except ValueError as e:
         raise DataError(f"{file}: not JSON ({e}); download it again") from None
     if not isinstance(value, dict):
-        raise DataError(f"{file}: expected a JSON object, found a {type(value).__name__}")
+        raise DataError(f"{file}: expected a JSON object, found a {type(value).__name__}; download it again")
     return value

@@ -211,7 +211,7 @@ class Attention(nn.Module):
 
 
 class FeedForward(nn.Module):
-    """SwiGLU (Shazeer 2020, https://arxiv.org/abs/2002.05202)."""
+    """The SwiGLU feed-forward network (Shazeer 2020, https://arxiv.org/abs/2002.05202)."""
 
     def __init__(self, args: LlamaArgs) -> None:
         super().__init__()
@@ -225,7 +225,7 @@ class FeedForward(nn.Module):
 
 
 class TransformerBlock(nn.Module):
-    """Attention, then feed-forward, each added to the residual stream."""
+    """A transformer block: attention, then a feed-forward network, each added to the residual stream."""
 
     def __init__(self, args: LlamaArgs) -> None:
         super().__init__()
@@ -252,11 +252,11 @@ class Llama(nn.Module):
         super().__init__()
         self.args = args
         self.start: Callable[[str, int, int], Tensor] | None = None
-        """Loader of pretrained weights: `start(name, lo, hi)` returns a parameter's rows. None uses the seed."""
+        """Loads pretrained weights: `start(name, lo, hi)` returns a parameter's rows. If None, weights are random."""
         self.facts: dict[str, str] = {}
-        """Values outside the config that determine the initial weights; part of the run fingerprint."""
+        """Hashes that identify the pretrained weights. They must match on resume, like the config's settings."""
         self.block_attention = False
-        """See `model.block_attention`."""
+        """Whether attention is computed in blocks on CPUs, skipping masked positions (`model.block_attention`)."""
         self.attention_width = args.n_layers * args.n_heads * args.head_dim
         """Total width of all attention heads in all layers; see `flops_per_token`."""
         self.tok_embeddings = Embedding(args.vocab_size, args.dim)

@@ -35,15 +35,15 @@ class Adapted(Transformers):
     """
 
     keeps_frozen = False
-    """The frozen base weights aren't part of the training state: each group loads them from `model.path`."""
+    """Excludes the frozen base weights from checkpoints: each replica group loads them from `model.path`."""
 
     def __init__(self, model: Transformers, lora: config.LoRA) -> None:
         digest = xxhash.xxh3_128()
         for p in model.causal.parameters():  # Hash every byte, since state digests don't cover the base weights.
             digest.update(p.detach().contiguous().numpy().data)
-        facts = {"model.frozen": digest.hexdigest(), "peft": version("peft")}
+        metadata = {"model.frozen": digest.hexdigest(), "peft": version("peft")}
         adapter = _inject_adapter(model.causal, lora)
-        super().__init__(model.causal, model.facts | facts)
+        super().__init__(model.causal, model.facts | metadata)
         self._adapter = (adapter,)  # A tuple avoids registering it as a submodule: its layers are already in `causal`.
 
     def merge(self) -> None:

@@ -1,4 +1,4 @@
-"""Fixed weights that every group can reproduce, regardless of its training state."""
+"""A fixed weight pattern on which replica groups can compare their gradients, regardless of their training state."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -36,4 +36,4 @@ def use_probe_weights(model: nn.Module) -> Iterator[None]:
 
 
 _PERIOD = 65521
-"""Period of the pattern; a prime, so that no two rows of a matrix are equal."""
+"""Period of the fixed weight pattern; a prime, so that no two rows of a matrix are equal."""

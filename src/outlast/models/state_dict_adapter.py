@@ -104,11 +104,13 @@ def check_tensors(weights: HFWeights, args: LlamaArgs) -> None:
         hf_name = to_hf_name(name)
         if hf_name not in shapes:
             raise DataError(
-                f"{weights.path}: {hf_name} is missing; the files aren't a complete {args.n_layers}-layer model"
+                f"{weights.path}: {hf_name} is missing; the files aren't a complete {args.n_layers}-layer model: "
+                "download it again"
             )
         if shapes[hf_name] != tuple(p.shape):
             raise DataError(
-                f"{weights.path}: {hf_name} has shape {shapes[hf_name]}; {CONFIG_FILE} implies {tuple(p.shape)}"
+                f"{weights.path}: {hf_name} has shape {shapes[hf_name]}; {CONFIG_FILE} implies {tuple(p.shape)}: "
+                "download the model again"
             )
 
 

@@ -1,1 +1,1 @@
-"""The run directory and the remote store: checkpoint files, locking, ownership and rollbacks."""
+"""Storage of a run, in its local directory and in a remote store: checkpoint files, locking and rollbacks."""

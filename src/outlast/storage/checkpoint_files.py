@@ -44,7 +44,7 @@ def checkpoint_steps(run_dir: str | Path) -> list[int]:
 
 
 def misnamed_dirs(run_dir: str | Path) -> list[tuple[Path, str]]:
-    """Return each checkpoint directory that is ignored for its name, such as `step-10`, with the correct name."""
+    """Return each misnamed checkpoint directory, such as `step-10`, together with the name that it should have."""
     named = ((directory, checkpoint_path(run_dir, step).name) for directory, step in _step_dirs(run_dir))
     return sorted((directory, name) for directory, name in named if directory.name != name)
 
@@ -71,7 +71,9 @@ def parse_metadata(data: bytes, manifest: Mapping[str, Any]) -> dict[str, Any]:
         ValueError: The bytes don't have the hash that the manifest lists.
     """
     if hashlib.sha256(data).hexdigest() != manifest["files"]["state.json"]["sha256"]:
-        raise ValueError("state.json differs from what was written")
+        raise ValueError(
+            "state.json differs from what was written: its SHA-256 doesn't match the checkpoint's manifest"
+        )
     return json.loads(data)
 
 
@@ -108,7 +110,10 @@ def find_corruption_in(directory: Path, step: int, part: tuple[int, int] | None 
                 "that wrote it, or start in another --job.run_dir"
             )
         if manifest["format"] != FORMAT or manifest["step"] != step:
-            return [f"{directory / MANIFEST}: format {manifest['format']}, step {manifest['step']}"]
+            return [
+                f"{directory / MANIFEST}: format {manifest['format']}, step {manifest['step']}; expected format "
+                f"{FORMAT}, step {step}"
+            ]
         files = {
             directory / Path(name).name: (f["bytes"], f["sha256"]) for name, f in sorted(manifest["files"].items())
         }
@@ -137,7 +142,7 @@ def is_valid(run_dir: str | Path, step: int, part: tuple[int, int] | None = (0, 
 
 def is_rolled_back(run_dir: str | Path, step: int) -> bool:
     """Return whether a rollback in the run's log invalidates a checkpoint."""
-    rollbacks = [u for u in rollback_log.read_all(run_dir) if u.step < step]
+    rollbacks = [rollback for rollback in rollback_log.read_all(run_dir) if rollback.step < step]
     return bool(
         rollbacks and (metadata := read_metadata(run_dir, step)) and rollback_log.discarded_by(metadata, rollbacks)
     )

@@ -27,7 +27,7 @@ Files = dict[str, int]
 """File name -> size in bytes."""
 
 _SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "losses")
-"""The metadata that decides whether a stored checkpoint is this run's, valid, and kept."""
+"""The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
 
 
 class CheckpointStore:
@@ -87,7 +87,7 @@ class CheckpointStore:
         return [rollback for logged in self._rollbacks.values() for rollback in logged]
 
     def log_rollbacks(self, rollbacks: Collection[Rollback]) -> list[Rollback]:
-        """Add rollbacks to the store's log, which hides the checkpoints that they invalidate. Return the whole log."""
+        """Add rollbacks to the remote store's log, which hides the checkpoints they invalidate. Return the log."""
         logged = {rollback.machine: rollback for rollback in self.rollbacks()}
         for rollback in rollbacks:
             if rollback.machine not in logged:
@@ -114,7 +114,7 @@ class CheckpointStore:
         return found
 
     def send(self, directory: Path, step: int) -> int:
-        """Upload a checkpoint, manifest last, and return its size in bytes.
+        """Upload a checkpoint and return its size in bytes. The manifest, which marks it as complete, goes last.
 
         Raises:
             FileNotFoundError: The local checkpoint was deleted meanwhile, among other causes.
@@ -131,8 +131,8 @@ class CheckpointStore:
         uploaded = self._files().get(step, {})
         if truncated := [name for name, size in sizes.items() if uploaded.get(name) != size]:
             raise OSError(
-                f"{self.checkpoint_url(step)}/{truncated[0]} has {uploaded.get(truncated[0], 0)} bytes "
-                "after it was written"
+                f"{self.checkpoint_url(step)}/{truncated[0]} has {uploaded.get(truncated[0], 0)} bytes after it was "
+                f"written, expected {sizes[truncated[0]]}: the upload was truncated"
             )
         self._remote.put(directory / checkpoint_files.MANIFEST, prefix / checkpoint_files.MANIFEST)
         self.damaged.discard(step)
@@ -148,7 +148,7 @@ class CheckpointStore:
         )
 
     def remove(self, step: int) -> None:
-        """Delete a checkpoint, manifest first."""
+        """Delete a checkpoint from the remote store, manifest first so that it stops counting as complete."""
         for name in sorted(self._files().get(step, {}), key=lambda name: name != checkpoint_files.MANIFEST):
             self._remote.remove(checkpoint_files.checkpoint_path("", step) / name)
 

@@ -1,4 +1,4 @@
-"""Copying of a run's events to and from its store, so that the run can be audited from the store alone.
+"""Copying of a run's event logs to and from its remote store, so that the run can be audited from the store alone.
 
     STORE/events/SOURCE.00000000.jsonl    the chunk of `RUN/events/SOURCE.jsonl` that starts at this byte offset
 
@@ -15,7 +15,7 @@ from outlast.errors import StorageError
 from outlast.storage.remote_fs import RemoteFS, describe_error
 
 PART = 1 << 20
-"""Maximum size of a chunk in bytes."""
+"""Maximum size in bytes of one uploaded chunk of an event log."""
 
 
 def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0) -> None:
@@ -70,4 +70,6 @@ def download_events(address: str, run_dir: Path) -> None:
             if not file.exists() or file.stat().st_size != size:
                 remote.get(f"events/{name}", file)
     except Exception as e:  # each driver has its own types
-        raise StorageError(f"{address} can't be read: {describe_error(e)}") from None
+        raise StorageError(
+            f"{address} can't be read: {describe_error(e)}; check the URL, credentials and network"
+        ) from None

@@ -21,7 +21,7 @@ C = TypeVar("C", bound=Config)
 _METADATA_FILES = ["*.json", "*.jinja", "*.model", "*.txt"]
 """Patterns for the config and tokenizer files."""
 _REQUIRED_METADATA = ["config.json", "tokenizer.json"]
-"""A cached download of the config and tokenizer has at least one of these."""
+"""Files of which a cached download of a model's config and tokenizer must have at least one."""
 _INDEX, _SINGLE = "model.safetensors.index.json", "model.safetensors"
 
 
@@ -120,6 +120,9 @@ def _describe_error(error: Exception, revision: str) -> str:
         )
     if isinstance(error, LocalEntryNotFoundError):
         if constants.HF_HUB_OFFLINE:
-            return "no such file or directory, and not in the cache; HF_HUB_OFFLINE is set: unset it, or pass a path"
+            return (
+                "no such file or directory, and not in the cache of the Hugging Face Hub; HF_HUB_OFFLINE is set: "
+                "unset it, or pass a local path"
+            )
         return "no such file or directory, and the Hugging Face Hub can't be reached; pass a local path"
     return f"download failed: {' '.join(str(error).split())[:200] or type(error).__name__}"

@@ -21,15 +21,15 @@ from outlast.utils.atomic_fs import sync, unique_suffix
 from outlast.utils.background import run_cancellable
 
 STALLED_S = 600.0
-"""An operation fails after this long without progress. Most drivers have shorter timeouts of their own."""
+"""Seconds without progress after which a remote file operation fails. Most drivers time out sooner."""
 
 CHUNK_BYTES = 8 << 20
-"""Size of the parts of an S3 transfer. s3fs reports progress after ten parts, so 1.2 Mbit/s avoids `STALLED_S`."""
+"""Size in bytes of an S3 transfer's parts. s3fs reports progress every ten, so 1.2 Mbit/s avoids the timeout."""
 
 S3_MAX_PARTS = 10_000
 
 CONFLICT_WAITS_S = (0.1, 0.5, 2.0)
-"""Waits before a conditional write is repeated, when S3 reports another one in progress (HTTP 409)."""
+"""Seconds to wait before each retry of a conditional write, when S3 reports another one in progress (HTTP 409)."""
 
 T = TypeVar("T")
 

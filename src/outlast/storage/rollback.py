@@ -24,7 +24,7 @@ _LOAD_STEP = re.compile(r"rollback: checkpoint\.load_step = \d+ #(\d+)-\w+")
 
 
 def load_step_key(step: int, trajectory: Mapping[str, Any], known: Collection[Rollback]) -> str | None:
-    """Return the log key for the rollback that `checkpoint.load_step` requests, or None if none is pending.
+    """Return the key under which to log the rollback that `checkpoint.load_step` requests, or None if none is due.
 
     Restarted groups and requeued jobs repeat their command line, so the setting takes effect once: it is ignored while
     the run's latest such rollback was to the same step with the same fingerprint.

@@ -1,4 +1,4 @@
-"""The settings of a run on disk. Imports no torch.
+"""The copies of a run's config that are stored in its run directory and its checkpoints. Imports no torch.
 
 Each checkpoint holds the settings that it was trained with, and those are authoritative. `RUN/config.toml` is a
 convenience for resuming, and may be left over from a start that trained nothing.

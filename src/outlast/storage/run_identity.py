@@ -1,4 +1,4 @@
-"""Comparison of run fingerprints, which decides whether two checkpoints belong to the same run. Does no I/O.
+"""Comparison of run fingerprints (the settings that determine the weights), to tell whether two runs are the same.
 
 A checkpoint's metadata holds the run's fingerprint (`trajectory`) and the deliberate `changes` that led to it, each as
 `[step, key, old value, new value]`.
@@ -22,7 +22,7 @@ _FIRST_RELEASE = (0, 1, 0)
 
 
 class ScriptVersion(str):
-    """A version string in a custom training script's fingerprint that helps to resume runs of outlast 0.1.0.
+    """A version string in a script's run fingerprint that also carries what is needed to resume outlast 0.1.0 runs.
 
     The string is the numerics version, which changes when outlast computes different weights from the same settings.
     Checkpoints store it as a plain string.
@@ -126,7 +126,7 @@ def fingerprint_at(metadata: Metadata, step: int = 0) -> dict[str, Any]:
 
 
 def first_difference(stored: Mapping[str, Any], current: Mapping[str, Any], stored_is_older: bool = True) -> str:
-    """Describe the first difference between two fingerprints, or return an empty string.
+    """Describe the first setting in which two run fingerprints differ, or return "" if they match.
 
     As in a resume of the built-in trainer, an entry that only the older one has is no difference.
     """

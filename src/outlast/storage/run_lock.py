@@ -29,9 +29,9 @@ from outlast.utils.rank_env import SchedulerTask
 GONE_S = 30.0
 """Time without a heartbeat after which a process on another host counts as dead."""
 SIBLING_TASKS_WAIT_S = 3.0
-"""Time within which all tasks that a scheduler starts together are expected to register."""
+"""Seconds within which all copies of a command that a scheduler starts together should have registered."""
 _REGISTRATION_TIMEOUT_S = 3.0
-"""Longest wait for another process that is registering at the same time."""
+"""Longest wait, in seconds, for another process that is registering in the run directory at the same time."""
 
 
 def _boot_id() -> str:
@@ -55,7 +55,7 @@ class LockHolder:
     script: bool = False
     """Whether the process runs a custom training loop, which doesn't accept outlast's flags."""
     others: bool = False
-    """Whether the process was started to share the directory with other launchers."""
+    """Whether the process was started to share the run directory with other launchers."""
 
     def __str__(self) -> str:
         names = {"train": "script" if self.script else "`outlast train`", "group": "group", "launch": "launch"}
@@ -79,8 +79,8 @@ def conflict(me: LockHolder, other: LockHolder, run_dir: Path) -> str:
         if me.boot != other.boot or me.port == other.port:  # another host may reach the lighthouse on another port
             return ""
         return (
-            f"{where} another job: a {other} uses the lighthouse at port {other.port}, and this one at {me.port}; "
-            f"use the same lighthouse for both, stop the other job, or choose another {flag}"
+            f"{where} another job: a {other} uses the lighthouse at port {other.port}, but this process uses port "
+            f"{me.port}; use the same lighthouse for both, stop the other job, or choose another {flag}"
         )
     join = f", add groups to it with `outlast join {run_dir}`" if other.kind == "launch" else ""
     same_kind = (me.kind, me.script) == (other.kind, other.script)
@@ -133,7 +133,7 @@ class RunLock:
         except OSError as e:
             raise _not_writable(run_dir, e) from None
         self.heartbeat = file_heartbeat.Heartbeat(self._file, self._register_again)
-        """Runs after `start_heartbeat`. As a context manager, it covers slow work that precedes a fork."""
+        """Keeps the lock file fresh after `start_heartbeat`. As a context manager, covers slow work before a fork."""
         try:
             with _registration_lock(run_dir, me):
                 self._register()
@@ -179,7 +179,11 @@ class RunLock:
         self._register()
         for other in self.others():
             if message := conflict(self._me, other, self._file.parent.parent):
-                logger.warning(f"outlast: another run started while this one was paused; {message}", extra=STDERR)
+                logger.warning(
+                    "outlast: this process was unresponsive for so long that it lost its run directory lock, and a "
+                    f"second run now writes to the same directory; {message}",
+                    extra=STDERR,
+                )
 
     def _others(self) -> Iterator[tuple[Path, LockHolder]]:
         for file in sorted(self._file.parent.glob("*.json")):
@@ -284,7 +288,7 @@ def _registration_lock(run_dir: Path, me: LockHolder) -> Iterator[None]:
 
 
 def _not_writable(run_dir: Path, error: OSError) -> StorageError:
-    return StorageError(f"run directory {run_dir} can't be written: {error.strerror}; choose another")
+    return StorageError(f"run directory {run_dir} can't be written: {error.strerror}; choose another directory")
 
 
 def _read(file: Path) -> LockHolder | None:
@@ -296,11 +300,11 @@ def _read(file: Path) -> LockHolder | None:
         return None
 
 
-def _is_alive(file: Path, user: LockHolder) -> bool | None:
+def _is_alive(file: Path, holder: LockHolder) -> bool | None:
     """Return whether the process that owns a lock file is alive, or None if only its heartbeat can show that."""
     locked = _is_locked(file)
     domain = file.stem.rpartition("-")[0]  # earlier releases recorded only the boot id
-    local = user.boot == _boot_id() and domain in ("", file_heartbeat.lock_domain(file.parent))
+    local = holder.boot == _boot_id() and domain in ("", file_heartbeat.lock_domain(file.parent))
     return locked if locked or local else None
 
 

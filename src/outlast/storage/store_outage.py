@@ -1,13 +1,13 @@
-"""Outages of the checkpoint store, derived from events. Uses no clock and no I/O."""
+"""Detection of outages of the remote checkpoint store from a run's events. Uses no clock and no I/O."""
 
 import re
 from collections.abc import Mapping
 from typing import Any
 
 SETTLE_S = 10.0
-"""Time without a new failure before an outage counts as over. Groups notice a recovery at different moments."""
+"""Seconds without an upload failure before an outage counts as over. Groups notice a recovery at different times."""
 SILENT_S = 900.0
-"""A failing group retries more often than this. One that stays silent for longer is presumed dead."""
+"""Seconds without a retry after which a replica group whose uploads were failing is presumed dead."""
 
 
 def is_store_failure(event: Mapping[str, Any]) -> bool:

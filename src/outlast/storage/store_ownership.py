@@ -1,4 +1,4 @@
-"""Ownership of a checkpoint store: the first run that uses a prefix claims it. Imports no torch.
+"""Ownership of a remote checkpoint store: the first run that uses its URL becomes the owner. Imports no torch.
 
     STORE/run.json    the run's original fingerprint, and the run directory from which it was claimed
 

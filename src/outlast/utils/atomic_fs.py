@@ -21,9 +21,9 @@ from pathlib import Path
 from outlast.utils import file_heartbeat
 
 ABANDONED_S = 120.0
-"""Observed silence after which the staging directory of a writer on another host is removed."""
+"""Seconds without a heartbeat after which the staging directory of a writer on another host is removed."""
 _STALE_S = 86400.0
-"""Apparent age at which a shorter observation suffices, so that short-lived commands clean up too."""
+"""Age in seconds of a heartbeat file at which a brief check suffices to remove its abandoned staging directory."""
 
 
 @contextlib.contextmanager
@@ -47,9 +47,8 @@ def staging_dir(destination: Path) -> Iterator[Path]:
         os.close(lock)  # close first: NFS keeps a file that is removed while open, under another name
         _lock_path(directory).unlink(missing_ok=True)
         with contextlib.suppress(OSError):
-            sweep(
-                destination.parent, destination.name
-            )  # writers on other hosts may have been silent for long enough by now
+            # Writers on other hosts may have been silent for long enough by now.
+            sweep(destination.parent, destination.name)
 
 
 def remove(directory: Path, marker: str = "") -> None:
@@ -114,7 +113,10 @@ def _check_not_swept(directory: Path) -> None:
     The directory may exist nevertheless, because a library may have recreated it with some of its files.
     """
     if _UNFINISHED in directory.name and file_heartbeat.last_heartbeat(_lock_path(directory)) is None:
-        reason = "another process removed the staging directory while this one was paused or cut off from the disk"
+        reason = (
+            "the write was abandoned: while this process was paused or cut off from the disk, another process took "
+            "it for dead and removed its staging directory"
+        )
         raise OSError(errno.ESTALE, reason, str(directory))
 
 
@@ -183,7 +185,7 @@ def sweep(parent: Path, name: str = "") -> None:
 
 @contextlib.contextmanager
 def claim(destination: Path) -> Iterator[bool]:
-    """Context manager that announces this process as a path's writer, where file locks may not reach other hosts.
+    """Register this process as a path's writer within the context, without relying on file locks across hosts.
 
     Yields:
         False if a live process on another host or mount has claimed the path too. Finding out can take a few seconds.

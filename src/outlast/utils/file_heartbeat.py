@@ -22,9 +22,9 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 INTERVAL_S = 1.0
-"""Time between heartbeats."""
+"""Seconds between updates of a heartbeat file's modification time."""
 MIN_SILENCE_S = 5.0
-"""Shortest observed silence after which a process can count as dead."""
+"""Minimum number of seconds that a heartbeat file must be seen unchanged before its process can count as dead."""
 _POLL_S = 0.1
 _MAX_OBSERVED = 4096
 

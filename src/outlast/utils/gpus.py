@@ -36,7 +36,7 @@ def gpu_shortage_error(num_gpus: int, device: str, nccl_ranks: int) -> str:
         return 'training.device = "cuda", but torch sees no GPU; use "cpu" or "auto"'
     if 0 < num_gpus < nccl_ranks:
         return (
-            f"at least {nccl_ranks} ranks on a host with {num_gpus} GPU{'s' * (num_gpus > 1)}: "
+            f"this run puts at least {nccl_ranks} ranks on a host with {num_gpus} GPU{'s' * (num_gpus > 1)}: "
             "NCCL needs one GPU per rank; "
             'start fewer ranks, or use single-rank groups with fault_tolerance.process_group = "gloo"'
         )

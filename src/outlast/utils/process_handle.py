@@ -12,7 +12,7 @@ import threading
 from pathlib import Path
 
 POLL_INTERVAL_S = 0.02
-"""Without pidfd, an exit is noticed within this time."""
+"""Seconds between checks for a process's exit, on systems without Linux process descriptors (pidfd)."""
 
 
 def start_time(pid: int) -> str:

@@ -8,11 +8,11 @@ from typing import NoReturn
 from outlast.errors import EXIT_REFUSED, ConfigError
 
 STORE_FD = "OUTLAST_STORE_FD"
-"""Variable with an inherited listening socket for rank 0's store at MASTER_PORT, which keeps that port reserved."""
+"""Environment variable with the descriptor of an inherited socket that reserves MASTER_PORT for rank 0's TCPStore."""
 UNDER_TORCHRUN = "TORCHELASTIC_RUN_ID"
-"""Variable that torchrun sets for its workers."""
+"""Environment variable that torchrun sets for its workers."""
 STORE = "OUTLAST_STORE"
-"""Variable with the host:port of a rendezvous store that the ranks' parent process hosts."""
+"""Environment variable with the host:port of a rendezvous store that the ranks' parent process hosts."""
 
 
 @dataclass(frozen=True)

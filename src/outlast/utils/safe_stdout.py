@@ -22,10 +22,8 @@ def ignore_output_errors() -> None:
     """Make stdout and stderr ignore write errors, such as a full disk, a closed pipe or a lost terminal."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if stream is None or stream is not getattr(
-            sys, f"__{name}__"
-        ):  # closed, or replaced by the calling application
-            continue
+        if stream is None or stream is not getattr(sys, f"__{name}__"):
+            continue  # closed, or replaced by the calling application
         raw = io.BufferedWriter(_LossyFile(stream.fileno(), "w", closefd=False))
         setattr(sys, name, io.TextIOWrapper(raw, stream.encoding, stream.errors, line_buffering=True))
 

@@ -28,11 +28,11 @@ STOP_SIGNALS = (
     signal.SIGUSR2,  # likewise
     signal.SIGXCPU,  # the soft CPU time limit, repeated every second
 )
-"""The stop signals. They all mean: write a checkpoint and exit."""
+"""The signals that make a run write a checkpoint and exit."""
 
 _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 ONE_PRESS_S = 1.0
-"""Signals within this time count as one key press, which may be delivered through several processes."""
+"""Signals within this many seconds count as one Ctrl-C, which may be delivered through several processes."""
 
 Handler = Callable[[int, FrameType | None], None]
 
@@ -44,7 +44,7 @@ class KeyPressTracker:
         self._first_s: float | None = None
 
     def is_repeated_press(self, number: int, now_s: float) -> bool:
-        """Record a signal, and return whether it is a second Ctrl-C or other keyboard stop, not a copy of the first."""
+        """Record a signal, and return whether it is a second press of Ctrl-C rather than a duplicate of the first."""
         if number not in _KEYBOARD_SIGNALS:
             return False
         if self._first_s is None:

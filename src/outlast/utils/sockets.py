@@ -30,12 +30,15 @@ def listen(host: str) -> socket.socket:
     """
     if host in ("", "0.0.0.0", "::"):
         raise ConfigError(
-            f"fault_tolerance.host = {host!r}: expected a specific address at which other hosts can reach this one"
+            f"fault_tolerance.host = {host!r}: expected a specific address at which other hosts can reach this host"
         )
     try:
         return socket.create_server((host, 0), family=family_of(host))
     except OSError as e:
-        raise ConfigError(f"fault_tolerance.host = {host!r} isn't an address of this host: {e.strerror}") from None
+        raise ConfigError(
+            f"fault_tolerance.host = {host!r} isn't an address of this host: {e.strerror}; use one that `ip address` "
+            "lists"
+        ) from None
 
 
 def resolve(host: str) -> str:
@@ -257,7 +260,7 @@ def any_open(sockets: dict[int, str]) -> bool:
 
 
 def count_unanswered(sockets: dict[int, str], silent_s: float) -> int:
-    """Count the TCP connections that are unacknowledged for about `silent_s`, after at least three retransmissions.
+    """Count the TCP connections whose peer hasn't acknowledged data for about `silent_s`, despite three retries.
 
     The kernel doubles its retransmission timeout each time, starting from the measured round-trip time, so three
     retransmissions take 1.4 s on a local network.

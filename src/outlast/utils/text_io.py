@@ -89,7 +89,7 @@ def _open_decompressor(stored: "io.BufferedReader[Any]", name: str) -> IO[bytes]
     """Return a decompressing stream chosen by the file's magic bytes, or None if the file is not compressed."""
     head = stored.peek(_HEAD_BYTES)
     if head.startswith(b"version https://git-lfs.github.com/spec/v1") and b"\noid sha256:" in head[:_HEAD_BYTES]:
-        raise NotTextError("a git-lfs pointer, not the file itself; download it with `git lfs pull`")
+        raise NotTextError("found a git-lfs pointer, not the file itself; download the file with `git lfs pull`")
     if head.startswith(b"\x1f\x8b"):
         return gzip.GzipFile(fileobj=stored)  # type: ignore[return-value]
     if head.startswith(b"BZh"):
@@ -115,7 +115,7 @@ def _members(archive: zipfile.ZipFile) -> list[str]:
 def _only_member(archive: zipfile.ZipFile) -> IO[bytes]:
     names = _members(archive)
     if len(names) != 1:
-        raise NotTextError(f"a zip of {len(names)} files; extract it and pass the directory")
+        raise NotTextError(f"found a zip of {len(names)} files, expected one file; extract it and pass the directory")
     return archive.open(names[0])
 
 

@@ -110,7 +110,9 @@ def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple
     script = next((arg for arg in options if arg.endswith(".py") and not arg.startswith("-")), None)
     program = None
     if module and script:
-        raise ConfigError(f"both -m {module} and {script} are given: expected one; put its arguments after --")
+        raise ConfigError(
+            f"both -m {module} and {script} are given: expected one program; put the program's arguments after --"
+        )
     if module:
         program = Program(module, program_args, str(Path.cwd()))
     elif script:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from remote_stores import address, bucket, server  # noqa: F401
 from tiny_runs import events_of, tiny_config, tiny_corpus, tiny_trainer, trained
 
 from outlast.commands.sample import RunModel
@@ -24,7 +25,6 @@ from outlast.storage.run_identity import fork_between
 from outlast.storage.store_ownership import CLAIM, ForeignStoreError, StoreClaim
 from outlast.training.evaluation import Evaluator
 from tests.integration.faults.test_rollback import stop_at
-from tests.unit.storage.test_checkpoint_store import address, bucket, server  # noqa: F401
 
 # --- Settings --------------------------------------------------------------------------------------
 

@@ -191,7 +191,7 @@ def test_a_paused_writer_that_was_swept_installs_nothing(
     eventually(lambda: atomic_fs.sweep(tmp_path) or not names(tmp_path), "the directory is swept")
     if replaced:
         writer(destination)(lambda: None)
-    assert "while this one was paused" in host.finish().strerror
+    assert "while this process was paused" in host.finish().strerror
     assert names(tmp_path) == ["step"] * replaced
     assert not replaced or names(destination) == ["seal", "shard"]
 

@@ -25,6 +25,7 @@ import psutil
 import pytest
 import yaml
 from paths import ROOT
+from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Process, Shell, end_all, eventually
 
 from outlast.audit import audit
@@ -33,7 +34,6 @@ from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.events import read_events
 from outlast.storage import checkpoint_files
 from tests.integration.faults.test_two_hosts import Network
-from tests.unit.storage.test_checkpoint_store import bucket, server  # noqa: F401 (fixtures)
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 TASK = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())

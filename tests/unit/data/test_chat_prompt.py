@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from tiny_runs import tiny_config, tiny_trainer, trained
-from tokenizers_made import END, TURN, tokenizer_folder, tokenizer_json
+from tokenizer_builders import END, TURN, tokenizer_folder, tokenizer_json
 from torch import Tensor, nn
 
 from outlast.commands.sample import RunModel, sample_command

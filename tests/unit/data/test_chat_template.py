@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tokenizers_made import tokenizer_folder, tokenizer_json
+from tokenizer_builders import tokenizer_folder, tokenizer_json
 
 from outlast.data.chat_template import ChatTemplate
 from outlast.data.corpus import Corpus, prepare, prepare_command

@@ -9,12 +9,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 from pyarrow import feather, parquet
+from zip_archives import zipped
 
 from outlast.data.corpus import Corpus, prepare, prepare_command
 from outlast.data.readers import json_csv, sources
 from outlast.data.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, train_tokenizer
 from outlast.errors import DataError
-from tests.unit.utils.test_text_io import zipped
 
 TEXTS = ["The café opens.", 'Two\nlines, a "quote"; and\ta tab.']
 ROWS = [{"id": number, "text": text} for number, text in enumerate(TEXTS)]
@@ -143,7 +143,10 @@ def test_row_files_in_a_code_directory_are_read_as_text_with_a_warning(
         write(tmp_path / "repo" / name, content)
     assert documents(tmp_path / "repo") == list(files.values())
     message = capsys.readouterr().err
-    assert "rows.json" in message and "table.csv: read as plain text, like the code around it" in message
+    assert (
+        "rows.json" in message
+        and "table.csv: read as plain text, because its directory is mostly source code" in message
+    )
     assert "package.json" not in message
 
 

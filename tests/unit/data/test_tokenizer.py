@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from tiny_runs import tiny_config, trained
+from tokenizer_builders import BOS, END, TURN, tokenizer_folder, tokenizer_json
 from tokenizers import Tokenizer
-from tokenizers_made import BOS, END, TURN, tokenizer_folder, tokenizer_json
 from transformers import AutoTokenizer
 
 from outlast.commands.export import export

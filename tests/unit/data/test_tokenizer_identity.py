@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from forked import outlast
 from tiny_runs import tiny_config
-from tokenizers_made import tokenizer_folder, tokenizer_json
+from tokenizer_builders import tokenizer_folder, tokenizer_json
 from transformers import AutoTokenizer
 
 from outlast.config import Data

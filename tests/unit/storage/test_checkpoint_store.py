@@ -1,9 +1,9 @@
 """The remote checkpoint store: uploads are atomic, and a fresh host resumes from the newest checkpoint."""
 
-import json
+# ruff: noqa: F811 (tests take the imported fixtures as parameters)
+
 import random
 import shutil
-import socket
 import subprocess
 import sys
 import threading
@@ -17,22 +17,28 @@ from typing import Any
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 from paths import SUPPORT
+from remote_stores import (
+    SECRET,
+    address,  # noqa: F401
+    bucket,  # noqa: F401
+    make_store_sync,
+    server,  # noqa: F401
+    store_config,
+    upload_all,
+    write_checkpoint,
+)
 from runs import Launch, end_all, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit, audit_command
 from outlast.audit.report import load_run_events as events_of_run
 from outlast.checkpoint import store_sync
-from outlast.checkpoint.store_sync import StoreSync
 from outlast.config import Config, Data, is_folder, kept_toml
 from outlast.data.corpus import open_corpus, prepare
 from outlast.errors import ConfigError, DataError, StorageError, UnsavedError, UserError
 from outlast.storage import checkpoint_files, event_sync, remote_fs
 from outlast.storage.checkpoint_store import CheckpointStore
 from outlast.storage.remote_fs import RemoteFS, describe_error
-from outlast.utils.atomic_fs import staging_dir
-
-SECRET = "nobody-may-read-this"
 
 
 @pytest.fixture(scope="module")
@@ -43,58 +49,11 @@ def reference_digests(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str
     return digests_of(config)
 
 
-@pytest.fixture(params=["folder", "memory", "s3"])
-def address(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """Yield the address of an empty store."""
-    match request.param:
-        case "folder":
-            yield str(tmp_path / "store")
-        case "memory":
-            yield f"memory://{tmp_path}"
-        case _:
-            yield f"{request.getfixturevalue('bucket')}/{tmp_path.name}"
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Any]:
-    """Run an S3 server on loopback, whose buckets survive a restart."""
-    pytest.importorskip("s3fs", reason="s3fs isn't installed")
-    moto = pytest.importorskip("moto.server", reason="moto isn't installed")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    s3_server = moto.ThreadedMotoServer("127.0.0.1", port, verbose=False)
-    with pytest.MonkeyPatch.context() as patch:
-        s3_server.start()
-        patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
-        patch.setenv("AWS_ACCESS_KEY_ID", "user")
-        patch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
-        patch.setenv("AWS_DEFAULT_REGION", "us-east-1")
-        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-        yield s3_server
-        s3_server.stop()
-
-
-@pytest.fixture(scope="module")
-def bucket(server: Any) -> str:
-    """Return a bucket on the server, in which each test uses its own prefix."""
-    import fsspec
-
-    # A worker may come back to this module: then a cached client has the old port, and the bucket is still there.
-    fsspec.get_filesystem_class("s3").clear_instance_cache()
-    fsspec.filesystem("s3").makedirs("bucket", exist_ok=True)
-    return "s3://bucket"
-
-
 @pytest.fixture(autouse=True)
 def terminate_processes() -> Iterator[None]:
     """Terminate a test's processes, however it ends."""
     yield
     end_all()
-
-
-def store_config(run_dir: Path, address: str, **checkpoint: Any) -> Config:
-    """Return the config of a tiny run that uploads its checkpoints to a store."""
-    return tiny_config(run_dir, checkpoint={"store": address, "keep_latest_k": 2, **checkpoint})
 
 
 def stop_at(config: Config, step: int) -> None:
@@ -150,32 +109,9 @@ def test_groups_lost_with_their_host_resume_on_another(tmp_path: Path):
 # --- Atomicity -------------------------------------------------------------------------------------
 
 
-def write_checkpoint(run_dir: Path, step: int, seed: int = 0) -> None:
-    """Write a small fake checkpoint, without torch."""
-    with staging_dir(checkpoint_files.checkpoint_path(run_dir, step)) as folder:
-        (folder / "state.json").write_text(json.dumps({"trajectory": {}, "step": step}))
-        (folder / "tensors").write_bytes(random.Random(step + seed).randbytes(999))
-        checkpoint_files.install(
-            folder, run_dir, step, {path.name: checkpoint_files.manifest_entry(path) for path in folder.iterdir()}
-        )
-
-
-def make_store_sync(config: Config, emitted: list[tuple[Any, ...]] | None = None) -> StoreSync:
-    """Return a store synchronizer without a trainer, which appends its events to a list."""
-    emitted = [] if emitted is None else emitted
-    return StoreSync(config, set(), lambda *args, **fields: emitted.append((*args, fields)), lambda text: None)
-
-
-def upload_all(sync: StoreSync) -> None:
-    """Upload until nothing is pending."""
-    sync.schedule_upload()
-    sync.expedite()
-    eventually(lambda: not sync.poll(), "everything is uploaded")
-
-
 def download_newest(address: str, run_dir: Path) -> int | None:
     """Download into an empty run directory, and return the step of the newest intact checkpoint."""
-    make_store_sync(store_config(run_dir, address)).download(lambda facts, where: None)
+    make_store_sync(store_config(run_dir, address)).download(lambda metadata, where: None)
     return checkpoint_files.newest_step(run_dir)
 
 
@@ -254,7 +190,7 @@ def test_corrupt_checkpoint_is_skipped_and_replaced(address: str, tmp_path: Path
     RemoteFS(address).put(tmp_path / "other bytes", stored_name)
     emitted: list[tuple[Any, ...]] = []
     other = make_store_sync(store_config(tmp_path / "other", address), emitted)
-    other.download(lambda facts, where: None)
+    other.download(lambda metadata, where: None)
     assert checkpoint_files.checkpoint_steps(tmp_path / "other") == [2]
     assert [(action, step) for action, step, _ in emitted] == [("skip", 4), ("fetch", 2)]
     assert "checkpoints/step-00000004/tensors is corrupt" in emitted[0][2]["why"]
@@ -371,10 +307,10 @@ def test_only_a_group_without_other_sources_waits_for_the_store(tmp_path: Path, 
         tiny_trainer(store_config(tmp_path / "run", str(place))).begin()
     assert waits == [*store_sync.TRIES_S]
     make_store_sync(store_config(tmp_path / "run", str(place))).download(
-        lambda facts, where: None, has_live_peers=lambda: True
+        lambda metadata, where: None, has_live_peers=lambda: True
     )
     write_checkpoint(tmp_path / "run", 2)
-    make_store_sync(store_config(tmp_path / "run", str(place))).download(lambda facts, where: None)
+    make_store_sync(store_config(tmp_path / "run", str(place))).download(lambda metadata, where: None)
     assert waits == [*store_sync.TRIES_S]
 
 
@@ -482,7 +418,7 @@ UPLOADER_SCRIPT = """
 import sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[3])
-from tests.unit.storage.test_checkpoint_store import make_store_sync, store_config, upload_all, write_checkpoint
+from remote_stores import make_store_sync, store_config, upload_all, write_checkpoint
 run_dir = Path(sys.argv[1])
 sync = make_store_sync(store_config(run_dir, sys.argv[2], keep_latest_k=1))
 for step in range(max([0, *sync.store.valid_steps()]) + 1, 10**6):

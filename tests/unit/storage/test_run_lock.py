@@ -72,7 +72,11 @@ def end(pid: int) -> None:
         (LockHolder("launch", 1), LockHolder("launch", 1, pid=7), "in use by another launch (process 7)"),
         (LockHolder("group", 1), LockHolder("train", pid=7), "in use by an `outlast train` (process 7)"),
         (LockHolder("train"), REMOTE_HOLDER, "(process 8 on node7)"),
-        (LockHolder("group", 1), LockHolder("group", 2, pid=7), "uses the lighthouse at port 2, and this one at 1"),
+        (
+            LockHolder("group", 1),
+            LockHolder("group", 2, pid=7),
+            "uses the lighthouse at port 2, but this process uses port 1",
+        ),
         (LockHolder("group", 1), LockHolder("group", 1), ""),
         (LockHolder("group", 1), LockHolder("launch", 1), ""),
         (LockHolder("launch", 1), LockHolder("group", 1), ""),

@@ -149,5 +149,7 @@ def test_settings_of_a_disabled_validation_cause_a_warning(tmp_path: Path, capsy
     for name, settings in [("given", {"samples": 999_999_999}), ("none", {})]:
         tiny_trainer(tiny_config(tmp_path / name, validation=settings))
         outputs.append(capsys.readouterr().out)
-    assert "[validation] sets samples = 999999999, which has no effect: validation.enable is false\n" in outputs[0]
+    assert (
+        "[validation] sets samples = 999999999, which has no effect: validation.enable is false; set it" in outputs[0]
+    )
     assert "[validation]" not in outputs[1]

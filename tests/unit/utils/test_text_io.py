@@ -2,28 +2,18 @@
 
 import bz2
 import gzip
-import io
 import lzma
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
 import pyarrow
 import pytest
+from zip_archives import zipped
 
 from outlast.config import load_config
 from outlast.utils.text_io import NotTextError, find_encoding, open_text, read_text, read_utf8
 
 TEXT = "The café opens.\r\nZwei 字\n" * 2000
-
-
-def zipped(content: bytes, *names: str) -> bytes:
-    """Return a zip in which each of the named files has this content."""
-    out = io.BytesIO()
-    with zipfile.ZipFile(out, "w") as archive:
-        for name in names:
-            archive.writestr(name, content)
-    return out.getvalue()
 
 
 def arrow(codec: str) -> Callable[[bytes], bytes]:
@@ -74,7 +64,7 @@ def test_compressed_files_are_decompressed(tmp_path: Path, compression: str):
         (gzip.compress(TEXT.encode())[:-20], "can't be decompressed"),
         (lzma.compress(TEXT.encode())[:-20], "can't be decompressed"),
         (arrow("zstd")(TEXT.encode())[:-5], "can't be decompressed"),
-        (zipped(b"a", "a", "b"), "a zip of 2 files; extract it"),
+        (zipped(b"a", "a", "b"), "a zip of 2 files, expected one file; extract it"),
         (
             b"version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 12345\n",
             "a git-lfs pointer, not the file",

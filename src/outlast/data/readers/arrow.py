@@ -41,7 +41,7 @@ def table_rows(file: Path, column: str) -> Iterator[tuple[Row, str]]:
                     try:
                         yield {name: _without_nulls(part[i].as_py()) for name, part in parts.items()}, where
                     except UnicodeDecodeError:
-                        raise DataError(f"{where}: not UTF-8 text; convert or remove it") from None
+                        raise DataError(f"{where}: not UTF-8 text; convert or remove this row") from None
     except pyarrow.ArrowException as e:
         reason = " ".join(str(e).split())[:200]
         raise DataError(f"source {file}: can't be read ({reason}); download it again or omit it") from None

@@ -13,7 +13,7 @@ _HEAD_CHARS = 1 << 20
 
 
 def is_json_document(file: Path, stream: TextIO) -> bool:
-    """Return whether a JSON file, such as package.json, is plain text: a single object with no known columns."""
+    """Return whether a JSON file is a document to train on as text, like package.json, rather than a table of rows."""
     parsed = json_rows(file, stream, "")
     try:
         first = next(parsed, None)

@@ -169,7 +169,7 @@ class _JsonStream:
         return True
 
     def _raise_syntax_error(self, reason: str, position: int = -1) -> NoReturn:
-        """Raise a syntax error at the row's first line, since a missing bracket or quote is only detected later."""
+        """Raise a `DataError` for invalid JSON. It names the row's first line, since the parser may fail much later."""
         position = self._pos if position < 0 else position
         line = self.line + self._text.count("\n", self._pos, position)
         start_line = self.object_line or self.line
@@ -237,7 +237,7 @@ def _array_items(values: _JsonStream) -> Iterator[Any]:
 
 
 def _first_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator[tuple[Row, str]]:
-    """Yield the rows of the first object, which is either a row itself or a wrapper around lists of rows."""
+    """Yield the rows of a JSON file's first object, which is either a row itself or a wrapper around lists of rows."""
     where = values.where
     found = values.buffered_value()
     if not found:
@@ -252,7 +252,7 @@ def _first_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator
 
 
 def _row_list_keys(value: Row, column: str, where: str) -> list[str]:
-    """Return the keys under which a file's only object holds rows; empty if it is a row itself or holds none."""
+    """Return the keys under which a JSON file's only object holds lists of rows; empty if it is itself a row."""
     if has_known_schema(value, column):
         return []
     lists = [name for name, inner in value.items() if isinstance(inner, list)]
@@ -275,7 +275,7 @@ def _ambiguous_lists_error(where: str, names: Sequence[str]) -> DataError:
 
 
 def _large_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator[tuple[Row, str]]:
-    """Yield the rows of a first object that exceeds the buffer, streaming its list before the rest is parsed.
+    """Yield the rows of a JSON file's first object when it is too large to buffer, by streaming its list of rows.
 
     Raises:
         DataError: The rest of the file shows that the object was a row itself.
@@ -311,7 +311,10 @@ def _large_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator
     if not lists:
         yield row, where
     elif has_known_schema(row, column) or values.next():
-        raise DataError(f"{where}: a row this long must have its text before the list {lists[0]}; reorder its keys")
+        raise DataError(
+            f"{where}: a row this long must have its text before the list {lists[0]}; reorder its keys so that the "
+            "text comes first"
+        )
 
 
 def _require_object(value: Any, where: str) -> Row:

@@ -14,7 +14,7 @@ Row = dict[str, Any]
 
 CHAT_COLUMNS = ("messages", "conversations", "conversation")
 PROMPT_COLUMNS = ("instruction", "question", "query", "problem", "input", "prompt")
-"""Prompt columns, most likely first. Next to an "instruction", an "input" is its context."""
+"""Names of dataset columns that hold a prompt, most likely first. Beside "instruction", "input" is its context."""
 ANSWER_COLUMNS = ("output", "response", "answer", "completion", "solution")
 CONTEXT_COLUMNS = ("input", "context")
 SYSTEM_COLUMNS = ("system", "system_prompt")
@@ -44,7 +44,7 @@ SUBJECT_COLUMN = re.compile(
     r"|premise|hypothesis|body|table|schema|code|snippet|option|choice|candidate|ending|distractor)s?|stories|[a-e]"
     r"|(option|choice|opt?|ending|distractor|sentence)[ _]?([a-j]|\d)"
 )
-"""Matches columns that a question may refer to or choose from."""
+"""Matches the names of dataset columns that hold a question's reading passage or answer choices."""
 _VALIDATE_CHARS = 1 << 20
 """Number of characters validated at a time, to avoid copying a long text."""
 EXPECTED_COLUMNS = (
@@ -76,11 +76,11 @@ class SkippedRow:
     """A valid row that must not be trained on."""
 
     reason: str
-    """A phrase that follows the number of such rows in the log."""
+    """Why the row is skipped, worded to follow a count in the log: "with an empty answer"."""
 
 
 def piece_texts(piece: str | Example | None) -> list[str]:
-    """Return the raw texts in a piece of a source, without any chat formatting."""
+    """Return the raw strings in a text fragment or a fine-tuning example, without any chat formatting."""
     if isinstance(piece, Example):
         if piece.prompt or piece.completion:
             return [piece.prompt, piece.completion]
@@ -188,7 +188,7 @@ def _check_row_oriented(fields: Row, where: str) -> None:
 
 
 def _check_media(row: Row, parsed: str | Example, where: str, column: str) -> None:
-    """Reject a row with media if its text has a media placeholder, or if it is an example and `column` isn't set."""
+    """Raise `DataError` if a dataset row seems to depend on an image, audio or video column."""
     media = [
         name for name, value in row.items() if MEDIA_COLUMN.fullmatch(normalize_column(name)) and _is_nonempty(value)
     ]
@@ -217,7 +217,7 @@ def _is_nonempty(value: Any) -> bool:
 
 
 def _check_subject(fields: Row, where: str, prompt_key: str, answer_key: str) -> None:
-    """Reject a question that appears to depend on columns that would be dropped."""
+    """Raise `DataError` if a row's question seems to depend on a column that isn't read, such as a passage."""
     others = {
         name: value
         for name, value in fields.items()
@@ -232,8 +232,8 @@ def _check_subject(fields: Row, where: str, prompt_key: str, answer_key: str) ->
         ]
     if lost:
         raise DataError(
-            f"{where}: {prompt_key} may refer to {', '.join(lost)}, which would be dropped; merge them into "
-            f"{prompt_key}, or pass --column {prompt_key},{answer_key} if it is self-contained"
+            f"{where}: {prompt_key} may refer to {', '.join(lost)}, which would be dropped; merge those columns into "
+            f"{prompt_key}, or pass --column {prompt_key},{answer_key} if the prompt is self-contained"
         )
 
 
@@ -258,7 +258,7 @@ def _parse_example(fields: Row, where: str) -> Example | None:
 
 
 def _separate_prompt(fields: Row, answer_key: str, where: str) -> str | None:
-    """Return the prompt for messages that start with the answer, or None if they include it or there is none."""
+    """Return the text of a row's prompt column if its chat starts with the assistant's answer, else None."""
     prompt_key = next((name for name in PROMPT_COLUMNS if name in fields), None)
     if (
         prompt_key is None
@@ -400,10 +400,10 @@ def _require_text(row: Row, name: str, where: str) -> str:
                 value[first : first + _VALIDATE_CHARS].encode()
             return value
     except UnicodeDecodeError:
-        raise DataError(f"{where}: {name} isn't UTF-8 text; convert or remove it") from None
+        raise DataError(f"{where}: {name} isn't UTF-8 text; convert or remove this row") from None
     except UnicodeEncodeError:
         raise DataError(
-            f"{where}: {name} contains an unpaired surrogate, which is invalid Unicode; repair it"
+            f"{where}: {name} contains an unpaired surrogate, which is invalid Unicode; repair or remove this row"
         ) from None
     found = "null" if value is None else type(value).__name__
     raise DataError(f"{where}: {name} is {found}; expected a string: remove such rows")

@@ -31,7 +31,8 @@ PIECE_CHARS = 1 << 20
 """Longer documents are tokenized in pieces of about this many characters, split at line ends."""
 
 _HELD_OUT_NOTE = (
-    "included with its directory, although it is named like test data; to exclude it, list the files explicitly"
+    "included with its directory, although it is named like test data; to exclude it, list the training files "
+    "explicitly"
 )
 _STDLIB_EXCLUDED_DIRS = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 
@@ -96,7 +97,9 @@ class Sources:
                 for file in found.held_out if found else ():
                     self._note(_HELD_OUT_NOTE, file)
         if unassigned:
-            self.notes["not read: not part of any dataset split; to include it, list it explicitly"] = unassigned
+            self.notes["not read: not part of any dataset split; to include such a file, list it explicitly"] = (
+                unassigned
+            )
         if split != "train" and not self._datasets:
             raise DataError(
                 f"split {split}: not found in any source; expected a dataset directory with files such as "
@@ -112,7 +115,7 @@ class Sources:
         return sum(file.stat().st_size for file, _ in self._files())
 
     def pieces(self) -> Iterator[str | Example | None]:
-        """Yield non-empty pieces of text with None after each document, or else fine-tuning examples.
+        """Yield the sources' contents: fine-tuning examples, or chunks of text with None after each document.
 
         Raises:
             DataError: A file is unreadable, an explicitly listed file isn't text, a row has no text, or the sources mix
@@ -176,7 +179,7 @@ class Sources:
     # --- Tables
 
     def _is_table(self, file: Path, root: Path | None) -> bool:
-        """Return whether a file is read as rows rather than plain text. `root` is the directory from `_files`."""
+        """Return whether a file is read as rows rather than plain text. `root` is its source directory, if any."""
         if (
             format_extension(file) not in ROW_EXTENSIONS
             or format_extension(file) in JSONL_EXTENSIONS
@@ -185,7 +188,11 @@ class Sources:
             return format_extension(file) in ROW_EXTENSIONS
         if root is not None and self._is_code(root):
             if self._has_known_rows(file):
-                self._note("read as plain text, like the code around it; to read its rows, list it explicitly", file)
+                self._note(
+                    "read as plain text, because its directory is mostly source code; to read its rows, list it "
+                    "explicitly",
+                    file,
+                )
             return False
         if self._holds_rows(file):
             return True

@@ -156,7 +156,7 @@ def _match_post_processor(corpus: TokenizerInfo, content: bytes, vocabulary: "To
 
 
 def tokenizer_hashes(file: Path) -> set[str]:
-    """Return the values of `Corpus.tokenizer_hash` that are known to match a tokenizer.
+    """Return every hash under which a corpus may have recorded this tokenizer (see `Corpus.tokenizer_hash`).
 
     Args:
         file: A tokenizer file or directory; see `load_tokenizer`.
@@ -212,7 +212,7 @@ def check_tokenizer(folder: str | Path, tokenizer: TokenizerInfo | str) -> None:
 
 
 def check_pretrained_tokenizer(model: config.Model, corpus: TokenizerInfo) -> None:
-    """Run `check_tokenizer` on the pretrained weights that a config names, if any, without downloading the weights.
+    """Check that a corpus uses the tokenizer of a config's pretrained weights, if any, without downloading them.
 
     Raises:
         ConfigError: The model doesn't exist.

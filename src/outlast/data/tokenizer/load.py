@@ -141,7 +141,7 @@ def _convert_legacy(directory: Path) -> bytes:
         reason = " ".join(str(e).split())[:200]
         raise DataError(
             f"tokenizer {directory}: transformers can't convert {', '.join(legacy_files)} to {TOKENIZER} ({reason}); "
-            "use a directory that contains one"
+            f"use a directory that contains a {TOKENIZER}"
         ) from None
 
 

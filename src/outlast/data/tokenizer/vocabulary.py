@@ -73,7 +73,7 @@ class Vocabulary(Protocol):
         ...
 
     def encode_spans(self, text: str, spans: Sequence[tuple[int, int]]) -> np.ndarray:
-        """Return a text's ids, `[tokens]` int32, as `~id` unless the token overlaps a (start, stop) character span."""
+        """Tokenize a text into int32 ids, with `~id` (no loss) for tokens outside the (start, stop) character spans."""
         ...
 
     def decode(self, ids: Iterable[int]) -> str:
@@ -92,11 +92,11 @@ class ByteVocabulary:
     sha256 = hashlib.sha256(b"outlast bytes 1: ids 0 to 255 are the bytes of UTF-8, 256 ends a text").hexdigest()
 
     def encode(self, texts: Sequence[str]) -> list[np.ndarray]:
-        """See `Vocabulary.encode`."""
+        """Return the UTF-8 bytes of each text as its token ids."""
         return [np.frombuffer(text.encode(), np.uint8) for text in texts]
 
     def encode_spans(self, text: str, spans: Sequence[tuple[int, int]]) -> np.ndarray:
-        """See `Vocabulary.encode_spans`."""
+        """Return a text's UTF-8 bytes as int32 ids, with `~id` (no loss) outside the (start, stop) character spans."""
         ids = ~np.frombuffer(text.encode(), np.uint8).astype(np.int32)
         for start, stop in spans:
             first = len(text[:start].encode())
@@ -104,7 +104,7 @@ class ByteVocabulary:
         return ids
 
     def decode(self, ids: Iterable[int]) -> str:
-        """See `Vocabulary.decode`. Invalid UTF-8 is replaced with U+FFFD."""
+        """Convert byte ids to text, skipping other ids and replacing invalid UTF-8 with U+FFFD."""
         return bytes(i for i in ids if 0 <= i < 256).decode("utf-8", "replace")
 
 
@@ -127,13 +127,15 @@ class HFVocabulary:
             self._tokenizer = tokenizers.Tokenizer.from_buffer(content)
         except Exception as e:  # tokenizers raises bare Exception.
             reason = " ".join(str(e).split())
-            raise DataError(f"tokenizer {file}: not a Hugging Face tokenizers JSON ({reason})") from None
+            raise DataError(
+                f"tokenizer {file}: not a Hugging Face tokenizers JSON ({reason}); give the path of a tokenizer.json"
+            ) from None
         # The file may enable truncation or padding, which would silently lose text.
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         ids = self._tokenizer.get_vocab(with_added_tokens=True)
         if not ids:
-            raise DataError(f"tokenizer {file}: it has no tokens; train it first")
+            raise DataError(f"tokenizer {file}: it has no tokens; train the tokenizer first")
         self.name = file.name
         self.sha256 = hashlib.sha256(content).hexdigest()
         self.vocab_size = max(ids.values()) + 1
@@ -153,13 +155,13 @@ class HFVocabulary:
         return make_tokenizer_config(self._tokenizer, self.start_of_text, self.end_of_text, {})
 
     def encode(self, texts: Sequence[str]) -> list[np.ndarray]:
-        """See `Vocabulary.encode`. Uses all CPU cores."""
+        """Return the token ids of each text, without adding special tokens. Uses all CPU cores."""
         with self._translate_errors():
             encoded = self._tokenizer.encode_batch_fast(list(texts), add_special_tokens=False)
         return [np.array(e.ids, np.uint32) for e in encoded]
 
     def encode_spans(self, text: str, spans: Sequence[tuple[int, int]]) -> np.ndarray:
-        """See `Vocabulary.encode_spans`."""
+        """Tokenize a text into int32 ids, with `~id` (no loss) for tokens outside the (start, stop) character spans."""
         out, begin = [], 0
         for piece in split_text(text):  # tokenizers needs 130 bytes of memory per character.
             with self._translate_errors():
@@ -182,11 +184,11 @@ class HFVocabulary:
         except Exception as e:  # tokenizers raises bare Exception.
             reason = " ".join(str(e).split())
             raise DataError(
-                f"tokenizer {self.name} can't encode this text ({reason}); use another one, or omit --tokenizer"
+                f"tokenizer {self.name} can't encode this text ({reason}); use another tokenizer, or omit --tokenizer"
             ) from None
 
     def decode(self, ids: Iterable[int]) -> str:
-        """See `Vocabulary.decode`."""
+        """Convert token ids to text, skipping special tokens and ids outside the vocabulary."""
         return self._tokenizer.decode([int(i) for i in ids if 0 <= i < self.vocab_size], skip_special_tokens=True)
 
 
@@ -202,7 +204,9 @@ def read_tokenizer(file: Path) -> bytes:
         raise DataError(f"tokenizer {file}: {e.strerror}; give the path of a Hugging Face tokenizers JSON") from None
     except NotTextError as e:
         reason = str(e).partition(";")[0]
-        raise DataError(f"tokenizer {file}: not a Hugging Face tokenizers JSON ({reason})") from None
+        raise DataError(
+            f"tokenizer {file}: not a Hugging Face tokenizers JSON ({reason}); give the path of a tokenizer.json"
+        ) from None
 
 
 def encode_documents(vocabulary: Vocabulary, pieces: Sequence[str | None], at_doc_start: bool) -> list[np.ndarray]:
