@@ -268,7 +268,7 @@ class Stream(IterableDataset[int]):
         (Noisy(), {"batchsize": 3}, "unexpected keyword argument 'batchsize'"),
         (Noisy(3), {"batch_size": 4, "drop_last": True}, "the loader has no batch"),
         (Noisy(0), {}, "without samples"),
-        (DataLoader(Noisy()), {"shuffle": True}, "options need a dataset, .*; set the option on the DataLoader"),
+        (DataLoader(Noisy()), {"shuffle": True}, "a DataLoader was given; set the option on the DataLoader"),
     ],
 )
 def test_data_without_access_by_number_is_rejected_in_one_line(
