@@ -166,10 +166,10 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
             with pytest.raises(TransferError, match=f"chunk {at // CHUNK} of the peer's state is corrupt"):
                 fetch_from(server.address)
         server.payloads[NAME] = corrupted(genuine, len(genuine.body) - 1, bytes([genuine.body[-1] ^ 1]))  # one bit
-        with pytest.raises(TransferError, match=r"chunk 3 .* doesn't match"):
+        with pytest.raises(TransferError, match="chunk 3 of the peer's state is corrupt"):
             fetch_from(server.address)
         server.payloads[NAME] = dataclasses.replace(genuine, body=genuine.body[:-1])
-        with pytest.raises(TransferError, match=r"chunk 3 .* doesn't match"):
+        with pytest.raises(TransferError, match=r"chunk 3 of the peer's state has \d+ bytes: expected"):
             fetch_from(server.address)
 
         # A donor whose manifest is a pickle, or belongs to another model or commit.
