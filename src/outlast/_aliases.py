@@ -486,6 +486,7 @@ ALIASES = {
     "outlast.launch.lighthouse:Address": "outlast.launch.lighthouse:LighthouseAddress",
     "outlast.launch.lighthouse:Lighthouse": "outlast.launch.lighthouse:LighthouseProcess",
     "outlast.launch.lighthouse:READY_S": "outlast.launch.lighthouse:READY_TIMEOUT_S",
+    "outlast.launch.lighthouse_process": "outlast.launch.lighthouse_main",
     "outlast.launch.lines": "outlast.launch.output_lines",
     "outlast.launch.lines:Lines": "outlast.launch.output_lines:LineSplitter",
     "outlast.launch.live": "outlast.launch.console",

@@ -5,6 +5,7 @@ Imports only the standard library.
 
 import json
 import os
+import re
 import sys
 import time
 
@@ -75,9 +76,16 @@ def os_error_message(error: OSError) -> str:
     return os.strerror(number) if number > 0 else error.strerror or str(error)
 
 
+def error_line(message: str) -> str:
+    """Return an error message with the prefix `outlast: `. A prefix such as `outlast.run: ` moves to the end."""
+    if match := re.match(r"(outlast[ .]\w+): ", message):
+        message = f"{message[match.end() :]} (in {match[1]})"
+    return f"outlast: {message}"
+
+
 def report_exit(why: str, code: int = EXIT_FAILED) -> None:
-    """Report why this process exits: one line on stderr, and with the exit code in torchrun's error file."""
-    print(f"outlast: {why}", file=sys.stderr, flush=True)
+    """Print the reason for this process's exit on stderr. Under torchrun, also write it to torchrun's error file."""
+    print(error_line(why), file=sys.stderr, flush=True)
     if file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         text = {"message": why, "extraInfo": {"py_callstack": why, "timestamp": str(int(time.time())), "code": code}}
         try:

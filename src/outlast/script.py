@@ -1,4 +1,4 @@
-"""The main function of a rank process that runs a user's program, as Python would, in a replica group.
+"""Runs a user's training script or module as one rank of a replica group, the way that `python` would run it.
 
 `outlast launch SCRIPT.py` creates these processes. Under torchrun, on one or several hosts, use:
 
@@ -21,6 +21,7 @@ import torch
 
 from outlast.api.run import Run
 from outlast.config import Config, load_config, with_long_names
+from outlast.config.script_settings import ignored_settings_warning
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_FAILED_AFTER_TRAINING,
@@ -30,6 +31,7 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
+from outlast.log import logger
 from outlast.parallel import first_line
 from outlast.parallel.devices import pick_device, restrict_visible_gpu
 from outlast.utils.import_hooks import when_imported
@@ -80,7 +82,7 @@ def _run(config: Config, incarnation: str, program: Program) -> int:
     finally:
         del store  # the rendezvous store had to stay alive until here
     if not Run.begun:
-        raise UserError(f"{program.target} exited without calling outlast.run")
+        raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
     return EXIT_OK
 
 
@@ -198,7 +200,10 @@ def main(args: Sequence[str]) -> int:
         program, settings = _read_program(args)
         if number := os.environ.get(GROUP_ENV, ""):
             settings = ["--fault_tolerance.enable", f"--fault_tolerance.replica_id={number}", *settings]
-        config = load_config(None, with_long_names(settings), prog="outlast.script", check=False)
+        settings = with_long_names(settings)
+        config = load_config(None, settings, prog="outlast.script", check=False)
+        if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
+            logger.warning(warning)
         if config.fault_tolerance.enable:
             return _run(config, new_incarnation_id(), program)
         _run_with_threads(program)

@@ -76,7 +76,7 @@ def _stop_grace_s(args: Sequence[str]) -> float:
 
 
 def _make_stop_handler() -> Handler:
-    """Return a handler that lets torchrun stop the ranks at the first signal, and forwards later signals to them."""
+    """Return a signal handler that makes torchrun stop the ranks on the first signal, and forwards later ones."""
     stopping = False
 
     def stop(number: int, frame: FrameType | None) -> None:
@@ -101,7 +101,10 @@ def _result_after_stop(temp_dir: Path, number: signal.Signals) -> tuple[int, str
 
 
 def _failure_priority(failure: ProcessFailure) -> tuple[bool, bool, int]:
-    """Return a sort key for the root cause: rejections, then killed ranks (the others only lost a peer), then time."""
+    """Return a sort key that puts the most likely root cause first among the failures of a group's ranks.
+
+    Ranks that exited with code 2 come first, then ranks killed by a signal, then the earliest failure.
+    """
     return failure.exitcode != EXIT_REFUSED, failure.exitcode >= 0, failure.timestamp
 
 

@@ -170,4 +170,7 @@ def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:
     if done["step"] == config.training.steps:
         trainer._outlast_engine.code_check.check(done, str(trainer.run_dir))
         return False
-    raise UserError(f"{trainer.run_dir} finished at step {done['step']} and has no checkpoint to resume from")
+    raise UserError(
+        f"{trainer.run_dir} finished at step {done['step']} and has no checkpoint to resume from: "
+        "start a new run in another directory"
+    )

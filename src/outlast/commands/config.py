@@ -93,7 +93,7 @@ def _summarize(c: Config, ranks: int) -> list[str]:
             lines.append(describe_epochs(c, data.epochs))
     except DataError as e:  # the data may not have been prepared yet
         make_model(model, 1, t.seq_len, lora=c.adapter)
-        return [*lines, f"but the run can't start yet: {e}"]
+        return [*lines, f"the settings are valid, but the run can't start yet: {e}"]
     module = make_model(model, vocabulary, t.seq_len, lora=c.adapter)
     count = num_parameters(module)
     if c.adapter.rank:

@@ -48,7 +48,7 @@ def demo_command(args: Sequence[str]) -> int:
     p.add_argument("--run-dir", help="directory for the two runs (default: runs/demo-TIME)")
     demo_dir = Path(p.parse_args(args).run_dir or new_run_dir(CONFIG))
     if demo_dir.exists() and any(demo_dir.iterdir()):
-        raise ConfigError(f"outlast demo: --run-dir {demo_dir} isn't empty; choose a new directory")
+        raise ConfigError(f"--run-dir {demo_dir} isn't empty; choose a new directory")
     console = Console(highlight=False, soft_wrap=True)
     started = time.monotonic()
     threads = max(1, usable_cores() // GROUPS)
@@ -104,12 +104,14 @@ def _checks(groups: Audit, baseline: Audit, events: list[dict[str, Any]]) -> lis
             broken[0] if broken else f"{groups.redone_units} microbatches redone",
         ),
         Check(
-            "same trajectory: same samples, losses and digests",
+            "both runs have the same samples, losses and state digests (hashes)",
             comparison.same,
             "bitwise identical" if comparison.same else str(comparison.difference),
         ),
         Check(
-            "same final digest", groups.final_digest == baseline.final_digest, f"{(groups.final_digest or '')[:16]}…"
+            "both runs have the same final digest",
+            groups.final_digest == baseline.final_digest,
+            f"{(groups.final_digest or '')[:16]}…",
         ),
         Check("two groups were killed", sorted(killed) == sorted(VICTIMS), f"groups {killed}"),
         *(

@@ -39,7 +39,7 @@ def docs_command(args: Sequence[str]) -> int:
     if name not in pages:
         matches = difflib.get_close_matches(name, pages, 1, 0.4)
         hint = f"did you mean {matches[0]}?" if matches else f"expected one of {', '.join(pages)}"
-        raise ConfigError(f"outlast docs: no page {page!r}; {hint}")
+        raise ConfigError(f"the manual has no page {page!r}; {hint}")
     text = _API_DIRECTIVE.sub(_expand_directive, pages[name].read_text(encoding="utf-8"))
     if sys.stdout.isatty():
         from rich.console import Console

@@ -55,7 +55,7 @@ class Exported:
     difference: float
     """The largest absolute difference in a logit."""
     largest: float
-    """The largest absolute logit."""
+    """The largest absolute logit, as a scale for `difference`."""
 
 
 def export(

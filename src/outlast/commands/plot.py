@@ -35,7 +35,7 @@ MARKS = {
 }
 """The marker and legend label for each kind of incident."""
 MAX_GROUP_ROWS = 16
-"""With more groups than this, only their count is drawn."""
+"""The maximum number of groups that get a row each in the timeline. With more, only the group count is drawn."""
 
 
 @dataclass(frozen=True)
@@ -228,6 +228,6 @@ def plot_command(args: Sequence[str]) -> int:
     try:
         draw(plots).savefig(path)
     except OSError as e:
-        raise StorageError(f"{path} can't be written: {e.strerror}") from None
+        raise StorageError(f"{path} can't be written: {e.strerror}; choose another --to") from None
     print(path)
     return 0

@@ -22,7 +22,10 @@ from outlast.training.generation import continue_text, decode_continuation, gene
 from outlast.utils.cli_args import Parser
 
 _SINGLE_THREAD_PARAMETERS = 50_000_000
-"""Smaller models use one thread: their operations are so short that threads would stall on cores busy with training."""
+"""Models below this size generate text with one CPU thread.
+
+Their operations are so short that further threads would only wait for cores that are busy with training.
+"""
 
 
 class RunModel:
@@ -106,7 +109,9 @@ class RunModel:
                 f"step {step} has no complete checkpoint ({'; '.join(problems)}); available steps: {available}"
             )
         if checkpoint_files.is_rolled_back(run_dir, step):
-            raise UserError(f"the checkpoint of step {step} was rolled back (see {run_dir}/undone.jsonl): use another")
+            raise UserError(
+                f"the checkpoint of step {step} was rolled back (see {run_dir}/undone.jsonl): use another step"
+            )
         return state_dict.SavedCheckpoint.read(run_dir, step)
 
     def complete(self, prompt: str, tokens: int, temperature: float = 0.8, top_k: int = 40, seed: int = 0) -> str:
@@ -173,9 +178,7 @@ def sample_command(args: Sequence[str]) -> int:
     for name, limit in [("tokens", math.inf), ("temperature", 1e6), ("top_k", math.inf), ("seed", 2**63 - 1)]:
         if not 0 <= getattr(options, name) <= limit:
             expected = "0 or more" if limit == math.inf else f"0 to {limit:.0f}"
-            raise ConfigError(
-                f"outlast sample: --{name.replace('_', '-')} {getattr(options, name)}: expected {expected}"
-            )
+            raise ConfigError(f"--{name.replace('_', '-')} {getattr(options, name)}: expected {expected}")
     run = RunModel(options.run)
     with preserve_global_state():
         if sum(p.numel() for p in run.model.parameters()) < _SINGLE_THREAD_PARAMETERS:

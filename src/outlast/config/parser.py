@@ -28,6 +28,19 @@ from outlast.utils.text_io import NotTextError, read_text
 C = TypeVar("C", bound=Config)
 
 
+class UnknownArgumentError(ConfigError):
+    """A command-line argument is neither an option nor a setting.
+
+    Attributes:
+        argument: The argument as it was typed, without a flag's value.
+        closest: The name of the most similar setting, or "" if there is none.
+    """
+
+    def __init__(self, message: str, argument: str = "", closest: str = "") -> None:
+        super().__init__(message)
+        self.argument, self.closest = argument, closest
+
+
 def load_config(
     file: str | Path | None, args: Sequence[str] = (), cls: type[C] = Config, prog: str = "outlast", check: bool = True
 ) -> C:
@@ -108,13 +121,19 @@ _FOREIGN_NAMES = {
 """Maps the names that other training libraries use to the equivalent settings, for suggestions."""
 
 
-def _suggestion(name: str, known: Sequence[str]) -> str:
+def _closest(name: str, known: Sequence[str]) -> str:
+    """Return the known setting that an unknown name most likely means, or "" if none is similar."""
     key = name.rpartition(".")[2]
     same = [k for k in known if k.rpartition(".")[2] == key]  # the right key in the wrong section
     same = same or [k for k in known if k == _FOREIGN_NAMES.get(key)]
     short = difflib.get_close_matches(name, [k for k in known if "." not in k], 1, 0.8)  # --group for --groups
     near = short or difflib.get_close_matches(name, same, 1, 0) or difflib.get_close_matches(name, known, 1, 0.5)
-    return f"; did you mean {near[0]}?" if near else "; `outlast train --help` lists all settings"
+    return near[0] if near else ""
+
+
+def _suggestion(name: str, known: Sequence[str], prefix: str = "") -> str:
+    closest = _closest(name, known)
+    return f"; did you mean {prefix}{closest}?" if closest else "; `outlast train --help` lists all settings"
 
 
 def _matches_type(value: Any, kind: Any) -> bool:
@@ -222,7 +241,7 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
         if not arg.startswith("--"):
             if not out or "=" in out[-1]:
                 expected = f"--config {arg}" if arg.endswith(".toml") else "settings as --section.key=value"
-                raise ConfigError(f"unexpected argument {arg!r}; pass {expected}")
+                raise UnknownArgumentError(f"unexpected argument {arg!r}; pass {expected}", arg)
             out.append(arg)
             continue
         name, eq, value = arg[2:].partition("=")
@@ -240,7 +259,8 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
             out.append(f"--{dotted}{'' if on else 'no-'}{leaf}")
             continue
         if name not in known:
-            raise ConfigError(f"unknown setting --{name}{_suggestion(name, list(known)).replace('mean ', 'mean --')}")
+            message = f"unknown setting --{name}{_suggestion(name, list(known), '--')}"
+            raise UnknownArgumentError(message, arg.partition("=")[0], _closest(name, list(known)))
         if not eq:
             if not rest or rest[0].startswith("--"):
                 raise ConfigError(f"--{name}: a value is missing; write --{name}=VALUE")
@@ -338,5 +358,5 @@ def new_run_dir(file: str | Path | None, shared: bool = False) -> str:
 
 
 def with_run_dir(config: C, run_dir: str) -> C:
-    """Return a copy of the config with another run directory."""
+    """Return a copy of the config with `job.run_dir` set to `run_dir`."""
     return dataclasses.replace(config, job=dataclasses.replace(config.job, run_dir=run_dir))

@@ -3,7 +3,7 @@
 import mmap
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.audit.incident_causes import find_disruptions
@@ -16,7 +16,7 @@ from outlast.events import parse_events
 SETTLED_S = 30.0
 """The time after which an incident's cost is considered final."""
 NEAR_S = 1.0
-"""The maximum time between the first signs of one incident."""
+"""Events that are at most this many seconds apart, and concern the same group, belong to the same incident."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,9 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
     if not run.records:
         return []
     began = run.records[0].t
-    return [TimedIncident(began + i.at_s, i) for i in find_incidents(run, find_disruptions(run), round_history(run))]
+    found = find_incidents(run, find_disruptions(run), round_history(run))
+    # A heal after a leave belongs to the later join.
+    return [TimedIncident(began + i.at_s, replace(i, heal_s=None) if i.kind == "leave" else i) for i in found]
 
 
 def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:

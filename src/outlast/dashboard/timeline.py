@@ -9,7 +9,7 @@ import numpy as np
 from outlast.dashboard.step_series import Column
 
 STATES = ("", "training", "slow", "healing", "paused", "gone")
-"""The states in order of priority. If several fall into one time bin, the last one is shown."""
+"""A group's possible states, by ascending priority. If several occur in one time bin, the highest is shown."""
 STRAGGLER_SHARE = 0.5
 """A group is a straggler if it computes less than this fraction of an equal share."""
 

@@ -20,7 +20,7 @@ MAX_MEMORY_FRACTION = 0.75
 COMPUTE_SHARE, MEMORY_SHARE, MULTI_CORE_SHARE = 0.5, 0.25, 0.25
 """The fractions of the time spent on per-device computation, memory tests and multi-core computation."""
 GRACE_PERIOD_S = 120.0
-"""The extra time that a busy host gets beyond the requested duration."""
+"""Seconds beyond the requested duration before a test times out, which allows for a busy host."""
 
 
 def check_all_devices(seconds: float, max_memory: float) -> dict[Component, CheckResult | WorkerFailure]:

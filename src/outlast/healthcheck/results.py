@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 MULTI_CORE = "cores together"
-"""The category for several cores that share one multithreaded computation."""
+"""The `Component.category` of several CPU cores that are tested together in one multithreaded computation."""
 
 
 @dataclass(frozen=True, order=True)
@@ -12,11 +12,11 @@ class Component:
     """A piece of hardware that is tested separately: one core, one GPU, or several cores working together."""
 
     category: str
-    """"core", "GPU" or `MULTI_CORE`."""
+    """The type of hardware: "core", "GPU" or `MULTI_CORE`."""
     kind: str
     """The hardware model. Components of the same kind must compute bitwise identical results."""
     indices: tuple[int, ...]
-    """The core or GPU numbers. Only `MULTI_CORE` has more than one."""
+    """The indices of the cores or of the GPU. Only a `MULTI_CORE` component has more than one."""
 
 
 @dataclass

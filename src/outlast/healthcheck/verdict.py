@@ -16,9 +16,9 @@ class Verdict:
     faulty: Mapping[Component, list[str]]
     """The faults found in each faulty component."""
     unresponsive: Mapping[Component, str]
-    """The reason for each component that returned no result."""
+    """The components whose test returned no result, each with the reason."""
     notes: list[str]
-    """Observations that are not faults but are worth knowing."""
+    """Remarks for the report that are not faults, such as a host having two models of core."""
 
 
 def format_components(parts: Collection[Component]) -> str:
@@ -51,7 +51,10 @@ def judge(outcomes: Mapping[Component, CheckResult | WorkerFailure]) -> Verdict:
                 by_hashes[hashes[part]].append(part)
         if len(by_hashes) > 1 and category != MULTI_CORE:
             names = " and ".join(map(format_components, by_hashes.values()))
-            notes.append(f"{names} are of different kinds and round differently; this is no fault, but run on one kind")
+            notes.append(
+                f"{names} are of different kinds and round differently; this is not a fault, but for reproducible "
+                "results, train on only one kind"
+            )
     unresponsive = {
         part: outcome.reason for part, outcome in sorted(outcomes.items()) if isinstance(outcome, WorkerFailure)
     }

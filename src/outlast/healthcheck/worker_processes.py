@@ -19,7 +19,7 @@ from outlast.utils.signals import block_stop_signals
 Name = TypeVar("Name")
 T = TypeVar("T")
 KILL_TIMEOUT_S = 10.0
-"""The time to wait for a killed process. One that is stuck in a broken driver never exits."""
+"""Seconds to wait for a killed process to exit. A process that is stuck in a broken driver never does."""
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from outlast.models.numerics_probe import numerics_probe
 from outlast.numerics.tensor_hash import digest_input
 
 BLOCK = 1 << 24
-"""The number of bytes allocated at a time."""
+"""The number of bytes that the memory test allocates at a time."""
 ROW = {"cpu": 1 << 20, "cuda": BLOCK}
 """The number of bytes written and compared at a time. On a CPU this fits in cache, so memory is read only once."""
 

@@ -40,7 +40,7 @@ def resolve_destinations(alerts: Alerts) -> Alerts:
             )
         scheme = to[-1].partition("://")[0] if is_address(to[-1]) else "http"
         if scheme not in ("http", "https") and importlib.util.find_spec("apprise") is None:
-            raise ConfigError(f"alerts.to has a {scheme}:// address, which needs: pip install apprise")
+            raise ConfigError(f"alerts.to has a {scheme}:// address, which requires Apprise: pip install apprise")
     return Alerts(tuple(to), alerts.no_step_s)
 
 

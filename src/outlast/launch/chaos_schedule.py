@@ -47,8 +47,8 @@ LIGHTHOUSE = "lighthouse"
 class Target:
     """The processes that a `--chaos` statement applies to, such as `g1` in `kill g1 at step 30`.
 
-    `kind` selects group `number` ("group"), its rank `rank` ("one rank"), `number` random groups ("random"), one
-    random rank ("rank"), all groups, or the lighthouse.
+    `kind` is "group" for group `number`, "one rank" for rank `rank` of that group, "random" for `number` random groups,
+    "rank" for one random rank, "all" for every group, or "lighthouse".
     """
 
     kind: Literal["random", "group", "one rank", "rank", "all", "lighthouse"] = "random"
@@ -99,7 +99,7 @@ class Statement:
     target: Target
     when: Every | AtTime | AtStep
     for_s: float = 0.0
-    """Length of the pause in seconds, for `stop`."""
+    """For a `stop` statement, the seconds for which the target is paused."""
 
     def __str__(self) -> str:
         return f"{self.verb} {self.target} {self.when}" + (f" for {self.for_s:.12g}s" if self.verb == "stop" else "")
@@ -224,13 +224,13 @@ def find_problems(schedule: Schedule, size: tuple[int, int], steps: int, has_lig
     messages = []
     for s in schedule.statements:
         if s.target.kind in ("group", "one rank") and s.target.number >= groups:
-            messages.append(f"'{s}' waits for g{s.target.number}: the groups are g0 to g{groups - 1}")
+            messages.append(f"'{s}' waits for g{s.target.number} to join: the groups are g0 to g{groups - 1}")
         elif s.verb == "join":
             continue
         elif s.target.kind == "one rank" and s.target.rank >= ranks:
             messages.append(f"'{s}' will never fire: the ranks of a group are 0 to {ranks - 1}")
         if s.target.kind == "random" and s.target.number > groups:
-            messages.append(f"'{s}' waits for {s.target.number} live groups: there are {groups}")
+            messages.append(f"'{s}' waits for {s.target.number} live groups: there are only {groups}")
         if s.target.kind == "lighthouse" and not has_lighthouse:
             messages.append(f"'{s}' will never fire: this launcher does not manage the lighthouse")
         if isinstance(s.when, AtStep) and s.when.step >= steps:
@@ -274,7 +274,7 @@ class Action:
     target: str
     pid: int
     reason: str
-    """The statement that caused the action."""
+    """The text of the `--chaos` statement that caused this fault."""
 
 
 @dataclass(frozen=True)
@@ -369,7 +369,7 @@ def _is_due(s: Statement, progress: StatementState, now: JobState) -> bool:
 def _next_due(s: Statement, progress: StatementState, now: JobState) -> float:
     """Return when a `--chaos` statement is next due, in seconds since the launch started.
 
-    After a missed period, count from now so that faults don't come in a burst.
+    If a period was missed, the next one counts from now, so that faults don't come in a burst.
     """
     if not isinstance(s.when, Every):
         return progress.due_s

@@ -29,15 +29,12 @@ class StatusSource(Protocol):
         ...
 
     def mark(self) -> str:
-        """Return a string that changes whenever the status is worth a new line in a log."""
+        """Return a key of the current status. Without a terminal, the status is printed only when this key changes."""
         ...
 
 
 class Progress:
-    """A run's progress for the launcher's status line, built from the events since the launch started.
-
-    It never reads the clock.
-    """
+    """A run's progress for the launcher's status line, built from the events since the launch started."""
 
     def __init__(self) -> None:
         self.step = 0
@@ -54,6 +51,10 @@ class Progress:
         """Groups that should be training."""
         self.incarnations: dict[int, str] = {}
         """Incarnation id of each group that is ready to train."""
+        self.training: set[int] = set()
+        """Groups that are running and have the current weights. A restarted group is included once it has healed."""
+        self._past_first_microbatch: set[str] = set()
+        """Incarnations that have completed a microbatch or a step, or have left the training loop."""
         self.holders: dict[int, str] = {}
         """Incarnation id of each group that holds trained weights."""
         self.committed = Counter[str]()
@@ -74,6 +75,8 @@ class Progress:
     def add(self, event: dict[str, Any]) -> None:
         """Update the progress with an event."""
         kind = event["kind"]
+        if kind in ("unit", "commit", "exit"):
+            self._past_first_microbatch.add(event["life"])
         if kind in ("start", "commit", "heal"):
             group, incarnation = event["group"], event["life"]
             self.reached[incarnation] = event["step"]
@@ -89,6 +92,8 @@ class Progress:
                     self._rounds.append(event)
             if kind != "start" or event["step"] > 0:
                 self.holders[group] = incarnation
+            if kind != "start" or event["step"] == self.step:
+                self.training.add(group)
         elif kind == "quorum" and event["t"] >= self._members_t:
             self._members_t = event["t"]
             self.members = {int(name.split(":")[0][1:]) for name in event["members"]}
@@ -110,6 +115,7 @@ class Progress:
         elif kind == "died":
             self.incarnations.pop(event["group"], None)
             self.holders.pop(event["group"], None)
+            self.training.discard(event["group"])
         incident = _describe_incident(event)
         if incident:
             self.incident, self.incident_t = incident, event["t"]
@@ -120,6 +126,11 @@ class Progress:
             self.step = max(self.step, event["step"])
             self.loss = event["loss"] if isinstance(event["loss"], float) else self.loss
             self._recent.append((event["t"], event["step"], event["tokens"]))
+
+    def is_in_first_microbatch(self, incarnation: str) -> bool:
+        """Return whether a group's process is behind the run, and hasn't completed a microbatch since it started."""
+        is_behind = self.reached.get(incarnation, self.step) < self.step
+        return is_behind and incarnation not in self._past_first_microbatch
 
     def rates(self, now: float) -> tuple[float, float]:
         """Return tokens and steps per second over the `WINDOW_S` seconds before Unix time `now`."""
@@ -164,13 +175,13 @@ class Progress:
         return "  ".join(p for p in parts if p)
 
     def mark(self) -> str:
-        """Return a string that changes whenever the status is worth a new line in a log."""
+        """Return a key that changes with the step, the number of groups and the latest incident."""
         return f"{self.step} {self._format_groups()} {self.incident}"
 
     def _format_groups(self) -> str:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
         if self.members <= self._local_groups:
-            return f"groups {len(self.incarnations.keys() & self.groups)}/{len(self.groups)}"
+            return f"groups {len(self.training & self.groups)}/{len(self.groups)}"
         return f"groups {len(self.members)}"
 
 

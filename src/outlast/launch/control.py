@@ -125,7 +125,7 @@ class ControlServer:
         self._pool.add(numbers)
         config, total = self._options.config, present + len(numbers)
         spare = total - config.fault_tolerance.busy(total, config.units(self._options.ranks))
-        spares = f"; {spare} more than there are microbatches: spares stay idle until a group is lost" if spare else ""
+        spares = f"; groups outnumber microbatches by {spare}: spares stay idle until a group is lost" if spare else ""
         self._loop.log("joined: " + ", ".join(f"g{n}" for n in numbers) + spares)
         return {"groups": numbers, "spare": spare}
 
@@ -139,7 +139,7 @@ class ControlServer:
         leaving = [self._pool.group(n) for n in self._validate_numbers(requested)]
         present = self._pool.present()
         if gone := [f"{g.name} ({g.reason or 'already asked to leave'})" for g in leaving if g not in present]:
-            raise ConfigError(f"no longer in the job: {', '.join(gone)}")
+            raise ConfigError(f"cannot remove a group that is no longer in the job: {', '.join(gone)}")
         reason = restart_policy.check_can_leave(
             {g.number for g in leaving},
             {g.number for g in present},

@@ -63,7 +63,7 @@ def listen_at(at: str) -> tuple[socket.socket, str, str]:
 
 
 class DashboardListener:
-    """Holds the dashboard's port and starts its process on the first connection. Its failure never ends the launch.
+    """Holds the dashboard's port and starts its process on the first connection. Training continues if it fails.
 
     Args:
         loop: The launcher's event loop.

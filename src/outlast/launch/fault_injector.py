@@ -81,7 +81,7 @@ class FaultInjector:
         processes = self._processes(self._running_groups())
         running = ", ".join(name for name in processes if "." not in name) or "nothing"
         if not targets:
-            raise ConfigError(f"no target given; running: {running}")
+            raise ConfigError(f"no target given: name a process to kill; running: {running}")
         if unknown := [t for t in targets if t not in processes]:
             raise ConfigError(f"{', '.join(unknown)}: no such process; running: {running}")
         for target in dict.fromkeys(targets):

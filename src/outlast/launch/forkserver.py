@@ -37,7 +37,7 @@ from typing import Any
 
 from outlast import trainer_loader
 from outlast.config import DEFAULT_TRAINER, Config, custom_sections
-from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError
+from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.log import logger
@@ -66,7 +66,7 @@ class ForkServer:
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
         self.ranks: dict[int, dict[str, Any]] = {}
-        """Process id -> group, rank and incarnation. An id can't be reused until its process is reaped here."""
+        """The group, rank and incarnation of each child process, by pid. A pid isn't reused until it is reaped here."""
         # SIGCHLD reports exits on every kernel, and without the thread that a `ProcessHandle` may need.
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
@@ -171,7 +171,7 @@ def _run_rank(message: dict[str, Any]) -> int:
         entry = getattr(importlib.import_module(module), name)
         code = entry(config_from_dict(message["config"]), message["life"])
     except UserError as e:
-        print(f"outlast: {e}", flush=True)
+        print(error_line(str(e)), flush=True)
         code = e.exit_code
     except SystemExit as e:
         code = e.code if isinstance(e.code, int) else EXIT_FAILED if e.code else 0
@@ -231,7 +231,7 @@ def main(args: list[str]) -> int:
     if unsafe:
         logger.warning(
             f"importing {unsafe} initializes the GPU driver, which forked ranks then can't use: "
-            "each rank imports it itself, so restarts take longer"
+            "each rank imports that module after the fork, so restarts take longer"
         )
         sock.set_inheritable(True)
         command = [sys.executable, "-P", "-m", "outlast.launch.forkserver", *args[:2]]

@@ -29,9 +29,9 @@ PRELOAD: tuple[str, ...] = (
 )
 """Modules that the fork server preloads. outlast's are required; the others only speed up restarts."""
 PRELOAD_HF = ("transformers.modeling_utils", "transformers.models.auto.modeling_auto")
-"""Also preloaded for transformers models, which saves seconds per restart."""
+"""Additional modules that the fork server preloads for transformers models, which saves seconds per restart."""
 PRELOAD_LORA = ("peft",)
-"""Also preloaded for LoRA adapters."""
+"""Additional modules that the fork server preloads when a LoRA adapter is trained."""
 
 
 class ForkServerClient:
@@ -51,9 +51,9 @@ class ForkServerClient:
         self._token = token
         self.process: subprocess.Popen[bytes] | None = None
         self.sock: socket.socket | None = None
-        """Readable when the fork server has sent a message or exited."""
+        """The socket to the fork server. It becomes readable when the server has sent a message or exited."""
         self.ready = False
-        """Whether preloading is complete, so that ranks can be forked."""
+        """Whether the fork server has finished preloading modules, so that ranks can be forked."""
 
     def start(self) -> int:
         """Start the fork server, and return the read end of its output pipe, which the caller must close."""

@@ -173,7 +173,7 @@ class LighthouseProcess:
 
     def _spawn_standby(self) -> subprocess.Popen[bytes]:
         """Spawn a spare lighthouse process for a fast restart. It does its imports, then waits for a byte on stdin."""
-        command = [sys.executable, "-P", "-m", "outlast.launch.lighthouse_process", str(os.getpid())]
+        command = [sys.executable, "-P", "-m", "outlast.launch.lighthouse_main", str(os.getpid())]
         with self.log.open("ab") as log, block_stop_signals():
             return subprocess.Popen(
                 [*command, *self._args], stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
@@ -183,7 +183,7 @@ class LighthouseProcess:
         """Wait until the lighthouse accepts connections.
 
         Raises:
-            UserError: It exited, or wasn't listening after `READY_TIMEOUT_S`.
+            UserError: The lighthouse exited, or wasn't listening after `READY_TIMEOUT_S`.
         """
         assert self.process is not None
         deadline = time.monotonic() + READY_TIMEOUT_S

@@ -20,7 +20,7 @@ class LighthouseMonitor:
     def __init__(self, loop: EventLoop, lighthouse: LighthouseProcess | None) -> None:
         self._loop, self.lighthouse = loop, lighthouse
         self.fatal_error: restart_policy.LaunchResult | None = None
-        """Set once restarting the lighthouse has been given up."""
+        """The launch's result if the lighthouse has failed too often to be restarted again. Otherwise None."""
         self._restart_at_s: float | None = None
         self._failures = 0
         self._killed = False

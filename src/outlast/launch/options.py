@@ -24,12 +24,15 @@ from outlast.config import (
 )
 from outlast.config.custom_sections import with_options
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.config.script_settings import ignored_settings_warning
 from outlast.config.validation import MAX_UNITS
-from outlast.errors import ConfigError
+from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import chaos_schedule as chaos
 from outlast.launch.alerts import resolve_destinations
 from outlast.launch.dashboard import DEFAULT_ADDRESS, parse_address
+from outlast.launch.help_text import format_help
 from outlast.launch.inspect_trainer import TrainerInspector, show_help
+from outlast.log import logger
 from outlast.storage.run_config import CONFIG, trained_config_file
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
@@ -55,11 +58,11 @@ class LaunchConfig(Config):
     """Number of replica groups to run on this host. Default: the previous number when resuming with only --run-dir,
     otherwise fault_tolerance.group_size if it is set, otherwise 3."""
     ranks_per_group: int | None = None
-    """Number of processes that shard each copy of the model; same as --parallelism.data_parallel_shard_degree.
-    Default: the previous number when resuming, otherwise 1."""
+    """Number of processes in each replica group, typically one per GPU. The built-in trainer shards the model across
+    them (--parallelism.data_parallel_shard_degree). Default: the previous number when resuming, otherwise 1."""
     run_dir: str = ""
-    """Run directory; same as --job.run_dir. If it already holds a run, that run is resumed. Default: a new directory,
-    runs/NAME-TIME."""
+    """Run directory; same as --job.run_dir. It replaces the directory that a script passes to `outlast.run`. If it
+    already holds a run, that run is resumed. Default: a new directory, runs/NAME-TIME."""
     with_others: bool = False
     """Train across hosts that share a file system: join every other `outlast launch --with-others` that has the same
     --run-dir. Hosts may join and leave at any time."""
@@ -67,7 +70,7 @@ class LaunchConfig(Config):
     """Train across hosts without a shared file system: HOST:PORT or http(s):// URL of an `outlast lighthouse`. All
     launchers with the same lighthouse and OUTLAST_TOKEN train one run."""
     page: str = DEFAULT_ADDRESS
-    """Address of the web dashboard: HOST:PORT, or "off". Another port is used if this one is taken. The dashboard
+    """Address of the web dashboard: HOST:PORT, or "off". If the port is in use, a free one is chosen. The dashboard
     starts when it is first opened, and requires an access token on any address other than loopback."""
     chaos: str = ""
     """Faults to inject, for example "kill every 10s" or "kill g1 at step 30; stop 1 every 8s for 2s". See
@@ -130,7 +133,8 @@ def read_options(args: Sequence[str], *, for_script: bool = False) -> LaunchOpti
 
     Args:
         args: The command-line arguments.
-        for_script: Skip validating the batch size and the number of steps, which the user's program chooses.
+        for_script: Whether a user's program is launched. It chooses the batch size and the number of steps itself, so
+            these aren't validated, and giving a setting of the built-in trainer logs a warning.
 
     Raises:
         ConfigError: The options are invalid.
@@ -145,10 +149,16 @@ def read_options(args: Sequence[str], *, for_script: bool = False) -> LaunchOpti
     stored = next((str(path) for path in candidates if path.exists()), None)
     file, resumes = file or stored, stored is not None
     spec = asked_trainer(file, args)
-    if spec != DEFAULT_TRAINER and {"-h", "--help"} & set(args):
-        raise SystemExit(show_help(spec))
+    if {"-h", "--help"} & set(args):
+        if spec != DEFAULT_TRAINER and not for_script:
+            raise SystemExit(show_help(spec))
+        print(format_help(LaunchConfig, for_script=for_script))
+        raise SystemExit(EXIT_OK)
     with TrainerInspector(spec) as trainer:
-        return _build_options(args, file, trainer, resumes=resumes, size_given=size_given, for_script=for_script)
+        options = _build_options(args, file, trainer, resumes=resumes, size_given=size_given, for_script=for_script)
+    if for_script and (warning := ignored_settings_warning(None if resumes else file, args)):
+        logger.warning(f"outlast launch: {warning}")
+    return options
 
 
 def _build_options(
@@ -215,7 +225,7 @@ def _build_options(
 
 
 def _with_placeholders(config: Config, *, microbatches: int, ranks: int, steps: int) -> Config:
-    """Replace the settings that `outlast.run` overwrites in each rank."""
+    """Return the config with placeholders for the batch size and step count, which a script sets in `outlast.run`."""
     sizes = {"local_batch_size": 1, "global_batch_size": microbatches * ranks, "steps": steps}
     return dataclasses.replace(config, training=dataclasses.replace(config.training, **sizes))
 
@@ -241,7 +251,7 @@ def _check_multi_host(parsed: LaunchConfig, run_dir: str, groups: int) -> str:
 
 
 def check_gpus(options: LaunchOptions, shards: bool) -> None:
-    """Reject a launch that has too few GPUs, before some groups start and wait for others that never will.
+    """Reject a launch that has too few GPUs, so that groups with a GPU don't wait forever for groups without one.
 
     Counting GPUs takes seconds, so it is done only when the number matters. If it fails, each rank checks for itself.
 
@@ -336,7 +346,7 @@ def read_leave_options(args: Sequence[str]) -> LeaveOptions:
     )
     parser.add_argument("group", metavar="GROUP", nargs="+", help="group to remove: g2 or 2")
     parser.add_argument(
-        "--force", action="store_true", help="remove them even if training cannot continue without them"
+        "--force", action="store_true", help="remove the groups even if training cannot continue without them"
     )
     parsed = parser.parse_args(args)
     return LeaveOptions(_check_run_dir(parsed.run), _parse_group_numbers(parsed.group), parsed.force)

@@ -3,9 +3,9 @@
 import re
 
 _CURSOR_UP = b"\x1b[A"
-"""The cursor-up sequence, which follows a nested progress bar drawn on the next line."""
+"""The terminal's cursor-up escape sequence, which tqdm prints after drawing a nested progress bar."""
 _OVERWRITE = re.compile(rb"\r|\x1b\[A")
-"""Sequences after which new text overwrites earlier text."""
+"""Terminal control sequences, such as carriage return, after which new text overwrites earlier text."""
 _BAR = re.compile(r"[^|]*?(\d+)%\|[^|]*\| [^\[]*\[[^\]]*\]")
 """Matches a tqdm bar, and captures its percentage."""
 
@@ -14,12 +14,12 @@ class LineSplitter:
     """Splits the bytes read from a pipe into lines."""
 
     MAX = 1 << 16
-    """Longer lines are split."""
+    """The maximum length of a line. Longer lines are split."""
 
     def __init__(self) -> None:
         self._pending = b""
         self._empty = 0
-        """Number of empty lines held back, because they may only be making space for a nested bar."""
+        """The number of empty lines not yet printed, because tqdm also emits them to make room for a nested bar."""
 
     @property
     def bar(self) -> str:

@@ -73,7 +73,7 @@ class ReplicaPool:
     ) -> None:
         self.groups: list[ReplicaGroup] = []
         self.fatal_error: restart_policy.LaunchResult | None = None
-        """Set once no group can be started any more."""
+        """The launch's result if the fork server keeps failing, so that no group can be started. Otherwise None."""
         self.ending = False
         """Whether the launcher is shutting down, so that nothing is started or restarted."""
         self._loop = loop
@@ -88,11 +88,18 @@ class ReplicaPool:
         self._fork_server_due_s: float | None = 0.0
         self._fork_server_failures = 0
         self._exits: list[restart_policy.Outcome] = []
+        self._replaced_restarts = 0
+        """Restarts of the groups whose numbers have since been reused."""
 
     @property
     def numbers(self) -> range:
-        """All group numbers that have ever been used."""
+        """The numbers of all groups that this launcher runs or has run."""
         return range(self._job.first, self._job.first + len(self.groups))
+
+    @property
+    def restarts(self) -> int:
+        """The number of times that a group was restarted after a failure. Rejoining doesn't count."""
+        return self._replaced_restarts + sum(g.restarts for g in self.groups)
 
     def group(self, number: int) -> ReplicaGroup:
         """Return the group with this number."""
@@ -128,6 +135,7 @@ class ReplicaPool:
                 for name, printer in zip(names, printers, strict=True)
             ]
             index = number - self._job.first
+            self._replaced_restarts += sum(g.restarts for g in self.groups[index : index + 1])
             self.groups[index : index + 1] = [
                 ReplicaGroup(number, config, [RankProcess(r, o) for r, o in enumerate(outputs)])
             ]
@@ -137,7 +145,7 @@ class ReplicaPool:
         for group in groups:
             group.leaving = True
             if group.state == "waiting":
-                group.state, group.outcome, group.reason = "out", "stopped", "was not running"
+                group.state, group.outcome, group.reason = "out", "stopped", "it was waiting to be restarted"
                 self._exits.append("stopped")
             else:
                 self._terminate(group)
@@ -180,6 +188,18 @@ class ReplicaPool:
                 self._terminate(group)
             else:
                 group.signal(signal.SIGCONT)
+
+    def kill_unneeded(self) -> None:
+        """Kill the groups that are still in their first microbatch although the run has finished.
+
+        Their watchdogs allow many minutes for that microbatch, because it may include compilation.
+        """
+        self._loop.read_events()
+        for group in self.groups:
+            if group.state == "running" and self._loop.progress.is_in_first_microbatch(group.incarnation):
+                self._loop.log(f"killing {group.name}: the run has finished, and it is still in its first microbatch")
+                group.killed = True
+                group.signal(signal.SIGKILL)
 
     def kill(self, reason: str) -> None:
         """Kill all groups immediately."""

@@ -107,7 +107,7 @@ class RankProcess:
     pid: int = 0
     handle: ProcessHandle | None = None
     exit_fd: int = -1
-    """The handle's descriptor while the launcher waits on it, which it does only after the fork server has died."""
+    """A file descriptor that becomes readable when the rank exits. It is -1 unless the fork server has died."""
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the rank's process, never to another process that reuses its id."""
@@ -151,7 +151,7 @@ class ReplicaGroup:
     survivors_killed: bool = False
     """Whether the launcher killed the remaining ranks, so that later SIGKILL exits aren't the cause of the failure."""
     killed: bool = False
-    """Whether fault injection killed this incarnation."""
+    """Whether this incarnation was killed on purpose, as by fault injection, so that its exit isn't a failure."""
     terminate: bool = False
     """Whether the group was asked to stop. Ranks that are forked later get SIGTERM immediately."""
     leaving: bool = False
@@ -165,6 +165,11 @@ class ReplicaGroup:
     def name(self) -> str:
         """The group's name, such as `g0`."""
         return f"g{self.number}"
+
+    @property
+    def restarts(self) -> int:
+        """The number of times that the group was started again after its first start."""
+        return max(0, self.spawns - 1)
 
     @property
     def pid(self) -> int:

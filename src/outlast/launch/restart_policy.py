@@ -12,11 +12,11 @@ from outlast.launch.traceback_dedup import ExceptionInfo
 MAX_FAILURES = 6
 """A process is no longer restarted after this many consecutive failures at the same point."""
 FEW_COMMITS = 2
-"""An incarnation that commits at most this many steps, and then fails like the previous one, made no progress."""
+"""A restarted group that fails with the same exit code within this many steps counts as making no progress."""
 FIRST_BACKOFF_S = 0.5
 MAX_BACKOFF_S = 30.0
 STEADY_S = 0.5
-"""A lighthouse that ran this long started successfully: it either listens after 0.05 s or exits immediately."""
+"""A lighthouse that ran for this many seconds counts as started: one that can't start exits within about 0.05 s."""
 
 Outcome = Literal["restart", "finished", "refused", "stopped", "given up", "unsaved"]
 
@@ -86,7 +86,7 @@ class Failure:
     step: int
     commits: int
     timed_out: bool = False
-    """The watchdog killed the group in a microbatch, and the next incarnation has twice the time."""
+    """Whether the group was killed because a microbatch timed out. After the restart, that timeout is doubled."""
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ class FailureStreak:
     last: Failure | None = None
     count: int = 0
     where: str = ""
-    """A description of that point, such as "at step 57"."""
+    """Where in training the failures happen, such as "at step 57"."""
 
     def add(self, failure: Failure) -> "FailureStreak":
         """Return the streak with one more failure. A failure at a different point in training starts a new streak."""
@@ -255,7 +255,8 @@ def check_can_leave(
         reason = "no group would remain, and the run would stop"
     elif len(remaining) < min_groups:
         reason = (
-            f"{len(remaining)} would remain, and training waits for {min_groups} (fault_tolerance.min_replica_size)"
+            f"too few groups: {len(remaining)} would remain, and training waits for {min_groups} "
+            "(fault_tolerance.min_replica_size)"
         )
     elif holders and not holders - leaving:
         reason = "no other group has the weights yet: wait until another group has healed"

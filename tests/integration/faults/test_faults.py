@@ -138,7 +138,7 @@ def test_groups_join_fail_and_all_die(tmp_path: Path) -> None:
     run.same_bits(**overrides)
     full = [e for e in run.events("commit") if len(groups_of(e)) == 7]
     assert [0, *[1] * UNITS] in [sorted(len(from_ranges(units)) for units in e["by"].values()) for e in full]
-    assert "1 more than there are microbatches: spares" in run.output()
+    assert "groups outnumber microbatches by 1: spares" in run.output()
 
 
 def is_in_a_step(run: Launch, group: int) -> bool:

@@ -532,7 +532,7 @@ def test_a_group_and_the_lighthouse_are_killed_by_name(
     where, first = str(run.run_dir), run.pid(1)
     with pytest.raises(ConfigError, match="g7: no such process; running: g0, g1, lighthouse"):
         kill_command([where, "g1", "7"])
-    with pytest.raises(ConfigError, match="no target given; running: g0, g1, lighthouse"):
+    with pytest.raises(ConfigError, match="no target given: name a process to kill; running: g0, g1, lighthouse"):
         kill_command([where])
     with pytest.raises(ConfigError, match=r"'all': expected a group \(g2\), a rank"):
         kill_command([where, "all"])

@@ -133,6 +133,47 @@ def test_built_in_batch_size_limits_only_the_built_in_trainer(args: list[str]) -
         read_options([*args, "--fault_tolerance.min_replica_size=51"], for_script=True)
 
 
+@pytest.mark.parametrize(("flag", "hint"), [("--lr", ""), ("--group", " (did you mean --groups?)")])
+def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag: str, hint: str) -> None:
+    code, out = launch_script(tmp_path, "", flag, "2")
+    assert code == EXIT_REFUSED and f"unknown launcher argument {flag}{hint};" in out, out
+    assert f"outlast launch train.py [OPTIONS] -- {flag}" in out and "optimizer.lr" not in out
+
+
+# The end of a launch -------------------------------------------------------------------------------
+
+
+def test_group_that_hangs_in_its_first_microbatch_is_killed_once_the_run_has_finished(tmp_path: Path) -> None:
+    body = """
+from outlast.api.run import Run
+if Run.launched[0].fault_tolerance.replica_id == 1:
+    torch.randn = lambda *size: (open("hung", "w").close(), time.sleep(1e6))
+else:
+    while not os.path.exists("hung"):
+        time.sleep(0.05)
+train()
+"""
+    code, out = launch_script(tmp_path, body, "--groups=2")
+    assert code == EXIT_OK and "killing g1: the run has finished" in out and "timed out" not in out, out
+
+
+def test_restarts_are_still_counted_after_a_group_leaves_and_rejoins(tmp_path: Path) -> None:
+    body = """
+def rejoined():
+    return sum(open(f"run/events/{name}").read().count('"kind":"spawn"') for name in os.listdir("run/events")) == 4
+
+def on_step(step):
+    if rejoined():
+        os.kill(json.load(open("run/job.json"))["pid"], signal.SIGTERM)
+    time.sleep(0.05)
+
+train(on_step, steps=10_000)
+"""
+    chaos = "--chaos=kill g1 at step 1; leave g1 at step 5; join g1 at step 5"
+    code, out = launch_script(tmp_path, body, "--groups=2", chaos)
+    assert code == EXIT_STOPPED and "2 groups, 1 restart;" in out, out
+
+
 # torchrun's environment ----------------------------------------------------------------------------
 
 

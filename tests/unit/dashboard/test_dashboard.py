@@ -140,6 +140,21 @@ def test_incident_costs_match_the_audit(tmp_path: Path) -> None:
     assert [asdict(i.incident) for i in near if i.incident.group == group] == [asdict(i) for i in expected]
 
 
+def test_a_heal_after_rejoining_is_shown_for_the_join_and_not_for_the_leave(tmp_path: Path) -> None:
+    run = FakeRun(steps=30)
+    run.start(0, 1)
+    run.run(5)
+    run.emit("leave", groups=[1])
+    run.emit("exit", 1, code=143, step=5, reason="stopped as asked")
+    del run.life[1], run.held[1]
+    run.run(8)
+    run.emit("join", groups=[1])
+    run.join(1, 0.5)
+    write_run(tmp_path, run.run(12).events)
+    found = incidents_between(tmp_path, 0.0, run.t)
+    assert [(i.incident.kind, i.incident.heal_s) for i in found] == [("leave", None), ("join", 0.5)]
+
+
 def test_a_straggler_is_distinguished_from_a_healing_or_leaving_group() -> None:
     training, slow, healing, paused = map(STATES.index, ("training", "slow", "healing", "paused"))
     little, half = np.array([0.1] * 4), np.array([0.9] * 4)

@@ -112,7 +112,7 @@ def test_impossible_statements_are_reported_at_startup() -> None:
     assert (
         len(problems) == 4
         and "g0 to g2" in problems[0]
-        and "there are 3" in problems[1]
+        and "there are only 3" in problems[1]
         and "ends with step 50" in problems[2]
     )
     assert [

@@ -52,10 +52,18 @@ def test_progress_tracks_incarnations(progress: Progress) -> None:
     assert set(progress.incarnations) == {0, 1} and set(progress.holders) == {0}, (
         "a restarted group has no trained weights"
     )
+    assert "groups 1/3" in progress.line(12.0), "it isn't training until it has healed"
     progress.add(rank_event("heal", 13.0, 1, step=10, seconds=0.5))
     assert set(progress.holders) == {0, 1}
     progress.add({"t": 14.0, "kind": "join", "groups": [3, 4]})
     assert "groups 2/5" in progress.line(14.0)
+
+
+def test_only_a_group_that_is_behind_and_has_computed_nothing_is_in_its_first_microbatch(progress: Progress) -> None:
+    for group, step in ((2, 0), (3, 0), (4, 10)):
+        progress.add(rank_event("start", 11.0, group, steps=50, step=step))
+    progress.add(rank_event("unit", 12.0, 3, step=1))
+    assert [group for group in range(6) if progress.is_in_first_microbatch(f"life{group}")] == [2]
 
 
 def test_multi_host_group_count_comes_from_the_quorum() -> None:

@@ -83,6 +83,29 @@ def test_help_lists_launcher_options_and_config_settings(capsys: pytest.CaptureF
         assert option in output.replace("_", "-"), option
 
 
+def test_help_for_a_script_lists_only_what_applies(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as end:
+        read_options(["--help"], for_script=True)
+    output = capsys.readouterr().out
+    assert not end.value.code and output.count("\n") < 250
+    for shown in ("--run-dir DIR", "--groups N", "--training.threads=N", "--checkpoint.store", "outlast docs config"):
+        assert shown in output, shown
+    for hidden in ("--run_dir", "None", "--training.steps", "--model.", "--optimizer."):
+        assert hidden not in output, hidden
+
+
+def test_settings_that_a_script_ignores_are_accepted_with_one_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    read_options(["--training.threads=2", "--checkpoint.interval=5"], for_script=True)
+    read_options(["--training.steps=5"])
+    assert capsys.readouterr().out == ""
+    (file := tmp_path / "c.toml").write_text("[optimizer]\nlr = 0.1\n")
+    read_options(["--config", str(file), "--training.steps", "5"], for_script=True)
+    (line,) = capsys.readouterr().out.splitlines()
+    assert "warning: ignoring training.steps, optimizer.lr, which only the built-in trainer uses" in line
+
+
 def test_ranks_per_group_and_shard_degree_must_agree(tmp_path: Path) -> None:
     assert read_options([]).ranks == 1
     for args in (["--ranks-per-group=2"], ["--parallelism.data_parallel_shard_degree=2"]):

@@ -1,6 +1,6 @@
 // Polls the server, renders the responses, and handles zooming and run comparison.
-import { overlayColor, curves, groups, legend } from "./figures.js";
-import { incidents, make, now, texts } from "./words.js";
+import { overlayColor, curves, groups, legend } from "./charts.js";
+import { incidents, make, now, texts } from "./status_panels.js";
 
 const POLL_INTERVAL_MS = 1000;
 const $ = (id) => document.getElementById(id);

@@ -35,9 +35,12 @@ from outlast.utils.atomic_fs import refresh, unique_suffix, write_atomic
 from outlast.utils.sockets import address_towards
 
 POLL_INTERVAL_S = 0.5
-"""Interval between checks of the directory and the lighthouse."""
+"""Seconds between checks of the shared run directory and of the lighthouse."""
 UNRESPONSIVE_S = 3.0
-"""A lighthouse that is unresponsive for this long is replaced. One that merely crashed is restarted sooner."""
+"""A lighthouse that is unresponsive for this many seconds is replaced by one on another host.
+
+This is long enough for the launcher on its own host to restart it after a crash.
+"""
 START_S = 15.0
 """Time that a new lighthouse has to start."""
 CONNECT_TIMEOUT_S = 1.0
@@ -99,7 +102,7 @@ class SharedDirDiscovery:
         self._last_published: LighthouseRecord | None = None
         self._holder = f"{socket.gethostname()} {unique_suffix()}"
         self.serving = 0
-        """The generation of the lighthouse that this launcher should run, or 0."""
+        """The generation (failover count) of the lighthouse that this launcher should run, or 0 if it runs none."""
         self.lighthouse: LighthouseRecord | None = None
         """The current lighthouse."""
         try:

@@ -24,7 +24,7 @@ NUMBERS_FILE = "numbers.json"
 RETRY_INTERVAL_S = 0.5
 """Interval between attempts to reach the lighthouse."""
 RESPONSE_TIMEOUT_S = 5.0
-"""Maximum wait for a response."""
+"""The maximum wait for a response from the lighthouse, in seconds."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,9 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
             ) from None
         except LighthouseError as e:
             if time.monotonic() > deadline:
-                raise UserError(f"no lighthouse at {url} after {timeout_s:g} s ({e}): start one") from None
+                raise UserError(
+                    f"no lighthouse at {url} after {timeout_s:g} s ({e}): start one with `outlast lighthouse`"
+                ) from None
             if not logged:
                 logger.info(f"outlast launch: waiting for the lighthouse at {url}: {e}")
             logged = True

@@ -1,4 +1,5 @@
-// Renders the text of the dashboard. Strings from a run are always inserted as text, never as markup.
+// Renders the status header, the metric tiles, the incident table and the samples.
+// Strings from a run are always inserted as text, never as markup.
 
 const KINDS = {
   kill: "killed (injected fault)", crash: "died", stop: "paused (injected fault)", join: "joined", leave: "left",
@@ -63,7 +64,7 @@ export function now(view) {
   $("progress").max = n.steps || 1;
   $("progress").value = n.step;
   $("step").textContent = `step ${n.step.toLocaleString("en")} of ${n.steps ? n.steps.toLocaleString("en") : "?"}`;
-  $("left").textContent = view.read < 1 ? `reading: ${Math.floor(100 * view.read)} %` : n.left_s != null && n.step < n.steps ? `${seconds(n.left_s)} left` : "";
+  $("left").textContent = view.read < 1 ? `loading events: ${Math.floor(100 * view.read)} %` : n.left_s != null && n.step < n.steps ? `${seconds(n.left_s)} left` : "";
   const trouble = ["waiting", "failed", "silent"].includes(n.state);
   $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
   $("why").textContent = (trouble && n.state === "waiting" ? "Training is stalled: " : "") + n.why;
@@ -80,10 +81,10 @@ export function now(view) {
     tiles.push(groups);
   }
   if (n.rounds) {
-    tiles.push(tile(`Round ${n.rounds.round}`, `${Math.round(100 * n.rounds.computing)} % computing`,
+    tiles.push(tile(`Round ${n.rounds.round}`, `${Math.round(100 * n.rounds.computing)} % of time computing`,
       `${(n.rounds.sent_bytes / 1e6).toFixed(2)} MB sent per group; fragment ${n.rounds.fragment}`));
   }
-  tiles.push(n.save ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `the next one failed: ${n.save.failed}` : n.save.path)
+  tiles.push(n.save ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `a later checkpoint failed: ${n.save.failed}` : n.save.path)
     : tile("Latest checkpoint", "none yet"));
   if (n.save?.store_failed) tiles.push(tile("Checkpoint store", "uploads failing", n.save.store_failed));
   $("now").replaceChildren(...tiles);

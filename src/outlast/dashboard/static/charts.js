@@ -1,6 +1,6 @@
 // Draws the charts with Plotly.
 /* global Plotly */
-import { incident, make, seconds, short } from "./words.js";
+import { incident, make, seconds, short } from "./status_panels.js";
 
 const OVERLAY_COLORS = ["#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#8a8a8a"]; // the Okabe-Ito palette, as in `outlast plot`
 
@@ -95,7 +95,7 @@ function showGradNorm(visible) {
 const STATES = ["training", "slow", "healing", "paused", "gone"];
 
 export function legend() {
-  const labels = { slow: "slow: less than half of an equal share", healing: "starting or healing" };
+  const labels = { slow: "slow: does less than half its share of the work", healing: "starting or healing" };
   document.getElementById("legend").replaceChildren(...STATES.map((state) => {
     const item = make("li", labels[state] ?? state);
     item.prepend(make("i", "", `swatch ${state}`));

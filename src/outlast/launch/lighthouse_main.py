@@ -3,7 +3,7 @@
 This lets a standby process be ready while another one serves. No quorum forms while the lighthouse restarts, and
 imports take nearly all of that time.
 
-    python -m outlast.launch.lighthouse_process PARENT_PID OPTIONS...
+    python -m outlast.launch.lighthouse_main PARENT_PID OPTIONS...
 
 The options are those of `outlast lighthouse`.
 """
