@@ -127,6 +127,10 @@ class Progress:
             self.loss = event["loss"] if isinstance(event["loss"], float) else self.loss
             self._recent.append((event["t"], event["step"], event["tokens"]))
 
+    def is_past_loop(self, incarnation: str) -> bool:
+        """Return whether a process runs a user's program, and has reached the last step of a finished run."""
+        return not self._counts_tokens and self.reached.get(incarnation) == self.step
+
     def is_in_first_microbatch(self, incarnation: str) -> bool:
         """Return whether a group's process is behind the run, and hasn't completed a microbatch since it started."""
         is_behind = self.reached.get(incarnation, self.step) < self.step

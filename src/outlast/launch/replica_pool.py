@@ -201,6 +201,17 @@ class ReplicaPool:
                 group.killed = True
                 group.signal(signal.SIGKILL)
 
+    def kill_unfinished(self) -> list[str]:
+        """Kill the groups that haven't reached the end of a finished run. Return the other running groups' names."""
+        self._loop.read_events()
+        running = [g for g in self.groups if g.state == "running"]
+        past_loop = [g for g in running if self._loop.progress.is_past_loop(g.incarnation)]
+        for group in (g for g in running if past_loop and g not in past_loop):
+            self._loop.log(f"killing {group.name}: the run has finished without it")
+            group.killed = True
+            group.signal(signal.SIGKILL)
+        return [g.name for g in past_loop]
+
     def kill(self, reason: str) -> None:
         """Kill all groups immediately."""
         running = [g.name for g in self.groups if g.state in ("forking", "running")]

@@ -157,6 +157,23 @@ train()
     assert code == EXIT_OK and "killing g1: the run has finished" in out and "timed out" not in out, out
 
 
+def test_code_after_the_loop_may_outlast_the_other_groups(tmp_path: Path) -> None:
+    body = """
+from outlast.api.run import Run
+train()
+if Run.launched[0].fault_tolerance.replica_id == 0:
+    while "waiting for g0 to finish" not in open("out").read():
+        time.sleep(0.05)
+    open("exported", "w").close()
+"""
+    (tmp_path / "train.py").write_text(TRAINING + body)
+    impatient = "import runpy, outlast.launch.supervisor as s; s.FINISH_TIMEOUT_S = 0.2\n"
+    (tmp_path / "impatient.py").write_text(impatient + "runpy.run_module('outlast.cli', run_name='__main__')")
+    words = ["-m", "impatient", "launch", "train.py", "--groups=2", "--page=off", "--run-dir=run"]
+    code = Forked(words, tmp_path / "out", None, os.environ, tmp_path).wait(120)
+    assert code == EXIT_OK and (tmp_path / "exported").exists(), (tmp_path / "out").read_text()
+
+
 def test_restarts_are_still_counted_after_a_group_leaves_and_rejoins(tmp_path: Path) -> None:
     body = """
 def rejoined():
