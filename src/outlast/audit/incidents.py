@@ -117,7 +117,7 @@ def _failure_incident(
         until = min(
             (c.t for x in run.incarnations if (c := _first_after(x, Committed, disruption.t))), default=math.inf
         )
-    recovering = _next_incarnation(run, disruption)
+    recovering = None if disruption.kind == "leave" else _next_incarnation(run, disruption)  # that would be a join
     if disruption.kind == "stop" and incarnation is not None:
         recovering = incarnation
         if disruption.ended_at < math.inf:

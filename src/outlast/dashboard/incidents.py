@@ -3,7 +3,7 @@
 import mmap
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.audit.incident_causes import find_disruptions
@@ -41,9 +41,7 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
     if not run.records:
         return []
     began = run.records[0].t
-    found = find_incidents(run, find_disruptions(run), round_history(run))
-    # A heal after a leave belongs to the later join.
-    return [TimedIncident(began + i.at_s, replace(i, heal_s=None) if i.kind == "leave" else i) for i in found]
+    return [TimedIncident(began + i.at_s, i) for i in find_incidents(run, find_disruptions(run), round_history(run))]
 
 
 def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:

@@ -39,9 +39,9 @@ class Profiler:
         if self._profile is None:
             yield
             return
+        self._steps.append(number)
         with record_function(f"step {number}"):
             yield
-        self._steps.append(number)
         if len(self._steps) == self._config.steps:
             self.close()
 
