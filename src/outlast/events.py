@@ -167,8 +167,7 @@ def last_commit(run_dir: str | Path, count: Literal["step", "round"] = "step") -
 def is_progress_lost(run_dir: str | Path, checkpointing: bool) -> bool:
     """Return whether committed progress is lost when the last group that holds it dies.
 
-    Before the first checkpoint is due, it doesn't count as lost: the run restarts from step 0 and reproduces the same
-    results.
+    Before the first checkpoint is due, it doesn't count as lost: the run restarts from step 0.
 
     Args:
         run_dir: The run directory.

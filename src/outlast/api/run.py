@@ -84,7 +84,7 @@ class Run:
         if changes:
             changes.log = loop.engine.log
         self._open_step: Step | None = None
-        self._is_checking_data = self._warned_of_end = False
+        self._is_checking_data = False
         self._until_exit = ExitStack()
         self._resumed_values: dict[str, Any] = {}
         self._leads_after_end: bool | None = None
@@ -139,15 +139,14 @@ class Run:
         """Stop early: end the run once the current step is committed.
 
         All groups must call it in the same step, so decide by values that they share, such as `step.loss`.
-        Semi-synchronous groups share no steps, so there it only logs a warning.
+        In semi-synchronous training, a call in any one group ends the run with the current round.
         """
         if self._open_step is None:
             raise ConfigError("run.end() was called outside a step: expected a call inside the loop over the steps")
         if self._engine.sync.is_synchronous:
             self._loop.state.is_ending = True
-        elif not self._warned_of_end:
-            self._warned_of_end = True
-            self._engine.log("warning: early stopping has no effect in semi-synchronous training: all steps are run")
+        elif not self._is_checking_data:
+            self._engine.sync.request_end()
 
     # The loop --------------------------------------------------------------------------------------
 
@@ -166,6 +165,7 @@ class Run:
             if data_check:
                 data_check.before_step()
             self._open_step = step = Step(plan.number)
+            step.is_extra = plan.is_extra
             yield from self._driver.body(step, self._microbatches(step, plan))
             self._open_step = None
             if plan.is_inner:
@@ -186,6 +186,9 @@ class Run:
         if not plan.totals and not plan.skipped:
             raise Ended(self._exit_code())
         step.skipped = plan.skipped or None
+        if plan.is_idle:
+            self._driver.begin_idle_update(step)
+            return
         self._driver.begin_update(step, plan.totals)
         if plan.totals:
             self._driver.report(step, plan, plan.totals)

@@ -182,12 +182,15 @@ class Step(int):
         weight: The number of targets.
         values: The `unit.values` of all microbatches, in order, whichever group computed them.
         skipped: Why the update does nothing, or None.
+        is_extra: Whether this is an extra step of semi-synchronous training, which makes up for an absent group. It
+            repeats a step number, and schedulers ignore it.
     """
 
     loss: float = math.nan
     weight: int = 0
     norm: float = math.nan
     skipped: str | None = None
+    is_extra: bool = False
     settled: bool = False
     units: Iterator[Unit]
     _loop: CustomLoop

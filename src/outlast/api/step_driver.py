@@ -4,13 +4,14 @@ import copy
 import math
 import struct
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any, Literal
 
 import torch
 import xxhash
 
+from outlast.api.schedule_hold import ScheduleHold
 from outlast.api.step import Scaling, Step, Unit
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -57,6 +58,8 @@ class StepDriver:
         self._loop, self._engine, self._changes = loop, loop.engine, changes
         self._user_values, self._unapplied, self._check = user_values, unapplied, check
         self._scaling, self._forgotten = Scaling(), UnregisteredOptimizerCheck(loop.objects)
+        self._hold = ScheduleHold(loop.objects)
+        self._last_values: Sequence[dict[str, Any]] = ()
         self._warned_of_graph = False
 
     def has_changed_structure(self) -> bool:
@@ -77,7 +80,10 @@ class StepDriver:
         step._loop, step.units = self._loop, units
         self._unapplied.assign(self._loop.objects)
         self.seed(step, TOP)
-        yield step
+        if step == self._engine.total_steps and not step.is_extra:
+            self._hold.note_last_step()
+        with self._hold.holding() if step.is_extra else nullcontext():
+            yield step
         if not step.settled:
             raise UserError(
                 f"step {step}: the loop over its microbatches was left early: expected it to run to its end"
@@ -181,7 +187,7 @@ class StepDriver:
         loop, engine, accumulator = self._loop, self._engine, self._loop.accumulator
         if self._changes:
             self._changes.after_microbatches()
-        step.values = accumulator.side_values() if totals else [{} for _ in range(loop.spec.microbatches)]
+        self._last_values = step.values = accumulator.side_values() if totals else self._no_values()
         cleared = step.values[0].pop(_CLEARED, ())
         if totals:
             step.loss, step.weight = totals.loss, totals.tokens
@@ -194,9 +200,24 @@ class StepDriver:
             engine.clear_gradients()  # optimizers skip parameters without a gradient
         if not totals:  # a peer's state replaces whatever this update does, but the script may expect gradients
             loop.gradients.assign_zeros()
-        loop.gradients.fill_flat_buffers(bool(step.skipped))
+        self._enter_update(step)
+
+    def begin_idle_update(self, step: Step) -> None:
+        """Prepare the update of a semi-synchronous step without microbatches. It repeats the last loss and values."""
+        if self._changes:
+            self._changes.after_microbatches()
+        self._last_values = step.values = self._last_values or self._no_values()
+        step.loss, step.norm = self._loop.state.loss, 0.0
+        self._engine.clear_gradients()
+        self._enter_update(step)
+
+    def _no_values(self) -> list[dict[str, Any]]:
+        return [{} for _ in range(self._loop.spec.microbatches)]
+
+    def _enter_update(self, step: Step) -> None:
+        self._loop.gradients.fill_flat_buffers(bool(step.skipped))
         step.settled = True
-        self._unapplied.begin_update(loop.objects, bool(step.skipped))
+        self._unapplied.begin_update(self._loop.objects, bool(step.skipped))
         self.seed(step, TAIL)
 
     def report(self, step: Step, plan: StepPlan, totals: Totals) -> None:

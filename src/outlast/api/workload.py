@@ -65,11 +65,14 @@ class CustomLoop(Workload):
     def recheck_rate(self) -> float:
         return self._recheck_rate
 
+    def on_early_end(self) -> None:
+        self.state.is_ending = True
+
     def before_reduce(self) -> None:
         self.objects.microbatches_done()
 
     def on_round(self, metrics: dict[str, float], totals: Totals, seconds: float) -> None:
-        self.state.loss = totals.loss
+        self.state.loss = metrics["loss"]
         self.after_commit()
 
     def after_commit(self) -> None:

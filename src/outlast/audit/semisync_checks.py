@@ -221,7 +221,7 @@ def _check_work_units(history: RoundHistory) -> Iterator[Finding]:
     last = history.final_rounds[-1].round
     if excess := {unit for unit in seen if unit >= total}:
         yield Finding(last, "units", f"microbatches {to_ranges(excess)} were committed, but the run has only {total}")
-    if history.finished and len(seen.keys() - excess) < total:
+    if history.finished and not history.ended_early and len(seen.keys() - excess) < total:
         missing = to_ranges(set(range(total)) - seen.keys())
         yield Finding(last, "units", f"the run ended without training on microbatches {missing}")
 

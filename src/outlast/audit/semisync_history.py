@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from outlast.audit.incident_causes import Disruption
-from outlast.audit.records import Checkpoint, Fragment, Heal, Plan, Record, Retry, Round, Start, Unit
+from outlast.audit.records import Checkpoint, Digest, Fragment, Heal, Plan, Record, Retry, Round, Start, Unit
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config import MAX_UNITS
 
@@ -84,10 +84,25 @@ class RoundHistory:
         return last.start if last else self.run.reference
 
     @property
+    def ended_early(self) -> bool:
+        """Whether `run.end()` made the newest round the run's last, and the run wasn't reopened."""
+        if not self.final_rounds:
+            return False
+        last, incarnations = self.final_rounds[-1], self.run.incarnations
+        ended = any(d.last and d.step == last.step and d.t >= last.t for i in incarnations for d in i.all(Digest))
+        reopened = any(c.action == "reopen" and c.t > last.t for i in incarnations for c in i.all(Checkpoint))
+        return ended and not reopened
+
+    @property
+    def steps(self) -> int:
+        """The number of steps in the run, or 0 if that is unknown."""
+        start = self.current_start
+        return self.final_rounds[-1].step if self.ended_early else start.steps if start else 0
+
+    @property
     def finished(self) -> bool:
         """Whether the run's last step was committed, which implies that the entire model is synchronized."""
-        start = self.current_start
-        return bool(start and self.final_rounds and self.final_rounds[-1].step == start.steps)
+        return bool(self.steps and self.final_rounds and self.final_rounds[-1].step == self.steps)
 
     @property
     def total_units(self) -> int | None:

@@ -186,7 +186,7 @@ def _audit_rounds(history: RoundHistory) -> Audit:
     useful = math.fsum(u.seconds for s, counts in counted for u in s.units if s.unit_index(u) in counts)
     alive = _alive_seconds(run, disruptions)
     return Audit(
-        steps=history.current_start.steps if history.current_start else 0,
+        steps=history.steps,
         committed_steps=last,
         finished=history.finished,
         groups=len({incarnation.group for incarnation in run.incarnations}),

@@ -18,6 +18,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -126,7 +127,7 @@ class Engine:
 
     def __iter__(self) -> Iterator[StepPlan]:
         """Yield steps until the run is finished or this process has to stop."""
-        for plan in self.coordinator:
+        for plan in chain(self.coordinator, self.sync.final_steps()):
             self.plan = plan
             yield plan
 
@@ -276,6 +277,8 @@ class Engine:
     def commit_round(self, step: int, metrics: dict[str, float], totals: Totals, seconds: float) -> None:
         """Set the step counter after a semi-synchronous round, and pass the round's metrics to the workload."""
         self.previous_step, self.step = self.step, step
+        if self.sync.has_ended_early:
+            self.end_run()
         self.workload.on_round(metrics, totals, seconds)
 
     def reached_multiple(self, interval: int) -> bool:
@@ -312,6 +315,7 @@ class Engine:
         training = replace(self.config.training, steps=self.step)
         self.config = self.checkpoints.config = replace(self.config, training=training)
         self.coordinator.end_run()
+        self.workload.on_early_end()
 
     def is_done(self) -> bool:
         """Return whether this or another group has marked the run as finished."""

@@ -130,8 +130,21 @@ class SyncStrategy(Protocol):
         """The number of samples that the last committed step or round trained on."""
         ...
 
+    @property
+    def has_ended_early(self) -> bool:
+        """Whether the last commit has ended the run, after `request_end` in any group."""
+        ...
+
     def local_steps(self) -> Iterator[StepPlan]:
         """Yield one synchronous step, or the inner steps of one round, for a group that trains without peers."""
+        ...
+
+    def final_steps(self) -> Iterator[StepPlan]:
+        """Yield the steps that a user's loop has yet to count after the last commit."""
+        ...
+
+    def request_end(self) -> None:
+        """Ask all groups to end the run early. It has no effect if they all decide that themselves, in one step."""
         ...
 
     def microbatch_number(self, step: int, index: int) -> int:

@@ -20,6 +20,8 @@ class StepPlan:
         tasks: Generates the tasks, and fills in the other attributes.
         number: The step's number, from 1.
         is_inner: It is an inner step of semi-synchronous training: only this group's weights change.
+        is_extra: It is an inner step that a user's schedulers and counters must not count; see `StepClock`.
+        is_idle: It is an inner step without tasks, which only advances a user's schedulers and counters.
         is_replay: Other groups have committed it already. It has no tasks; only the update remains to be applied.
         is_redo: The current task was computed before, with another fixed-point range.
         totals: The all-reduced result. None if this group left the step to its peers.
@@ -35,6 +37,8 @@ class StepPlan:
     tasks: Callable[["StepPlan"], Iterator[Task]]
     number: int = 0
     is_inner: bool = False
+    is_extra: bool = False
+    is_idle: bool = False
     is_replay: bool = False
     is_redo: bool = False
     totals: Totals | None = None

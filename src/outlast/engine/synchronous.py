@@ -18,6 +18,7 @@ class Synchronous:
     """The `SyncStrategy` of synchronous training: groups all-reduce their gradients in every step."""
 
     is_synchronous = True
+    has_ended_early = False
     work = None
 
     def __init__(self, engine: Engine) -> None:
@@ -33,6 +34,12 @@ class Synchronous:
         indices = engine.microbatch_order()
         engine.workload.prefetch(indices)
         yield from accumulate_locally(engine, plan, lambda: engine.rank_tasks(indices), engine.reduce_gradients)
+
+    def final_steps(self) -> Iterator[StepPlan]:
+        return iter(())
+
+    def request_end(self) -> None:
+        pass
 
     def microbatch_number(self, step: int, index: int) -> int:
         return (step - 1) * self.step_shape[0] + index

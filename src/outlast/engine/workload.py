@@ -121,6 +121,9 @@ class Workload:
         """Describe the validation data and schedule, on which all groups must agree."""
         return "none"
 
+    def on_early_end(self) -> None:
+        """Note that the step that was just committed or loaded ends the run before its planned last step."""
+
     def before_reduce(self) -> None:
         """Handle the end of a step's forward and backward passes, just before the gradients are all-reduced."""
 

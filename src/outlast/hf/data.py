@@ -55,12 +55,12 @@ class StepLoader:
             sampler = inner
         return type(sampler).__name__ if hasattr(sampler, "generator") and not hasattr(sampler, "set_epoch") else ""
 
-    def begin(self, steps: Iterator[Step], prepare: Callable[[Step], None], commit: Callable[[], None]) -> None:
+    def begin(self, steps: Iterator[Step], prepare: Callable[[Step], bool], commit: Callable[[], None]) -> None:
         """Start iterating over the run's steps. Fetching the first loads the state of a checkpoint or a peer.
 
         Args:
             steps: The run's steps.
-            prepare: Called before a step is yielded to the trainer.
+            prepare: Called before a step is yielded to the trainer. It returns False if it has made the step itself.
             commit: Called before a step is committed, if another is to follow.
         """
         self._steps, self._prepare, self._commit = steps, prepare, commit
@@ -83,8 +83,9 @@ class StepLoader:
                 self.jumped = True
                 return
             epoch, indices = self.locate(step)
-            self._prepare(step)
-            self.is_waiting = False
+            is_pending, self.is_waiting = self._prepare(step), False
+            if not is_pending:
+                continue
             yield step
             if indices.stop == self.length:  # the end-of-epoch hooks are part of the epoch's last update
                 return

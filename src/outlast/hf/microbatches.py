@@ -40,6 +40,7 @@ class MicrobatchRunner:
         steps: Provides the batches.
         metrics: The metrics of a TRL trainer, or None.
         attributes: The attributes that user code keeps on the trainer.
+        is_semi_sync: Whether a step has only this group's microbatches, from anywhere in the data.
     """
 
     loss = 0.0
@@ -49,7 +50,15 @@ class MicrobatchRunner:
     is_padding = False
     """Whether the last placeholder stood for no batch, because the epoch's last step is short."""
 
-    def __init__(self, trainer: Any, steps: StepLoader, metrics: TrlMetrics | None, attributes: UserAttributes) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        steps: StepLoader,
+        metrics: TrlMetrics | None,
+        attributes: UserAttributes,
+        is_semi_sync: bool,
+    ) -> None:
+        self._is_semi_sync = is_semi_sync
         self._trainer, self._steps, self._metrics, self._attributes = trainer, steps, metrics, attributes
         self._original: Any = super(type(trainer).__mro__[1], trainer)
         self._main_input = getattr(trainer.model, "main_input_name", "input_ids")
@@ -84,8 +93,18 @@ class MicrobatchRunner:
             self._before = self._attributes.snapshot_trainer()
         if placeholder.is_last:
             self._finish(model)
-        elif not self.is_padding:
+            self._count_step()
+        elif not self.is_padding and not self._is_semi_sync:
             self._compute_until(model, index)
+
+    def compute_step(self, step: Step, is_counted: bool) -> None:
+        """Compute a step's gradient outside the `Trainer` loop. If `is_counted`, add it to the trainer's totals."""
+        self.begin_step(step, 0)
+        self.train_mode()
+        self._before = self._attributes.snapshot_trainer()
+        self._finish(self._trainer.model_wrapped)
+        if is_counted:
+            self._count_step()
 
     def abandon(self) -> None:
         """Run the step's microbatch loop to its end and discard the gradient: a callback has stopped training."""
@@ -131,14 +150,19 @@ class MicrobatchRunner:
                 f"warning: {type(self._trainer).__name__}.{changed[0]} changes in training_step or compute_loss, where "
                 "each group sees only its own microbatches; the loss must not depend on it"
             )
+        self._batches.clear()
+
+    def _count_step(self) -> None:
+        """Add the step's microbatches to the trainer's totals. A semi-synchronous group's stand for all groups'."""
+        share = self._steps.num_microbatches // len(self._step.values)
         for values in self._step.values[self._applied :]:
-            self._apply(values)
+            self._apply(values, share)
         if self._metrics:
             self._metrics.end_step(self._step.values)
-        if any("is_mean" in values for values in self._step.values):
+        if has_means := any("is_mean" in values for values in self._step.values):
             self._log_once(mean_loss.notice(self._trainer))
+        if has_means or self._is_semi_sync:
             self._add_loss(self._step.loss)
-        self._batches.clear()
 
     def _compute(self, model: Any, unit: Unit) -> None:
         """Run forward and backward of one microbatch."""
@@ -257,7 +281,7 @@ class MicrobatchRunner:
             return int((batch[self._main_input] != pad).sum())
         return batch[self._main_input].numel()
 
-    def _apply(self, values: Mapping[str, Any]) -> None:
+    def _apply(self, values: Mapping[str, Any], times: int = 1) -> None:
         """Add a microbatch's loss, metrics, FLOPs and tokens to the trainer's totals, and emit its queued logs."""
         t = self._trainer
         self._applied += 1
@@ -267,9 +291,9 @@ class MicrobatchRunner:
             self._metrics.add(values)
         for logs in values.get("logs", ()):
             t.log(dict(logs))
-        t.current_flos += values["flos"]
-        t.state.num_input_tokens_seen += values["tokens"]
-        if "is_mean" not in values:  # else the microbatches have weights, which `step.loss` accounts for
+        t.current_flos += times * values["flos"]
+        t.state.num_input_tokens_seen += times * values["tokens"]
+        if "is_mean" not in values and not self._is_semi_sync:  # otherwise `step.loss` weights the microbatches
             self._add_loss(values["loss"])
 
     def _add_loss(self, loss: float) -> None:

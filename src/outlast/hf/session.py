@@ -1,6 +1,7 @@
 """One call of `Trainer.train`, which starts the run, keeps the callbacks synchronized with it, and ends it."""
 
 import copy
+import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from typing import Any
@@ -132,7 +133,7 @@ class Session:
             )
         self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
         self._original_backward = self._replace(t.accelerator, "backward", self._backward)
-        steps.begin(self._with_leader(iter(self.run)), self._prepare, self.microbatches.train_mode)
+        steps.begin(self._with_leader(iter(self.run)), self._offer, self.microbatches.train_mode)
 
     def _stateful_objects(self) -> list[Any]:
         """Return the objects that are checkpointed besides the model. Their order is part of the checkpoint format."""
@@ -141,7 +142,7 @@ class Session:
         reshard(t.model)
         metrics = trl.TrlMetrics(t) if trl.has_metrics(t) else None
         self._attributes, self._position = UserAttributes(t, self.steps.dataset), EpochPosition(self.steps)
-        self.microbatches = MicrobatchRunner(t, self.steps, metrics, self._attributes)
+        self.microbatches = MicrobatchRunner(t, self.steps, metrics, self._attributes, self._is_semi_sync)
         self._counters = TrainerCounters(t, self.microbatches, metrics)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
         self._history = LogHistory(t)
@@ -209,6 +210,11 @@ class Session:
             self._position.has_stopped = t.state.global_step < t.state.max_steps
             if self._position.has_stopped:
                 self.run.end()
+            self.steps.advance()
+        while self._is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
+            self._attributes.restore()
+            self._step_outside_loop(step)
+            self.microbatches.train_mode()
             self.steps.advance()
         self._run_context.close()
         self._attributes.restore()
@@ -298,6 +304,34 @@ class Session:
         if is_resumed:
             t.args.eval_on_start = False  # until the first epoch begins
         return t.control
+
+    def _offer(self, step: Step) -> bool:
+        """Prepare a step, and return whether it is left to the trainer's loop. An extra step is made here."""
+        self._prepare(step)
+        if is_extra := self._is_extra(step):
+            self._step_outside_loop(step)
+        return not is_extra
+
+    def _is_extra(self, step: Step) -> bool:
+        """Return whether the trainer must not count a step. In older checkpoints, its count can be ahead of the run."""
+        counted = self._trainer.state.global_step - self.steps.prior_steps
+        return step.is_extra or (self._is_semi_sync and step <= counted)
+
+    def _step_outside_loop(self, step: Step) -> None:
+        """Make a semi-synchronous optimizer step without logging, evaluation or the callbacks that count steps."""
+        t, is_extra = self._trainer, self._is_extra(step)
+        self.microbatches.compute_step(step, is_counted=not is_extra)
+        t.accelerator.sync_gradients = True
+        if t.args.max_grad_norm > 0:
+            self._clip(t.model.parameters(), t.args.max_grad_norm)
+        self._notify("on_pre_optimizer_step")
+        t.optimizer.step()
+        self._notify("on_optimizer_step")
+        t.model.zero_grad()
+        if not is_extra:  # the trainer's loop has ended, but this group has since loaded a slower peer's state
+            t.state.global_step += 1
+            if "metrics" not in inspect.signature(t.lr_scheduler.step).parameters:
+                t.lr_scheduler.step()
 
     def _prepare(self, step: Step) -> None:
         """Run the epoch-start hooks if this process is new to the step's epoch, and restore loaded user attributes."""

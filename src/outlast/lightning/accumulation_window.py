@@ -260,7 +260,11 @@ class Window:
         loss, recordings = self._speculate(i)
         self._count(unit, loss)
         if record:
-            unit.values.update({"loss": _loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
+            self._record(unit.values, loss, recordings)
+
+    @staticmethod
+    def _record(values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
+        values.update({"loss": _loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
 
     def _count(self, unit: Unit, loss: Tensor | None) -> None:
         """Report a batch's loss to the run, scaled so that the step's gradient is the sum over its batches."""
@@ -415,13 +419,16 @@ class ReplicatedWindow(Window):
                         )
         self._staging.commit()
         if self._shared and not self._step.values[0]:
-            raise StateReplaced
+            if not self.span.leased:
+                raise StateReplaced
+            self._record(self._step.values[0], *self._speculate(0, backward=False))  # idle, with no batch to repeat
         self._gradients = self._take_gradients()
 
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         self._take_gradients()
         self._exchange()
-        recorded, effects = self._step.values[i % len(self._step.values)], self._context.effects
+        values, effects = self._step.values, self._context.effects
+        recorded = (values[i % len(values)] or values[0]) if self.span.leased else values[i]
         if i and i == self._shared - 1 and not self.span.leased:
             self._context.shared_steps += 1
             if self._context.shared_steps.bit_count() == 1:

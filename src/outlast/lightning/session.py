@@ -151,6 +151,11 @@ class Session:
         if self.is_loaded:
             raise StateReplaced
 
+    def _is_extra(self) -> bool:
+        """Return whether Lightning must not count the open step. In older checkpoints, its count can be ahead."""
+        counted = self._trainer.global_step - self._first_step
+        return self._is_semi_sync and self.step is not None and (self.step.is_extra or self.step <= counted)
+
     def _make_extra_steps(self) -> None:
         """Run the extra optimizer steps that semi-synchronous training needs, for example while a group is absent.
 
@@ -158,7 +163,7 @@ class Session:
         their end too soon.
         """
         trainer, optimization = self._trainer, self._loop.epoch_loop.automatic_optimization
-        while self._is_semi_sync and self.step is not None and self.step <= trainer.global_step - self._first_step:
+        while self._is_extra():
             counters, self._batch_signature = optimization.optim_progress.state_dict(), None
             self._window, self._window_key = self._new_window(range(1)), self._key(0)
             kwargs = self._loop.epoch_loop._build_kwargs(OrderedDict(), self.data.transfer(self._load(0)), 0)
@@ -170,12 +175,8 @@ class Session:
     def end(self) -> None:
         """Commit the current step as the last one, and close the run. Later changes are not checkpointed."""
         if self.step is not None:
-            if self._is_semi_sync and self._trainer.global_step - self._first_step < self._num_steps:
-                raise ConfigError(
-                    f"fit stopped early, at step {self._trainer.global_step}, which semi-synchronous groups would each "
-                    "decide by their own weights: expected max_steps or max_epochs to end it. Remove early stopping"
-                )
-            if self.step < self._num_steps and not self._is_semi_sync:
+            reached = self._trainer.global_step - self._first_step if self._is_semi_sync else self.step
+            if reached < self._num_steps:
                 self._run.end()
             self.commit()
             self._make_extra_steps()
@@ -202,6 +203,7 @@ class Session:
         has_more = self.step is not None and (self.step < self._num_steps or self._is_semi_sync)
         if has_more and trainer.global_step != self._global_step:
             self.commit()
+        if has_more and self._window is None:
             self._make_extra_steps()
             if self.step is None:
                 raise StateReplaced

@@ -324,6 +324,19 @@ class FetchUpdate:
 
 
 @dataclass(frozen=True)
+class ReplayRound:
+    """Fetch from peers the outer update of the semi-synchronous round after `step`, and apply it.
+
+    Result: `FetchResult`, or `Failed` with the state unchanged. It fails at once if the peers don't have that update.
+    """
+
+    donors: Mapping[str, str]
+    step: int
+    lineage: str
+    unsharded: bool = False
+
+
+@dataclass(frozen=True)
 class FetchResult:
     """The result of successfully fetching a peer's state (`FetchState`) or a missed update (`FetchUpdate`).
 
@@ -367,5 +380,6 @@ class ReportWaiting:
 Effect = (
     PollStatus | ScanCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep | SetAway | RequestQuorum
     | Connect | Barrier | Disconnect | ServeState
-    | DropGradients | Compute | AllReduce | ApplyUpdate | LogRollback | FetchState | FetchUpdate | Emit | ReportWaiting
+    | DropGradients | Compute | AllReduce | ApplyUpdate | LogRollback | FetchState | FetchUpdate | ReplayRound
+    | Emit | ReportWaiting
 )  # fmt: skip

@@ -27,7 +27,8 @@ class LeaseTable:
         fresh: The first unit after the highest committed one.
         returned: Sorted ranges [first, end) below `fresh` that are not committed yet.
         closed: The number of empty rounds so far.
-        parting: Whether all groups were asked to stop. If so, nothing more is leased and rounds only synchronize.
+        stopping: Whether all groups were asked to stop. If so, nothing more is leased and rounds only synchronize.
+        last_step: The step at which a group has ended the run early, or 0. Nothing more is leased then either.
     """
 
     total: int
@@ -39,6 +40,7 @@ class LeaseTable:
     returned: tuple[tuple[int, int], ...] = ()
     closed: int = 0
     stopping: bool = False
+    last_step: int = 0
 
     @property
     def committed(self) -> int:
@@ -48,12 +50,19 @@ class LeaseTable:
     @property
     def left(self) -> int:
         """The number of microbatches still to train on. Zero if `total` was lowered below the number committed."""
-        return 0 if self.stopping else max(0, self.total - self.committed)
+        return 0 if self.stopping or self.last_step else max(0, self.total - self.committed)
 
     @property
     def done(self) -> bool:
-        """Whether the run has trained on all microbatches, and the groups have synchronized the result."""
-        return self.all_sent and self.committed >= self.total
+        """Whether the run has trained on all microbatches or ended early, and the groups have synchronized."""
+        return self.all_sent and (self.committed >= self.total or self.last_step > 0)
+
+    @property
+    def step(self) -> int:
+        """The number of the run's steps that are committed. The last counts only once all weights are synchronized."""
+        per_step = self.step_units * self.groups
+        last = self.last_step or self.total // per_step
+        return last if self.done else min(self.committed // per_step, last - 1)
 
     @property
     def all_sent(self) -> bool:
@@ -110,10 +119,17 @@ class LeaseTable:
         before = itertools.chain(*(range(*part) for part in self.returned), range(self.fresh, fresh))
         return replace(self, fresh=fresh, returned=_ranges(unit for unit in before if unit not in done), closed=0)
 
+    def ended(self, after_step: int) -> "LeaseTable":
+        """Return the table of a run that ends with the microbatches committed so far, at a step above `after_step`."""
+        if self.last_step or self.committed >= self.total:
+            return self
+        return replace(self, last_step=max(-(-self.committed // (self.step_units * self.groups)), after_step + 1))
+
     def state_dict(self) -> dict[str, Any]:
         """Return the run's progress through the data as a JSON-compatible dict, for checkpoints and peers."""
         returned = [list(part) for part in self.returned]
-        return {"fresh": self.fresh, "returned": returned, "closed": self.closed, "parting": self.stopping}
+        state = {"fresh": self.fresh, "returned": returned, "closed": self.closed, "parting": self.stopping}
+        return state | ({"last_step": self.last_step} if self.last_step else {})
 
     def with_state(self, state: Mapping[str, Any], scale: int = 1) -> "LeaseTable":
         """Return a copy with the progress from a `state_dict()`.
@@ -121,9 +137,9 @@ class LeaseTable:
         Each saved microbatch counts as `scale` current ones.
         """
         returned = tuple((int(first) * scale, int(end) * scale) for first, end in state["returned"])
-        parting = bool(state.get("parting", False))  # missing in older checkpoints
+        stopping, last_step = bool(state.get("parting", False)), int(state.get("last_step", 0))  # both are optional
         fresh, closed = int(state["fresh"]) * scale, int(state["closed"])
-        return replace(self, fresh=fresh, returned=returned, closed=closed, stopping=parting)
+        return replace(self, fresh=fresh, returned=returned, closed=closed, stopping=stopping, last_step=last_step)
 
 
 def steps_by_pace(max_steps: int, paces: Mapping[str, int]) -> dict[str, int]:

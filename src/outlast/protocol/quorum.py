@@ -285,7 +285,9 @@ def decide(
     floor = max(m.floor for m in valid)
     # a group that has run may have missed the first commit, but no more
     if latest == 0 and floor > any(m.ran for m in valid):
-        problem = f"steps 1 to {floor} of this run were committed, but no live group has that state"
+        problem = (
+            f"{'rounds' if work else 'steps'} 1 to {floor} of this run were committed, but no live group has that state"
+        )
         if max(m.num_quorums for m in valid) > LOST_STATE_WAIT_QUORUMS:
             remedy = "unless the run has finished elsewhere, bring back a group that has it, or use a new run directory"
             return Leave(f"{problem}; {remedy}", retryable=False)
@@ -310,7 +312,10 @@ def decide(
     unsharded = len({m.ranks for m in (*active, *behind)}) > 1
     if me not in active:
         replay_donors = _replay_donors(me, active)
-        away = not done and me.catch_ups < MAX_CATCH_UPS and len(active) >= rules.min_groups
+        max_catch_ups = (
+            1 if work else MAX_CATCH_UPS
+        )  # one semi-synchronous pass follows the peers' rounds to the newest
+        away = not done and me.catch_ups < max_catch_ups and len(active) >= rules.min_groups
         donors = {m.name: m.address for m in replay_donors or active[:MAX_DONORS]}
         reason = f"{active[0].name} is at step {latest}, this group at {me.step}"
         own_units = assignment.get(me.name, frozenset())

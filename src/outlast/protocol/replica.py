@@ -5,7 +5,7 @@ thread or tensor, so the simulator drives the same object as a real run. `state_
 and this module turns each action into effects.
 """
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Generator, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -16,6 +16,7 @@ from outlast.events import to_ranges
 from outlast.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix
 from outlast.protocol import effects
 from outlast.protocol.assignment import pace_after_idle_round, pace_after_idle_step, smoothed_pace
+from outlast.protocol.catch_up import CatchUp
 from outlast.protocol.effects import Failed
 from outlast.protocol.quorum import Attempt, Finish, Heal, Leave, Replay, RollBack, Verify, next_lineage
 from outlast.protocol.state_machine import LONG_PAUSE_S, SEAL_MISMATCH, Action, AwaitQuorum, StepStateMachine
@@ -348,54 +349,77 @@ class Replica:
     # Recovery --------------------------------------------------------------------------------------
 
     def heal(self, action: Heal) -> EffectGenerator:
-        """Catch up with the peers, by replaying the updates that this group missed or by fetching their state."""
+        """Catch up with the peers by fetching their state, replaying the updates that this group missed, or both."""
         p, from_step = self.protocol, self.protocol.step
         self.is_leader = False  # a custom loop reads this in every step, and the peers led these steps
         yield effects.Disconnect()
         if action.away:
             yield effects.SetAway("healing")
-        window, step, took_s, bytes_by_donor, work, error = dict(p.window), from_step, 0.0, Counter[str](), p.work, ""
-        replays = isinstance(action, Replay)
-        result: effects.FetchResult | Failed
-        for at in range(from_step, action.step) if replays else [action.step]:
-            lineage = window[at] if replays else action.lineage
-            if replays:
-                result = yield effects.FetchUpdate(action.donors, at, lineage)
-                if (
-                    isinstance(result, effects.FetchResult)
-                    and _extend_lineage(lineage, result.gradient_hash, update_hash=result.update_hash)
-                    != result.window[at + 1]
-                ):
-                    result = Failed("the missed update belongs to a different state than this group's")
-            else:
-                result = yield effects.FetchState(action.donors, at, lineage, action.unsharded)
-            if isinstance(result, Failed):
-                error = result.reason
-                yield effects.Emit("heal_failed", {"donors": list(action.donors), "cause": error})
-                break
-            window, work, step, took_s = dict(result.window), result.work, at + replays, took_s + result.took_s
-            bytes_by_donor.update(result.bytes_by_donor)
-            if replays:
-                applied: effects.UpdateApplied = yield effects.ApplyUpdate(window[step])
-                took_s += applied.took_s
-                if applied.update_hash != result.update_hash:
-                    mismatch = difference_suffix(applied.values, result.values)
-                    raise UserError(f"step {step}: {IMPURE_UPDATE_MESSAGE}{mismatch}")
+        progress, error = CatchUp(from_step, dict(p.window), p.work), ""
+        if not isinstance(action, Replay):
+            error = yield from self._copy_state(action, progress)
+        if not error:
+            error = yield from (self._replay_rounds if p.work else self._replay_steps)(action, progress)
+        if error:
+            yield effects.Emit("heal_failed", {"donors": list(action.donors), "cause": error})
         if action.away:
             yield effects.SetAway()
-        if error and step == from_step:
+        if not progress.has_copied and not progress.replayed:
             return (yield from self._check_newer_checkpoint(error)) or p.on_heal_failure(error)
         fields = {
+            "step": progress.step,
             "from_step": from_step,
-            "replayed": (step - from_step) * replays,
-            "donors": dict(bytes_by_donor),
-            "seconds": took_s,
+            "copied": progress.has_copied,
+            "replayed": progress.replayed,
+            "bytes": progress.bytes_by_donor.total(),
+            "donors": dict(progress.bytes_by_donor),
+            "seconds": progress.took_s,
         }
-        yield effects.Emit("heal", {"step": step, "bytes": bytes_by_donor.total(), **fields})
-        next_action = p.on_healed(step, window, took_s, work, full_state=not replays)
+        yield effects.Emit("heal", fields)
+        next_action = p.on_healed(progress.step, progress.window, progress.took_s, progress.work, progress.has_copied)
         if p.rules.verifies:
             p.state_hash = yield effects.HashState(always=self.at_end)
         return replace(next_action, request=p.request()) if isinstance(next_action, AwaitQuorum) else next_action
+
+    def _copy_state(self, action: Heal, progress: CatchUp) -> EffectGenerator:
+        """Load the peers' state. Return the error, if any."""
+        result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
+        if isinstance(result, Failed):
+            return result.reason
+        progress.add_state(action.step, result)
+        return ""
+
+    def _replay_steps(self, action: Heal, progress: CatchUp) -> EffectGenerator:
+        """Apply the synchronous updates up to the peers' step. Return the error, if any."""
+        while (step := progress.step) < action.step:
+            result = yield effects.FetchUpdate(action.donors, step, progress.lineage)
+            if isinstance(result, Failed):
+                return result.reason
+            expected = _extend_lineage(progress.lineage, result.gradient_hash, update_hash=result.update_hash)
+            if expected != result.window[step + 1]:
+                return "the missed update belongs to a different state than this group's"
+            progress.add_update(result)
+            applied: effects.UpdateApplied = yield effects.ApplyUpdate(progress.lineage)
+            progress.took_s += applied.took_s
+            if applied.update_hash != result.update_hash:
+                mismatch = difference_suffix(applied.values, result.values)
+                raise UserError(f"step {step + 1}: {IMPURE_UPDATE_MESSAGE}{mismatch}")
+        return ""
+
+    def _replay_rounds(self, action: Heal, progress: CatchUp) -> EffectGenerator:
+        """Apply the outer updates up to the peers' round, and then those that they have committed since.
+
+        A state that took several rounds to arrive is thus only one round old at the next quorum. Return the error, if
+        any; it is none that a later round is missing.
+        """
+        while (is_required := progress.step < action.step) or (action.away and progress.is_worth_following):
+            if not is_required and (yield effects.PollStatus()).stopping:
+                break
+            result = yield effects.ReplayRound(action.donors, progress.step, progress.lineage, action.unsharded)
+            if isinstance(result, Failed):
+                return result.reason if is_required else ""
+            progress.add_update(result)
+        return ""
 
     # Reporting -------------------------------------------------------------------------------------
 

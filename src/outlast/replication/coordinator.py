@@ -133,9 +133,7 @@ class ReplicatedCoordinator:
         That is so if the run has committed several steps that it would never recompute from the start.
         """
         config, run_dir = self.engine.config, self.engine.run_dir
-        is_irreplaceable = bool(config.fault_tolerance.semi_sync_method) or is_progress_lost(
-            run_dir, config.checkpoint.enable
-        )
+        is_irreplaceable = is_progress_lost(run_dir, config.checkpoint.enable)
         return self.ranks.first(is_irreplaceable and last_commit(run_dir, "round") > 1)
 
     def has_live_peers(self) -> bool:
@@ -317,22 +315,22 @@ class ReplicatedCoordinator:
         if isinstance(effect, effects.Compute):
             self.collectives.round_began_at = time.monotonic()
             computed_before, began_at = sync.num_computed, time.perf_counter()
-            yield from sync.inner_steps(effect.units, lambda task: self._timed(task, []))
+            round_size = sum(map(len, self._plan.assignment.values()))
+            yield from sync.inner_steps(effect.units, lambda task: self._timed(task, []), round_size)
             computed = sync.num_computed - computed_before
             mean_us = computed and 1e6 * (time.perf_counter() - began_at) / computed  # including the updates
             self._result = effects.Computed(effect.units[:computed], (mean_us,) * computed)
             return
         assert isinstance(effect, effects.ApplyUpdate)
-        self.recovery.before_update(self.totals)
+        self.recovery.before_round(sync, self.totals)
         sent, received = self.collectives.take_traffic()
         fields = {"key": effect.key, "lineage": effect.lineage, "previous": self._previous_lineage}
         by = {name: to_ranges(indices) for name, indices in effect.assignment.items()}
         sync.commit(self.totals, by=by, **fields, sent_bytes=sent, received_bytes=received)
+        self.recovery.keep_round(sync, self._protocol.step - 1, self._previous_lineage)
         self._warn_of_long_round()
-        self._result, self._step_began_at = (
-            effects.UpdateApplied(seconds_since(self._step_began_at), None, sync.work),
-            0.0,
-        )
+        seconds, self._step_began_at = seconds_since(self._step_began_at), 0.0
+        self._result = effects.UpdateApplied(seconds, self.recovery.first_kept_step, sync.work)
 
     def _warn_of_long_round(self) -> None:
         """Warn once if a semi-synchronous round takes longer than torchft's lighthouse waits for a busy group.
@@ -423,6 +421,8 @@ class ReplicatedCoordinator:
                     return fetched
                 result, self.totals = fetched
                 return result
+            case effects.ReplayRound():
+                return self.recovery.replay_round(effect)
             case effects.Emit(kind, fields):
                 self.emit(kind, fields)
             case effects.ReportWaiting(reason):
@@ -477,8 +477,9 @@ class ReplicatedCoordinator:
         engine.events.emit(kind, **common, **fields)
         if kind == "heal":
             replayed, donors = fields["replayed"], ", ".join(sorted(fields["donors"]))
-            how = f"replayed {replayed} missed update{'s' * (replayed > 1)}" if replayed else f"healed from {donors}"
-            engine.log(f"{how} to step {engine.step}")
+            copy = [f"healed from {donors}"] if fields["copied"] else []
+            replay = [f"replayed {replayed} missed update{'s' * (replayed > 1)}"] if replayed else []
+            engine.log(f"{' and '.join(copy + replay)} to step {engine.step}")
             engine.workload.restart_clock()
 
     @property
@@ -507,7 +508,7 @@ class ReplicatedCoordinator:
         """Prepare to train with peers: start this group's servers, set up the protocol, and warm up."""
         engine, ft, timeouts = self.engine, self.engine.config.fault_tolerance, self.timeouts
         if self.ranks.rank == 0:
-            self._warnings.committed_step = last_commit(engine.run_dir) if engine.sync.is_synchronous else 0
+            self._warnings.committed_step = last_commit(engine.run_dir)
             with suppress(LighthouseError):  # torchft's lighthouse lacks this call
                 self._warnings.lighthouse_step = self.lighthouse.client.highest_step(self.name, timeouts.heartbeat)
         # Without a job token, anyone who can read the lighthouse's answers can also read the state.

@@ -62,5 +62,5 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
 def _floor(engine: Engine) -> int:
     """Return the step that the run is known to have reached and must not recompute from initial weights, or 0."""
     config = engine.config
-    may_recompute = engine.sync.is_synchronous and not is_progress_lost(engine.run_dir, config.checkpoint.enable)
+    may_recompute = not is_progress_lost(engine.run_dir, config.checkpoint.enable)
     return max(0 if may_recompute else last_commit(engine.run_dir, "round"), config.checkpoint.load_step)

@@ -4,7 +4,7 @@ import json
 import math
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -17,6 +17,7 @@ from outlast.config import job_token
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
+from outlast.errors import StorageError
 from outlast.events import seconds_since
 from outlast.lighthouse.heartbeat import Heartbeat
 from outlast.optim.accumulator import Totals
@@ -27,6 +28,8 @@ from outlast.protocol.effects import Failed
 from outlast.replication.transfer.client import Donor, FetchedPayload, TransferError, fetch
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
+from outlast.semisync.replay import pack_update, unpack_update
+from outlast.semisync.strategy import RoundTotals, SemiSync
 
 USER_PROGRAM_COPY_S = 1.0
 """How long a user program waits for the copy of its state, since the top of its loop body may edit tensors in place."""
@@ -50,13 +53,15 @@ class Recovery:
         self._keeps_last_update = engine.workload.spec.is_user_program and engine.sync.is_synchronous
         self._cache = SnapshotCache(server, timeouts.phase, self._keeps_last_update)
         self._cache.reserve(engine.tensors())
-        self._has_updated = False
+        self._has_updated = self._keeps_round = False
+        self._serves_unsharded = False
+        """Whether the lagging groups have another number of ranks."""
         self._replayed_metadata: Mapping[str, Any] = {}
 
     @property
     def first_kept_step(self) -> int | None:
-        """The first step whose update is cached for peers to replay, or None. Always None if semi-synchronous."""
-        return self._cache.cached_from if self._engine.sync.is_synchronous else None
+        """The first step whose update is cached for peers to replay, or None."""
+        return self._cache.cached_from
 
     # As a donor ------------------------------------------------------------------------------------
 
@@ -76,13 +81,17 @@ class Recovery:
             self._cache.offer(name, step, tensors, metadata, request.behind, emit)
             if self._keeps_last_update:
                 self._cache.wait_for_copy(USER_PROGRAM_COPY_S)
+        if request.behind or request.replaying:
+            self._serves_unsharded = request.unsharded
+        if isinstance(engine.sync, SemiSync):
+            engine.sync.exchanger.records = self._cache.has_lagging_peers
         return self.first_kept_step
 
     def before_update(self, totals: Totals) -> None:
         """Prepare for a weight update: finish copying the state for peers, and copy the gradient for them to replay."""
         self._cache.wait_for_copy()
-        if not totals.bad_units and self._engine.sync.is_synchronous:
-            self._cache.stage_gradient(totals.grad)
+        if not totals.bad_units:
+            self._cache.stage({"gradient": totals.grad})
 
     def keep_update(self, previous_lineage: str, plan: StepPlan) -> None:
         """Offer the synchronous update that was just applied to peers that have missed it."""
@@ -101,6 +110,24 @@ class Recovery:
         metadata = {**engine.metadata(), **engine.state.replay_metadata(), **update}
         self._cache.add_update(engine.step - 1, previous_lineage, metadata)
 
+    def before_round(self, sync: SemiSync, totals: Totals) -> None:
+        """Prepare for an outer update: finish copying the state for peers, and copy the update for them to replay."""
+        assert isinstance(totals, RoundTotals) and totals.fragment_mean is not None
+        self._cache.wait_for_copy()
+        self._keeps_round = self._ranks.first(self._cache.has_lagging_peers)
+        if self._keeps_round:
+            gathers = self._serves_unsharded and self._ranks.size > 1
+            with self._heartbeat.phase(self._timeouts.phase):
+                tensors, metadata = pack_update(sync.outer, sync.fragment, totals.fragment_mean, gathers)
+                self._cache.stage(tensors, **metadata)
+
+    def keep_round(self, sync: SemiSync, previous_step: int, previous_lineage: str) -> None:
+        """Offer the outer update that was just applied to peers that have missed it."""
+        if self._keeps_round:
+            with self._heartbeat.phase(self._timeouts.phase):
+                metadata = {**self._engine.coordinator.metadata(), **sync.metadata(), "result": sync.outer.hash()}
+            self._cache.add_update(previous_step, previous_lineage, metadata, self._serves_unsharded)
+
     # As a joiner -----------------------------------------------------------------------------------
 
     def heal(self, request: effects.FetchState) -> effects.FetchResult | Failed:
@@ -111,8 +138,7 @@ class Recovery:
     def fetch_state(self, request: effects.FetchState) -> tuple[FetchedPayload, float] | Failed:
         """Fetch the peers' training state without loading it. Return it with the time at which the transfer began."""
         began_at, name = time.perf_counter(), state_name(request.step, request.lineage, request.unsharded)
-        fetch_payload = self._fetch_on_rank_zero if request.unsharded and self._ranks.size > 1 else self._fetch
-        result = fetch_payload(request.donors, name)
+        result = self._fetch(request.donors, name, request.unsharded)
         return result if isinstance(result, Failed) else (result, began_at)
 
     def load_state(self, request: effects.FetchState, fetched: FetchedPayload, began_at: float) -> effects.FetchResult:
@@ -163,6 +189,35 @@ class Recovery:
         """Load the peer's metadata that accompanied a missed update, after that update was applied here."""
         self._engine.load_metadata(self._replayed_metadata)
 
+    def replay_round(self, request: effects.ReplayRound) -> effects.FetchResult | Failed:
+        """Fetch and apply the outer update of a round that this group missed. A failed transfer changes nothing.
+
+        Raises:
+            StorageError: The update gives other weights here than on the peer.
+        """
+        engine, sync, began_at = self._engine, self._engine.sync, time.perf_counter()
+        assert isinstance(sync, SemiSync)
+        name = update_name(request.step, request.lineage, request.unsharded)
+        fetched = self._fetch(request.donors, name, request.unsharded, waits=False)
+        if isinstance(fetched, Failed):
+            return fetched
+        metadata, mean = fetched.metadata, None
+        scatters = request.unsharded and self._ranks.size > 1
+        with self._heartbeat.phase(self._timeouts.phase):
+            if metadata["weights"] and not (scatters and self._ranks.rank):
+                mean = unpack_update(fetched.tensors, metadata, sync.exchanger.codec, self._ranks)
+            if metadata["weights"] and scatters:
+                mean = sync.outer.scatter(sync.fragment, mean)
+            engine.discard()
+            sync.replay(mean, metadata)
+            engine.coordinator.load_metadata(metadata)
+            if sync.outer.hash() != metadata["result"]:
+                raise StorageError(
+                    f"round {sync.round}: the replayed outer update gives other weights here than on the peer: "
+                    "expected identical ones; if this recurs after the restart, test the hardware with `outlast check`"
+                )
+        return self._result(fetched, began_at)
+
     def hash_step(
         self, step: int, totals_hash: str, seal: int = 0, by_tensor: dict[str, str] | None = None
     ) -> tuple[int, str]:
@@ -186,31 +241,34 @@ class Recovery:
         seconds = self._ranks.first(seconds_since(began_at))
         return effects.FetchResult(window, step_hash, seconds, bytes_by_donor, self._engine.sync.work)
 
-    def _fetch(self, donors: Mapping[str, str], name: str) -> FetchedPayload | Failed:
+    def _fetch(
+        self, donors: Mapping[str, str], name: str, unsharded: bool = False, waits: bool = True
+    ) -> FetchedPayload | Failed:
         """Download the state or update called `name` from peers, on every rank. It fails on all ranks or on none."""
-        fetched, error = None, ""
+        fetched, error, download = None, "", partial(self._download, donors, name, waits)
         self._cache.clear()
+        if unsharded and self._ranks.size > 1:
+            return self._fetch_on_rank_zero(download)
         with self._heartbeat.phase(self._timeouts.phase):
             try:
-                fetched = self._download(donors, name)
+                fetched = download()
             except TransferError as e:
                 error = str(e)
             error = self._ranks.error(error)
         return fetched if fetched and not error else Failed(error)
 
-    def _fetch_on_rank_zero(self, donors: Mapping[str, str], name: str) -> FetchedPayload | Failed:
-        """Download a peer's unsharded state on rank 0. The other ranks get only its metadata."""
-        self._cache.clear()
+    def _fetch_on_rank_zero(self, download: Callable[[], FetchedPayload]) -> FetchedPayload | Failed:
+        """Download a peer's unsharded payload on rank 0. The other ranks get only its metadata."""
         phase = partial(self._heartbeat.phase, self._timeouts.phase)
         with phase():
             try:
-                fetched = self._ranks.by_first(partial(self._download, donors, name), phase)
+                fetched = self._ranks.by_first(download, phase)
             except (TransferError, RankZeroFailedError) as e:
                 return Failed(str(e))
             metadata = self._ranks.first(fetched.metadata if fetched else {})
         return fetched or FetchedPayload(metadata, {}, 0, {})
 
-    def _download(self, addresses: Mapping[str, str], name: str) -> FetchedPayload:
+    def _download(self, addresses: Mapping[str, str], name: str, waits: bool) -> FetchedPayload:
         """Download the state or update called `name` from the rank with this rank's number in each peer group.
 
         Raises:
@@ -222,6 +280,8 @@ class Recovery:
                 parsed = json.loads(address)
                 donors.append(Donor(donor, parsed["ranks"][self._ranks.rank], job_token() or parsed["token"]))
             on_progress = partial(self._heartbeat.expect, timeouts.phase, math.inf)
-            return fetch(donors, name, io_s=timeouts.exchange, stall_s=timeouts.phase, progress=on_progress)
+            return fetch(
+                donors, name, io_s=timeouts.exchange, stall_s=timeouts.phase, progress=on_progress, waits=waits
+            )
         except (ValueError, LookupError, TypeError) as e:
             raise TransferError(str(e) or type(e).__name__) from None

@@ -3,6 +3,7 @@
 import itertools
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -13,6 +14,9 @@ from outlast.semisync.codec import Codec
 CHUNK_NUMEL = 1 << 21
 """The number of elements exchanged at a time. Chunks in flight need memory in addition to the fragment."""
 MAX_CHUNKS_IN_FLIGHT = 2
+
+EncodedChunk = tuple[int, list[Tensor]]
+"""A chunk's number of elements, and its encoding by each group that has a weight."""
 
 
 class LocalExchange:
@@ -29,7 +33,12 @@ class LocalExchange:
 
 
 def average_(
-    flat: Tensor, weights: Sequence[int], codec: Codec, exchange: Exchange, residual: Tensor | None = None
+    flat: Tensor,
+    weights: Sequence[int],
+    codec: Codec,
+    exchange: Exchange,
+    residual: Tensor | None = None,
+    record: list[EncodedChunk] | None = None,
 ) -> None:
     """Replace each group's tensor by the weighted mean over all groups, in place and chunk by chunk.
 
@@ -43,12 +52,14 @@ def average_(
         codec: The wire format.
         exchange: The connection to the other groups.
         residual: Receives the codec's rounding error on this group's contribution. Same size as `flat`.
+        record: Receives the input of `decode_mean`, if this group has it and it is smaller than the mean.
     """
     size = exchange.size
     chunk = max(1, CHUNK_NUMEL // (codec.block * size)) * codec.block * size
     bytes_per_element = codec.num_bytes(chunk) / chunk
     use_reduce_scatter = size * bytes_per_element > bytes_per_element + 4
-    start_chunk = _start_reduce_scatter if use_reduce_scatter else _start_all_gather
+    record = record if sum(map(bool, weights)) * bytes_per_element < 4 else None
+    start_chunk = _start_reduce_scatter if use_reduce_scatter else partial(_start_all_gather, record=record)
     in_flight: deque[Callable[[], Wait]] = deque()
     waits: list[Wait] = []
     for start in range(0, len(flat), chunk):
@@ -64,8 +75,18 @@ def average_(
         wait()
 
 
+def decode_mean(chunks: Sequence[EncodedChunk], weights: Sequence[int], codec: Codec) -> Tensor:
+    """Recompute the result of `average_` from the chunks that it recorded, and the nonzero weights."""
+    return torch.cat([_mean(encoded, numel, weights, codec) for numel, encoded in chunks])
+
+
 def _start_all_gather(
-    chunk: Tensor, weights: Sequence[int], codec: Codec, exchange: Exchange, residual: Tensor | None
+    chunk: Tensor,
+    weights: Sequence[int],
+    codec: Codec,
+    exchange: Exchange,
+    residual: Tensor | None,
+    record: list[EncodedChunk] | None,
 ) -> Callable[[], Wait]:
     """Start sending a chunk to all groups. The returned function waits for theirs and writes the mean in place."""
     encoded = codec.encode(chunk)
@@ -76,6 +97,8 @@ def _start_all_gather(
     def finish() -> Wait:
         wait()
         chunk.copy_(_mean(received, len(chunk), weights, codec))
+        if record is not None:
+            record.append((len(chunk), list(itertools.compress(received, weights))))
         return lambda: None
 
     return finish

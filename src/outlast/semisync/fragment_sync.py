@@ -16,7 +16,7 @@ from torch import Tensor
 from outlast.engine.core import Engine
 from outlast.numerics.tensor_hash import tensor_bytes
 from outlast.optim.accumulator import Exchange, IncompleteStepError
-from outlast.semisync.average import average_
+from outlast.semisync.average import EncodedChunk, average_
 from outlast.semisync.codec import CODECS
 from outlast.semisync.outer_state import OuterState
 
@@ -33,6 +33,7 @@ class FragmentMean:
         local_weight: This group's weight.
         hash: A hash of the mean, equal on all groups.
         residual: The codec's rounding error on this group's contribution, if error feedback is enabled.
+        encoded: The compressed contributions behind `values`, if they were recorded for a lagging group.
     """
 
     values: Tensor
@@ -40,6 +41,7 @@ class FragmentMean:
     local_weight: int
     hash: int
     residual: Tensor | None
+    encoded: Sequence[EncodedChunk] = ()
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,8 @@ class FragmentExchanger:
     def __init__(self, engine: Engine, outer: OuterState) -> None:
         self._engine, self._ranks, self._outer = engine, engine.ranks, outer
         self.codec = CODECS[engine.config.fault_tolerance.sent_as]
+        self.records = False
+        """Whether to keep the compressed contributions to each mean, for a lagging group."""
 
     @property
     def _via_rank_zero(self) -> bool:
@@ -96,13 +100,13 @@ class FragmentExchanger:
         gathered = torch.zeros(exchange.size, dtype=torch.int64)
         gathered[exchange.rank] = tokens
         exchange.add(gathered)
-        weights, residual = tuple(gathered.tolist()), None
+        weights, residual, encoded = tuple(gathered.tolist()), None, list[EncodedChunk]()
         if any(weights):
             residual = torch.empty_like(flat) if self._outer.residuals else None
-            average_(flat, weights, self.codec, exchange, residual)
+            average_(flat, weights, self.codec, exchange, residual, encoded if self.records else None)
         else:
             flat.zero_()  # no group has trained, but with α > 0 their weights may still differ from the outer ones
-        return FragmentMean(flat, weights, tokens, xxhash.xxh3_64_intdigest(tensor_bytes(flat)) >> 1, residual)
+        return FragmentMean(flat, weights, tokens, xxhash.xxh3_64_intdigest(tensor_bytes(flat)) >> 1, residual, encoded)
 
     def finish(
         self,

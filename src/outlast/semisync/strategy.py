@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,7 @@ from outlast.protocol.leases import LeaseTable
 from outlast.semisync.average import LocalExchange
 from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
 from outlast.semisync.outer_state import OuterState
+from outlast.semisync.step_clock import StepClock
 from outlast.tasks import Task, TaskKind
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
@@ -41,11 +43,13 @@ class RoundTotals(Totals):
         fragment_mean: The result of the fragment's exchange.
         completed: How many microbatches of its lease each group has trained on.
         all_stopping: Whether all groups were asked to stop.
+        any_ending: Whether any group has asked to end the run early.
     """
 
     fragment_mean: FragmentMean | None = None
     completed: tuple[int, ...] = ()
     all_stopping: bool = False
+    any_ending: bool = False
 
 
 class SemiSync:
@@ -78,7 +82,7 @@ class SemiSync:
         self._global_microbatches = self._inner_microbatches * ft.groups
         """Per step of `training.steps`."""
         self.outer = OuterState(model, config, engine.ranks)
-        self._exchanger = FragmentExchanger(engine, self.outer)
+        self.exchanger = FragmentExchanger(engine, self.outer)
         self.work = LeaseTable(
             total=self._global_microbatches * engine.total_steps,
             step_units=self._inner_microbatches,
@@ -87,6 +91,11 @@ class SemiSync:
             closing=ft.num_fragments - (ft.fragment_sync_delay == 0),
         )
         self.round = self.last_commit_samples = 0
+        self._clock = StepClock(engine.total_steps) if engine.workload.spec.is_user_program else None
+        """None for the built-in trainer, which derives its learning rate from each step's number."""
+        self._is_new = True
+        """Whether this group has committed no round since it started or healed."""
+        self._is_ending = False
         self._unsent_tokens = [0] * ft.num_fragments
         """Tokens trained on since each fragment was last exchanged."""
         self._is_finite = True
@@ -109,28 +118,56 @@ class SemiSync:
         yield from self.inner_steps(sorted(self.work.assign({}, [""])[""]))
         self.commit(self.reduce(None, 0))
 
-    def inner_steps(self, indices: Sequence[int], around: TaskWrapper = lambda _: nullcontext()) -> Iterator[StepPlan]:
+    def inner_steps(
+        self, indices: Sequence[int], around: TaskWrapper = lambda _: nullcontext(), round_size: int = 0
+    ) -> Iterator[StepPlan]:
         """Yield this group's local optimizer steps for a round; after a failed exchange, only the remaining ones.
 
         Args:
             indices: The part of the lease that is assigned to this group.
             around: Returns a context manager that encloses a task.
+            round_size: The number of microbatches that all groups were assigned. Default: as many for each.
         """
-        engine, delay = self._engine, self._engine.config.fault_tolerance.fragment_sync_delay
+        engine, clock, delay = self._engine, self._clock, self._engine.config.fault_tolerance.fragment_sync_delay
         self._began_at = time.monotonic()
         self.leased |= zip(indices, self.work.units(indices), strict=True)
-        size = self._inner_microbatches
-        steps = [indices[i : i + size] for i in range(0, len(indices), size)]
+        if not indices and not self._is_new:  # a spare follows the run; a joiner mustn't delay its first exchange
+            yield from self._idle_steps(self.work.step)
+        size, num_leased = self._inner_microbatches, self.num_computed + len(indices)
+        round_size = round_size or num_leased * engine.coordinator.num_groups
+        steps = [] if self._is_ending else [indices[i : i + size] for i in range(0, len(indices), size)]
         engine.workload.prefetch([task.index for step in steps for task in self._rank_tasks(step)])
         for count, step in enumerate(steps, 1):
-            number = self._schedule_step((self.num_computed + len(step)) * engine.coordinator.num_groups)
-            plan = StepPlan(partial(self._tasks, step, around), number, is_inner=True)
+            tasks = partial(self._tasks, step, around)
+            progress = self._progress(Fraction(round_size * (self.num_computed + len(step)), num_leased))
+            if clock:
+                plan = clock.inner_step(tasks, math.floor(progress))
+            else:
+                plan = StepPlan(tasks, max(1, math.ceil(progress)), is_inner=True)
             yield plan
             self._count_inner_step(len(step), plan)
             if delay and count == len(steps) - delay and self._overlapped is None:
-                self._overlapped = self._exchanger.start(*self.pseudo_gradient(self.fragment))
+                self._overlapped = self.exchanger.start(*self.pseudo_gradient(self.fragment))
+            yield from self._idle_steps(math.floor(progress))
             if self._ranks.any(self._must_end_round()):
                 break
+
+    def _idle_steps(self, reached: int) -> Iterator[StepPlan]:
+        """Yield idle steps until a user's loop has counted `reached` steps, unless the run is ending early."""
+        for plan in self._clock.idle_steps(reached) if self._clock else ():
+            if self._is_ending or self.work.last_step:
+                return
+            yield plan
+
+    def final_steps(self) -> Iterator[StepPlan]:
+        """Give a user's loop the final outer weights, and the idle steps that it needs to reach the last step."""
+        if self._clock and self.work.done:
+            self._reset_to_outer_weights()
+            yield from self._idle_steps(self.work.step)
+
+    def request_end(self) -> None:
+        """Take no further inner step, and end the run on all groups with the next committed round."""
+        self._is_ending = True
 
     def _tasks(self, indices: Sequence[int], around: TaskWrapper, plan: StepPlan) -> Iterator[Task]:
         def tasks() -> Iterator[Task]:
@@ -155,19 +192,22 @@ class SemiSync:
         totals = plan.totals
         assert totals is not None
         self.num_computed += microbatches
+        if self._clock:
+            self._clock.complete(plan)
         if not plan.skipped and math.isfinite(totals.loss):
             self._loss_sum += totals.loss * totals.tokens
             self._loss_tokens += totals.tokens
         self._data_hash += totals.data
         self._unsent_tokens = [tokens + totals.tokens for tokens in self._unsent_tokens]
 
-    def _schedule_step(self, microbatches: int) -> int:
-        """Return the step, out of `training.steps`, that the run reaches with this many further microbatches."""
-        return max(1, -(-min(self.work.committed + microbatches, self.work.total) // self._global_microbatches))
+    def _progress(self, microbatches: Fraction) -> Fraction:
+        """Return how many of `training.steps` the run has completed after this many further microbatches."""
+        return Fraction(min(self.work.committed + microbatches, self.work.total), self._global_microbatches)
 
     def _must_end_round(self) -> bool:
         limit_s = self._engine.config.fault_tolerance.sync_seconds
-        return self._engine.stop.requested or (limit_s > 0 and time.monotonic() - self._began_at > limit_s)
+        is_late = limit_s > 0 and time.monotonic() - self._began_at > limit_s
+        return self._engine.stop.requested or self._is_ending or is_late
 
     def microbatch_number(self, step: int, index: int) -> int:
         """Convert a microbatch's index within the current round to its number within the whole run.
@@ -202,7 +242,7 @@ class SemiSync:
         tokens = self._unsent_tokens[fragment] if self._is_finite else 0
         fields = {"round": self.round + 1, "fragment": fragment, "tokens": tokens, "finite": self._is_finite}
         self._engine.events.emit("fragment", step=self._engine.step + 1, **fields)
-        return self._exchanger.prepare(fragment, flat if self._is_finite else flat.zero_()), tokens
+        return self.exchanger.prepare(fragment, flat if self._is_finite else flat.zero_()), tokens
 
     def reduce(self, peers: Exchange | None, seal: int) -> RoundTotals:
         """Average this round's pseudo-gradient over the groups, and gather their losses and microbatch counts.
@@ -216,18 +256,19 @@ class SemiSync:
 
         def summands() -> list[int]:
             is_stopping = int(self._ranks.any(self._engine.stop.requested))
+            is_ending = int(self._ranks.any(self._is_ending))
             losses = np.zeros(exchange.size)  # one slot per group, so summing their bits gathers them
             losses[exchange.rank] = self._loss_sum
             data_hash = self._data_hash % 2**HASH_BITS
-            return [self._loss_tokens, data_hash, seal, is_stopping, *losses.view(np.int64).tolist()]
+            return [self._loss_tokens, data_hash, seal, is_stopping, is_ending, *losses.view(np.int64).tolist()]
 
         with self._engine.workload.timed("exchange"):
             if overlapped:
                 average = overlapped.result
             else:
-                average = partial(self._exchanger.average, *self.pseudo_gradient(self.fragment), exchange)
-            result = self._exchanger.finish(self.fragment, average, exchange, self.num_computed, summands)
-        mean, (tokens, data_hash, seals, num_stopping, *losses) = result.fragment_mean, result.sums
+                average = partial(self.exchanger.average, *self.pseudo_gradient(self.fragment), exchange)
+            result = self.exchanger.finish(self.fragment, average, exchange, self.num_computed, summands)
+        mean, (tokens, data_hash, seals, num_stopping, num_ending, *losses) = result.fragment_mean, result.sums
         return RoundTotals(
             loss=float(np.array(losses, np.int64).view(np.float64).sum()) / tokens if tokens else math.nan,
             tokens=tokens,
@@ -239,6 +280,7 @@ class SemiSync:
             fragment_mean=mean,
             completed=result.completed,
             all_stopping=num_stopping == len(result.completed),
+            any_ending=num_ending > 0,
         )
 
     def abort_reduce(self) -> None:
@@ -262,7 +304,8 @@ class SemiSync:
         committed = {index for indices in trained for index in indices}
         microbatches = self.work.units(sorted(committed))
         work = replace(self.work.commit(committed), stopping=totals.all_stopping)
-        names, step = list(by) if by else [""], self._step_of(work)
+        work = work.ended(engine.step) if totals.any_ending else work
+        names, step = list(by) if by else [""], work.step
         engine.events.emit(
             "commit",
             step=step,
@@ -283,7 +326,7 @@ class SemiSync:
         self._committed_at = time.perf_counter()
         self._outer_step(fragment, mean)
         self.last_commit_samples = len(microbatches) * self._microbatch_samples
-        self.work, self.round = work, self.round + 1
+        self.work, self.round, self._is_new = work, self.round + 1, False
         self._last_loss = totals.loss if totals.tokens else self._last_loss
         self.start_round()
         metrics: dict[str, float] = {"loss": self._last_loss, "round": self.round, "fragment": fragment}
@@ -303,13 +346,22 @@ class SemiSync:
             self._engine.log("this group's weights aren't finite: continuing from the outer weights")
             self._reset_to_outer_weights()
 
-    def _step_of(self, work: LeaseTable) -> int:
-        """Convert the count of committed microbatches to a step number.
+    @property
+    def has_ended_early(self) -> bool:
+        return self.work.done and self.work.last_step > 0
 
-        The last step is reached only once all weights have been synchronized.
+    def replay(self, mean: Tensor | None, metadata: Mapping[str, Any]) -> None:
+        """Apply the next round's outer update, which the peers committed without this group.
+
+        Args:
+            mean: This rank's shards of the round's mean pseudo-gradient, or None if no group contributed.
+            metadata: A peer's `metadata()` after the round.
         """
-        steps = self._engine.total_steps
-        return steps if work.done else min(work.committed // self._global_microbatches, steps - 1)
+        if mean is not None:
+            self.outer.apply_update(self.fragment, mean, self.round, self.work)
+        self.load_metadata({**metadata, **self._clock_metadata()})  # the loop's schedulers haven't advanced
+        if self.has_ended_early:
+            self._engine.end_run()
 
     # State -----------------------------------------------------------------------------------------
 
@@ -324,7 +376,10 @@ class SemiSync:
 
     def metadata(self) -> dict[str, Any]:
         progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
-        return progress | self.outer.metadata()
+        return progress | self.outer.metadata() | self._clock_metadata()
+
+    def _clock_metadata(self) -> dict[str, int]:
+        return {"loop_step": self._clock.step} if self._clock else {}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the round and microbatch counters after a load, and reset the model to the outer weights.
@@ -339,13 +394,17 @@ class SemiSync:
                 f"{self._microbatch_samples}: expected the same training.local_batch_size"
             )
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
-        self.round, self._engine.step = int(metadata["round"]), self._step_of(self.work)
+        self.round, self._engine.step = int(metadata["round"]), self.work.step
+        self._is_new = True
+        if self._clock:
+            self._clock.step = int(metadata.get("loop_step", self.work.step))  # missing in older checkpoints
         self.outer.load_metadata(metadata)
         self._reset_to_outer_weights()
 
     def on_resume(self) -> None:
-        """Clear the stop request that the checkpoint recorded, so that the resumed run continues."""
-        self.work = replace(self.work, stopping=False)
+        """Clear the checkpoint's stop request, and its early end if the run was reopened."""
+        is_reopened = self.has_ended_early and self._engine.step < self._engine.total_steps
+        self.work = replace(self.work, stopping=False, last_step=0 if is_reopened else self.work.last_step)
         for line in self.outer.startup_lines():
             self._engine.log(line)
 

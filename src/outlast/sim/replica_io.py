@@ -122,7 +122,7 @@ class ReplicaIO(SimProcess):
         candidates = map(self.world.by_address, effect.donors.values())
         return [d for d in candidates if not d.dead and d.snapshot and self.is_wanted(d.snapshot, effect)]
 
-    def fetch_update(self, effect: effects.FetchUpdate) -> SimCoroutine:
+    def fetch_update(self, effect: effects.FetchUpdate | effects.ReplayRound) -> SimCoroutine:
         """Fetch an update that this replica missed."""
         w = self.world
         yield w.scenario.heal_s * w.between(0.0, 0.5)

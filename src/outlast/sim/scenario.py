@@ -190,7 +190,6 @@ def draw_semi_sync(rng: random.Random, exact: bool = False) -> Scenario:
         validation_units=0,
         faults={**FAULTS, "join": 0.5},  # adds an extra group
         leases=leases,
-        keep_updates=0,
         fragments=fragments,
         delay_steps=delay_steps,
         times=BUSY if base.outlast_lighthouse else SimTimeouts(join=120.0, ask=125.0),

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from outlast.protocol import effects
 from outlast.protocol.effects import Failed
 from outlast.protocol.leases import LeaseTable
-from outlast.sim.model import Snapshot, mix
+from outlast.sim.model import CachedUpdate, Snapshot, mix
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica
 from outlast.sim.scenario import draw_semi_sync
@@ -166,7 +166,26 @@ class SemiSyncReplica(SimReplica):
         self.step += 1
         w.has_committed(self, effect)
         yield from self.save_if_due()
-        return effects.UpdateApplied(w.now - self.began, work=self.work)
+        self.cache_update(CachedUpdate(self.bits, skipped=False, after=self.make_snapshot()))
+        return effects.UpdateApplied(w.now - self.began, self.cached_from, self.work)
+
+    def execute(self, effect: effects.Effect) -> SimCoroutine:
+        """Simulate one I/O request (effect) of the protocol, including the replay of a missed round."""
+        if not isinstance(effect, effects.ReplayRound):
+            return (yield from super().execute(effect))
+        w, began = self.world, self.world.now
+        update = yield from self.fetch_update(effect)
+        if isinstance(update, Failed):
+            return update
+        w.event_counts["replay"] += 1
+        if (
+            mix(self.state, self.step % len(self.pending), update.bits, hash(update.after.extra[1]))
+            != update.after.state
+        ):
+            w.fail("mean", f"{self.name} replays round {self.step + 1} on another state than its peers had")
+        self.cached_from = None
+        self.install(update.after)
+        return effects.FetchResult(dict(update.after.window), took_s=w.now - began, work=self.work)
 
     # Checks ----------------------------------------------------------------------------------------
 

@@ -116,13 +116,17 @@ class StatefulObjects:
                         "with its initial weights; run one forward pass before outlast.run"
                     )
 
+    def schedulers(self) -> list[LRScheduler]:
+        """Return the PyTorch schedulers among the objects, including those that a wrapper holds as an attribute."""
+        inside = (part for o in self.others for part in (o, *getattr(o, "__dict__", {}).values()))
+        return [part for part in inside if isinstance(part, LRScheduler)]
+
     def _check_schedulers(self) -> None:
         """Raise `UserError` if an optimizer has an LR scheduler that wasn't passed to `outlast.run`.
 
         PyTorch marks `optimizer.step` when it creates a scheduler, which is how one is detected.
         """
-        inside = [part for o in self.others for part in (o, *getattr(o, "__dict__", {}).values())]
-        scheduled = [id(part.optimizer) for part in inside if isinstance(part, LRScheduler)]
+        scheduled = [id(scheduler.optimizer) for scheduler in self.schedulers()]
         for optimizer in self.optimizers:
             if getattr(optimizer.step, "_wrapped_by_lr_sched", False) and id(optimizer) not in scheduled:
                 raise UserError(

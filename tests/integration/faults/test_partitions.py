@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hosts import Machines, ip
 from runs import Shell, eventually, reference, same_bits, settings
 
 from outlast.events import EventTail
-from tests.integration.faults.test_two_hosts import Machines, ip
 
 LIGHTHOUSE = 3
 """The index of the lighthouse's host, after those of the groups."""

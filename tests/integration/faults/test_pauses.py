@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hosts import ip
 from paths import SUPPORT
 from runs import Launch, Shell, eventually, groups_of, reference, same_bits, settings
 
@@ -21,7 +22,6 @@ from outlast.sim.runner import first_violation, simulate
 from outlast.sim.semisync import SemiSyncReplica
 from outlast.sim.world import World
 from tests.integration.faults.test_partitions import LIGHTHOUSE, Star
-from tests.integration.faults.test_two_hosts import ip
 
 CALM: dict[str, Any] = {
     "fault_p": 0.0,

@@ -5,98 +5,23 @@ The groups have separate run directories, so a restarted group can recover its s
 
 import os
 import signal
-import subprocess
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import pytest
+from hosts import LIGHTHOUSE, Job, Network
 from paths import ROOT
-from runs import Event, Shell, end_all, eventually, reference, settings
+from runs import eventually
 
-from outlast.audit import audit, compare
-from outlast.config import Config, FaultTolerance, host_port
+from outlast.audit import audit
+from outlast.config import Config, FaultTolerance
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.storage import checkpoint_files
 from outlast.utils.rank_env import RankEnv
 from outlast.worker import configure_network
-
-LIGHTHOUSE = "outlast lighthouse --bind 10.0.0.1:29510 --heartbeat-timeout-ms 500"
-GROUP = (
-    "TRAIN_FILE=outlast.ft.train CONFIG_FILE=./configs/llama3_ft_debug.toml NGPU=2 MAX_RESTARTS=100 ./run_train.sh "
-    "--parallelism.data_parallel_shard_degree=2 --fault_tolerance.group_size=2 --fault_tolerance.replica_id=0 "
-    "--fault_tolerance.interface=eth1"
-)
-ENV = {"TORCHFT_LIGHTHOUSE": "http://10.0.0.1:29510", "OUTLAST_TOKEN": "..."}
-
-
-def ip(*words: str) -> None:
-    """Run `ip` with these arguments."""
-    subprocess.run(["ip", *words], check=True, capture_output=True)
-
-
-class Machines:
-    """The network namespaces of a test, each of which simulates a host."""
-
-    names: Sequence[str]
-
-    def make(self) -> None:
-        """Create the namespaces."""
-        raise NotImplementedError
-
-    @contextmanager
-    def made(self) -> Iterator[Self]:
-        """Create the namespaces or skip the test, and remove them and their processes afterwards."""
-        try:
-            try:
-                self.make()
-            except FileNotFoundError:
-                pytest.skip("no `ip` command (iproute2) here")
-            except subprocess.CalledProcessError as e:
-                pytest.skip(f"network namespaces can't be created here: {e.stderr.decode().strip()}")
-            yield self
-        finally:
-            end_all()
-            for name in self.names:
-                subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
-
-
-class Network(Machines):
-    """Two namespaces with a link between them. `hosts` are their addresses."""
-
-    def __init__(self, *hosts: str) -> None:
-        self.names = [f"outlast-{os.getpid()}-{side}" for side in "ab"]
-        self.hosts = hosts or ("10.0.0.1", "10.0.0.2")
-
-    def make(self) -> None:
-        for name in self.names:
-            ip("netns", "add", name)
-        a, b = self.names
-        ip("link", "add", "eth1", "netns", a, "type", "veth", "peer", "name", "eth1", "netns", b)
-        for name, host in zip(self.names, self.hosts, strict=True):
-            kind = ["nodad"] if ":" in host else []  # skip duplicate address detection, so that it is usable at once
-            ip("-n", name, "addr", "add", f"{host}/24", "dev", "eth1", *kind)
-            ip("-n", name, "link", "set", "lo", "up")
-            ip("-n", name, "link", "set", "eth1", "up")
-
-    def plug(self, state: str) -> None:
-        """Set the link "up" or "down"."""
-        ip("-n", self.names[1], "link", "set", "eth1", state)
-
-    def slow_down(self, rate: str) -> None:
-        """Limit the first host's outgoing rate, e.g. to "4mbit". An empty string removes the limit."""
-        words = f"add dev eth1 root tbf rate {rate} burst 16kb latency 100ms" if rate else "del dev eth1 root"
-        subprocess.run(["tc", "-n", self.names[0], "qdisc", *words.split()], check=True, capture_output=True)
-
-    def listeners(self, side: int) -> dict[str, str]:
-        """Return a host's listening sockets, as a map from address and port to process."""
-        output = subprocess.run(
-            ["ip", "netns", "exec", self.names[side], "ss", "-Hltnp"], check=True, capture_output=True, text=True
-        )
-        return {words[3]: words[-1] for words in map(str.split, output.stdout.splitlines())}
 
 
 @pytest.fixture
@@ -111,73 +36,6 @@ def ipv6_network() -> Iterator[Network]:
     """Create two hosts that reach each other only over IPv6."""
     with Network("fd00::1", "fd00::2").made() as made:
         yield made
-
-
-class Job:
-    """A lighthouse on the first host, and a group of two ranks on each host.
-
-    Args:
-        network: The two hosts.
-        directory: The test's directory.
-        steps: The length of the run.
-        overrides: Additional settings.
-    """
-
-    def __init__(self, network: Network, directory: Path, steps: int, **overrides: Any) -> None:
-        self._network, self._directory, self._steps, self._overrides = network, directory, steps, overrides
-        self._number = 0
-        self._shell("lighthouse", 0, LIGHTHOUSE, anew=True)
-        self.groups = [self.start(side) for side in (0, 1)]
-
-    def _shell(self, name: str, side: int, line: str, anew: bool = False) -> Shell:
-        directory = self._directory / f"machine{side}"
-        directory.mkdir(exist_ok=True)
-        where = "10.0.0.1:29510", host_port(self._network.hosts[0], 29510)
-        env = {name: value.replace(*where) for name, value in ENV.items()}
-        return Shell(
-            self._directory / f"{name}.out", line.replace(*where), directory, env, self._network.names[side], anew
-        )
-
-    def start(self, side: int) -> Shell:
-        """Start a group on a host."""
-        self._number += 1
-        args = settings(job__run_dir="run", training__steps=self._steps, **self._overrides)
-        line = GROUP.replace("./run_train.sh", str(ROOT / "run_train.sh")).replace("replica_id=0", f"replica_id={side}")
-        return self._shell(f"g{side}.{self._number}", side, f"{line} {' '.join(args)}")
-
-    def run_dir(self, side: int) -> Path:
-        """Return the run directory on a host."""
-        return self._directory / f"machine{side}" / "run"
-
-    def events(self, side: int, *kinds: str) -> list[Event]:
-        """Return the events of a host's group in chronological order."""
-        run_dir = self.run_dir(side)
-        events = read_events(run_dir) if (run_dir / "events").exists() else []
-        return sorted((e for e in events if e["kind"] in kinds), key=lambda e: e["t"])
-
-    def step(self, side: int) -> int:
-        """Return the highest step that a group has committed."""
-        return max((e["step"] for e in self.events(side, "commit")), default=0)
-
-    def wait_step(self, side: int, step: int) -> None:
-        """Wait until a group has committed a step."""
-        eventually(lambda: self.step(side) >= step, f"step {step} of g{side}; see {self._directory}")
-
-    def same_bits(self) -> None:
-        """Assert that both groups exit cleanly, and that each is bitwise identical to the reference run."""
-        codes = [group.end() for group in self.groups]
-        output = "".join(group.output() for group in self.groups)
-        assert codes == [0, 0], output
-        assert "Traceback" not in output
-        expected = reference(2, training__steps=self._steps)
-        report = audit([e for side in (0, 1) for e in read_events(self.run_dir(side))])
-        compared = compare(report, expected)
-        assert report.broken == () and compared.same, (report.broken, compared.difference)
-        for side in (0, 1):
-            done = checkpoint_files.done_marker(self.run_dir(side))
-            digests = {e["sha256"] for e in self.events(side, "digest") if e["step"] == self._steps}
-            assert digests == {expected.final_digest}, f"machine {side}"
-            assert done is None or done["digest"] == expected.final_digest
 
 
 def test_the_documentation_shows_the_lighthouse_command() -> None:
@@ -255,3 +113,46 @@ def test_an_unusable_group_address_is_rejected(options: dict[str, Any], message:
     with pytest.raises(ConfigError) as error:
         configure_network(Config(fault_tolerance=FaultTolerance(enable=True, **options)), RankEnv())
     assert message in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("codec", "sync_steps", "ranks"),
+    [
+        ("int4", 2, (1, 1)),
+        pytest.param("fp32", 8, (2, 2), marks=pytest.mark.full),
+        pytest.param("int8", 4, (1, 2), marks=pytest.mark.full),
+        pytest.param("fp32", 8, (2, 1), marks=pytest.mark.full),
+    ],
+)
+def test_a_semi_sync_group_rejoins_with_one_copy(
+    network: Network, tmp_path: Path, codec: str, sync_steps: int, ranks: tuple[int, int]
+) -> None:
+    """The state takes several rounds to arrive. The kernel counts the bytes until the group has caught up."""
+    ft = {"semi_sync_method": "diloco", "sync_steps": sync_steps, "codec": codec, "detection": "wan"}
+    size = {"model__dim": 96, "model__ffn_dim": 256, "training__global_batch_size": 4, "training__min_unit_ms": 250}
+    job = Job(network, tmp_path, 10_000, ranks, **{f"fault_tolerance__{k}": v for k, v in ft.items()}, **size)
+    job.wait_step(1, 2)
+    os.kill(job.groups[1].pid, signal.SIGKILL)
+    job.groups[1].end()
+    network.slow_down("3mbit")
+    received_before, killed_at = network.received_bytes(1), time.time()
+    job.groups[1] = job.start(1)
+    eventually(lambda: [e for e in job.events(1, "plan") if e["t"] > killed_at], "the group takes part in a round")
+    received, until = network.received_bytes(1) - received_before, time.time()
+    eventually(lambda: [e for e in job.events(1, "commit") if e["t"] > killed_at], "the group commits a round")
+    for group in job.groups:
+        os.kill(group.pid, signal.SIGTERM)
+    for group in job.groups:
+        group.end()
+
+    first, *later = [e for e in job.events(1, "heal") if e["t"] > killed_at]
+    assert first["copied"] and first["replayed"] >= 1, "the peer must have committed rounds during the copy"
+    assert not any(e["copied"] for e in later)
+    assert sum(e["replayed"] for e in later) <= 2, "the peer waits only for the newest updates, during its own round"
+    parameters = job.events(1, "start")[-1]["parameters"]
+    updates = sum(e["replayed"] for e in (first, *later))
+    exchanges = sum(e["t"] < until for e in job.events(1, "commit") if e["t"] > killed_at) + 1
+    expected = parameters * (16 + (updates + exchanges) * {"int4": 0.532, "int8": 1.032, "fp32": 4}[codec])
+    assert 16 * parameters < received < 1.15 * expected + 200_000, "packet headers and quorums account for the margin"
+    report = audit([e for side in (0, 1) for e in read_events(job.run_dir(side))])
+    assert report.broken == () and report.digests_equal

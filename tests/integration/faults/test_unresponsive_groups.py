@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hosts import Network
 from runs import Launch, Shell, end_all, eventually
 
 from outlast.lighthouse import client as client_module
@@ -21,7 +22,6 @@ from outlast.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS,
 from outlast.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
 from outlast.lighthouse.quorum import QuorumRules
 from outlast.utils.process_state import CpuWaitTimer, is_stopped, pid_namespace_id, state
-from tests.integration.faults.test_two_hosts import Network
 
 
 @pytest.fixture(autouse=True)

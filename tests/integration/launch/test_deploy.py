@@ -24,6 +24,7 @@ import kubernetes_validate
 import psutil
 import pytest
 import yaml
+from hosts import Network
 from paths import ROOT
 from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Process, Shell, end_all, eventually
@@ -33,7 +34,6 @@ from outlast.config import Checkpoint
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.events import read_events
 from outlast.storage import checkpoint_files
-from tests.integration.faults.test_two_hosts import Network
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 TASK = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hosts import Network
 from runs import Shell, end_all, eventually, reference, same_bits, settings
 
 from outlast.audit import audit
@@ -17,7 +18,6 @@ from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.launch.control import join_command, kill_command
 from outlast.launch.multinode.discovery import UNRESPONSIVE_S, LighthouseRecord, SharedDirDiscovery, decide_action
-from tests.integration.faults.test_two_hosts import Network
 
 STEPS = 24
 COMMAND = "outlast launch --run-dir ../run --groups 1 --with-others"

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hosts import LIGHTHOUSE, Network
 from runs import Launch, Process, Shell, end_all, eventually, reference, settings
 
 from outlast.audit import audit, compare
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
-from tests.integration.faults.test_two_hosts import LIGHTHOUSE, Network
 
 STEPS = 24
 

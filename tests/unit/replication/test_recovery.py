@@ -149,7 +149,7 @@ def test_the_snapshot_cache_is_bounded_and_released(tmp_path: Path) -> None:
             [len(payload.body) for name, payload in coordinator.server.payloads.items() if name.startswith(kind)]
             for kind in ("state", "update")
         )
-        assert len(states) == min(step - 1, 2) and sum(updates) <= states[0]
+        assert len(states) == min(step - 1, 2) and sum(updates[:-1]) <= states[0]
         max_updates = max(max_updates, len(updates))
     assert 1 < max_updates < 9, "the oldest updates were evicted"
     coordinator.recovery._cache.prune(["g0:a", "g2:later", "g3:b"])

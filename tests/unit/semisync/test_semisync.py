@@ -444,5 +444,5 @@ def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str
     fragment, model = (4 * sum(map(rounds.outer.numel, which)) for which in ((0,), (0, 1)))
     with MemoryTracker() as tracker:
         flat, _ = rounds.pseudo_gradient(0)
-        rounds._outer_step(0, rounds._exchanger.average(flat, 1, average.LocalExchange()))
+        rounds._outer_step(0, rounds.exchanger.average(flat, 1, average.LocalExchange()))
     assert fragment <= tracker.peak < 1.2 * fragment < 0.9 * model

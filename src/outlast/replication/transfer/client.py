@@ -135,6 +135,7 @@ def fetch(
     io_s: float,
     stall_s: float,
     progress: Callable[[], None] = lambda: None,
+    waits: bool = True,
 ) -> FetchedPayload:
     """Download the named training state in parallel from all peers (donors) that have it, and verify it.
 
@@ -144,11 +145,12 @@ def fetch(
         io_s: Time limit for a silent donor, and for one that doesn't have the payload yet.
         stall_s: Time limit for receiving the next chunk from any donor.
         progress: Called for each received chunk.
+        waits: Whether to wait at all for a donor that doesn't have the payload yet.
 
     Raises:
         TransferError: No donor that knows the token delivered the complete payload.
     """
-    download = _Download(name, io_s, stall_s, progress)
+    download = _Download(name, io_s, io_s if waits else 0.0, stall_s, progress)
     threads = [
         threading.Thread(target=download.read, args=(donor,), name=f"fetch from {donor.name}", daemon=True)
         for donor in donors
@@ -164,9 +166,11 @@ class _Download:
         self,
         name: str,
         io_s: float,
+        missing_s: float,
         stall_s: float,
         progress: Callable[[], None],
     ) -> None:
+        self._missing_s = missing_s
         self._name, self._io_s, self._stall_s, self._progress = name, io_s, stall_s, progress
         self._changed = threading.Condition()
         self._scheduler = ChunkScheduler()
@@ -315,7 +319,7 @@ class _Download:
 
         The donor learns of this client from the same quorum, so it may not know of the payload yet.
         """
-        until = time.monotonic() + self._io_s
+        until = time.monotonic() + self._missing_s
         while True:
             nonce, response = _get(connection, token, f"/{self._name}/manifest")
             body = response.read(_MAX_MANIFEST + 1)

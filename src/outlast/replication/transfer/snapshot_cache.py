@@ -25,18 +25,17 @@ def state_name(step: int, lineage: str, unsharded: bool = False) -> str:
     return f"{'whole' if unsharded else 'state'}/{step}/{lineage}"
 
 
-def update_name(step: int, lineage: str) -> str:
-    """Return the payload name of the update that follows a commit."""
-    return f"update/{step}/{lineage}"
+def update_name(step: int, lineage: str, unsharded: bool = False) -> str:
+    """Return the payload name of the update that follows a commit. `unsharded` selects full tensors."""
+    return f"{'whole-' * unsharded}update/{step}/{lineage}"
 
 
 class SnapshotCache:
     """Snapshots and updates for peers. Training waits for a copy only if the next update would change its source.
 
     Memory: a buffer for one copy of this rank's state is always reserved, so that no snapshot waits for an allocation.
-    While a group lags, the cache holds up to `MAX_STATES` snapshots, and updates up to the size of one more; beyond
-    that
-    the oldest are evicted.
+    While a group lags, the cache holds up to `MAX_STATES` snapshots, and the newest update plus older ones up to the
+    size of one more; beyond that the oldest are evicted.
 
     Args:
         server: Serves the cached payloads.
@@ -76,6 +75,11 @@ class SnapshotCache:
     def cached_from(self) -> int | None:
         """The first step whose update is cached, or will be once it is committed. None if no group needs updates."""
         return self._first_step if self._behind or self._keeps_last else None
+
+    @property
+    def has_lagging_peers(self) -> bool:
+        """Whether a group may still ask for the updates that follow a snapshot."""
+        return bool(self._behind)
 
     def has(self, name: str) -> bool:
         """Return whether a payload is available or being prepared."""
@@ -137,20 +141,20 @@ class SnapshotCache:
             self._copying.join(timeout_s)
             self._copying = self._copying if self._copying.is_alive() else None
 
-    def stage_gradient(self, gradient: Tensor, **metadata: Any) -> None:
-        """Copy an all-reduced gradient before its update, if a peer may need to replay it."""
+    def stage(self, tensors: Mapping[str, Tensor], **metadata: Any) -> None:
+        """Copy the input of an update before it is applied, if a peer may need to replay it."""
         if self._behind or self._keeps_last:
-            self._staged = pack("", {"gradient": gradient}, metadata)
+            self._staged = pack("", tensors, metadata)
 
-    def add_update(self, step: int, lineage: str, metadata: Mapping[str, Any]) -> None:
-        """Cache the update that followed the commit (step, lineage). If no gradient was staged, it was skipped."""
+    def add_update(self, step: int, lineage: str, metadata: Mapping[str, Any], unsharded: bool = False) -> None:
+        """Cache the update that followed the commit (step, lineage). If nothing was staged, it was skipped."""
         if not self._behind and not self._keeps_last:
             return
         update, self._staged = self._staged or pack("", {}, {}), None
-        update = replace(update, name=update_name(step, lineage), metadata={**update.metadata, **metadata})
+        update = replace(update, name=update_name(step, lineage, unsharded), metadata={**update.metadata, **metadata})
         self._server.payloads[update.name] = update
         self._updates.append(update)
-        limit = self._limit_bytes if self._behind else 0
+        limit = self._limit_bytes + len(update.body) if self._behind else 0
         while len(self._updates) > self._keeps_last and sum(len(u.body) for u in self._updates) > limit:
             self._server.payloads.pop(self._updates.popleft().name, None)
         self._first_step = step + 2 - len(self._updates)
