@@ -8,13 +8,13 @@ class TaskKind(Enum):
     """The purpose of computing a microbatch."""
 
     TRAIN = auto()
-    """Its gradient is accumulated."""
+    """A training microbatch, whose gradient is accumulated."""
     VALIDATE = auto()
-    """Forward only; its loss contributes to the validation loss."""
+    """A validation microbatch: forward only, and its loss contributes to the validation loss."""
     RECHECK = auto()
-    """Another group computes it too. Only the hash of its gradient is used, to detect silent data corruption."""
+    """Another group's microbatch, recomputed only to compare gradient hashes and detect silent data corruption."""
     PADDING = auto()
-    """It belongs to another rank. This rank computes it with zero weight, because sharded ranks run collectives."""
+    """Another rank's microbatch, computed with zero weight because all sharded ranks must join each collective."""
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,8 @@
-"""Telling a resumed custom loop from another experiment: its first step's losses stand for data that we can't see.
+"""Detects that a custom loop is resumed with different data, by recomputing the losses of the run's first step.
 
-A run records its *origin*. Recomputing the first step runs the script's loop body once more, so it is done only where
-there is doubt: the run is resumed by another command, or has finished and would return its model without training.
+outlast can't see a script's data, so a run records those losses (its *origin*). Recomputing them runs the script's loop
+body once more, so it is done only if the run is resumed by a different command, or has finished and would return its
+model without training.
 """
 
 import base64
@@ -78,8 +79,8 @@ def check_loss(origin: Mapping[str, Any], number: int, loss: float, machine: str
     if repr(loss) != repr(recorded) and not math.isclose(loss, recorded, rel_tol=tolerance):
         raise UserError(
             f"{run_dir} holds another experiment: at the initial weights, microbatch {number} had the loss "
-            f"{recorded:.7g} there and has {loss:.7g} here, so the data or the loss function differs; use another "
-            f"directory, or continue that run with outlast.run(…, allow_change=[{DATA!r}])"
+            f"{recorded:.7g} in that run and has {loss:.7g} now, so the data or the loss function differs; use "
+            f"another directory, or continue that run with outlast.run(…, allow_change=[{DATA!r}])"
         )
 
 

@@ -20,7 +20,7 @@ from outlast.parallel import Ranks
 from outlast.state.stateful_objects import StatefulObjects
 
 NOMINAL_TARGETS = 4096
-"""The nominal number of targets in a microbatch, which sets `unit.scale` and the initial fixed-point range."""
+"""The nominal number of targets in a microbatch, which sets `microbatch.scale` and the initial fixed-point range."""
 RETAINED_BYTES = 16 << 20
 """If a step's microbatch gradients fit in this size, they are kept, so a change of range recomputes nothing."""
 
@@ -45,7 +45,7 @@ class GradientManager:
         self._kind, self._objects, self._num_microbatches = kind, objects, num_microbatches
         self._ranks, self._joined = ranks, joined
         self._loaded_ranges: dict[str, int] | None = {}
-        """Loaded ranges, which may be those of parameters that the accumulator doesn't have yet."""
+        """Fixed-point ranges from a checkpoint or peer, possibly for parameters that aren't accumulated yet."""
         self._prior_grads: dict[str, tuple[Tensor, Tensor]] = {}
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
@@ -153,13 +153,13 @@ class GradientManager:
         for name, p in self._untrained.items():
             if p.grad is not None:
                 raise UserError(
-                    f"{name.removeprefix('model.')} was unfrozen inside microbatch {number}: expected requires_grad to "
-                    "be set before or after the loop over the microbatches, where all groups do it"
+                    f"{name.removeprefix('model.')} was unfrozen inside microbatch {number}, which only one group "
+                    "computes: set requires_grad before or after the loop over the microbatches"
                 )
 
     @property
     def set_aside(self) -> dict[str, Tensor]:
-        """The parameters, by name, whose `.grad` from before the step's microbatches `assign` will add back."""
+        """The names of the parameters that had a `.grad` before the step's microbatches; `assign` adds it back."""
         return {name: p for name, (p, _) in self._prior_grads.items()}
 
     def assign(self, cleared: Collection[str] = ()) -> bool:

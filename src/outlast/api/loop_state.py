@@ -31,7 +31,7 @@ from outlast.state.uncompared_objects import export_uncompared, load_uncompared
 from outlast.storage.run_identity import INITIAL_STATE
 
 MAX_VALUES = 50
-"""How many of an update's plain values are sent to peers, so that an error can name one that differs."""
+"""How many non-tensor state values are sent to peers after an update, so that an error can name one that differs."""
 
 
 class CustomLoopState:
@@ -96,8 +96,8 @@ class CustomLoopState:
             self._is_restorable = False
             self._engine.log(
                 f"warning: {change} during the run, which a restarted process can't repeat, so the run can't be "
-                f"resumed or healed after step {self._engine.step}: build all modules before outlast.run, frozen if "
-                "need be"
+                f"resumed or healed after step {self._engine.step}: build all modules before outlast.run, and freeze "
+                "those that are trained later"
             )
 
     def hash_update(self, plan: StepPlan) -> None:

@@ -47,8 +47,8 @@ def reopen(config: Config, metadata: Mapping[str, Any], explicit: bool, log: Cal
         if config.fault_tolerance.enable and end["ended_at"] >= _job_start():
             if LAUNCHED_AT not in os.environ:
                 log(
-                    f"the run ended at step {step} under {RESTART_S / 60:.0f} minutes ago, so this counts as a "
-                    "restart; increase steps to reopen it now"
+                    f"resume=True is ignored: the run ended at step {step} under {RESTART_S / 60:.0f} minutes ago, so "
+                    "this process is taken for a restarted group; to train further now, increase steps"
                 )
             return False
     with suppress(OSError):  # a full disk is reported before the first step

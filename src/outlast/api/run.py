@@ -2,9 +2,9 @@
 
 with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatches=8, seed=1) as run:
     for step in run:
-        for unit in step:
-            x, y = get_batch(unit.number)
-            unit.backward(F.cross_entropy(model(x).flatten(0, 1), y.flatten()), y.numel())
+        for microbatch in step:
+            x, y = get_batch(microbatch.number)
+            microbatch.backward(F.cross_entropy(model(x).flatten(0, 1), y.flatten()), y.numel())
         optimizer.step()
         scheduler.step()
 """
@@ -52,7 +52,7 @@ from outlast.utils.signals import install_graceful_stop
 
 
 class Ended(SystemExit):
-    """Skips the rest of the script, because this group was asked to stop or its peers have finished the run."""
+    """Raised to skip the rest of the script when this group was asked to stop or its peers have finished the run."""
 
 
 class Run:
@@ -70,7 +70,7 @@ class Run:
     begun: ClassVar[bool] = False
     """Whether this process has called `outlast.run`."""
     finished: ClassVar[bool] = False
-    """Whether that run has finished."""
+    """Whether this process's call of `outlast.run` has finished training."""
     _threads: ClassVar[list[threading.Thread]] = []
     """The threads that are inside a run now."""
 
@@ -126,9 +126,9 @@ class Run:
         Example:
             ```python
             validation = run.evaluation(20)
-            for unit in validation:
-                x, y = held_out[unit.number]
-                unit.count(F.cross_entropy(model(x), y), len(y))
+            for microbatch in validation:
+                x, y = held_out[microbatch.number]
+                microbatch.count(F.cross_entropy(model(x), y), len(y))
             print(validation.loss)
             ```
         """
@@ -256,8 +256,8 @@ class Run:
         engine = self._engine
         if kind is None and self._open_step:
             error = UserError(
-                f"the loop over the steps was left in step {self._open_step}: expected it to run to its end, steps = "
-                f"{engine.total_steps}, or a call of run.end(); the steps since the last checkpoint are lost"
+                f"the loop over the steps was left in step {self._open_step} of {engine.total_steps}, so the steps "
+                "since the last checkpoint are lost: to stop early, call run.end() instead of break or return"
             )
         try:
             if error is None or isinstance(error, Ended):
@@ -428,14 +428,17 @@ def _check_semi_sync_share(microbatches: int, ft: FaultTolerance) -> None:
     if not ft.semi_sync_method or microbatches % ft.groups == 0:
         return
     problem = f"a step has {microbatches} microbatches, which {ft.groups} semi-synchronous groups can't share evenly"
-    remedy = f"expected a multiple of {ft.groups} as microbatches, or as the framework's gradient accumulation"
+    remedy = f"set microbatches (or the framework's gradient accumulation steps) to a multiple of {ft.groups}"
     if microbatches < ft.groups:
         raise ConfigError(f"{problem}: {remedy}")
     logger.warning(f"warning: {problem}, so it trains on only {microbatches - microbatches % ft.groups}; {remedy}")
 
 
 def _recheck_rate(argument: float | None, ft: FaultTolerance) -> float:
-    """Return the recheck rate of a user program. It is opt-in, because a script may count what it computes."""
+    """Return the fraction of microbatches that a second group recomputes to detect silent data corruption.
+
+    It is 0 unless the user sets it, because a script may count the microbatches that it computes.
+    """
     if argument is None:
         return 0.0 if ft.recheck == FaultTolerance.recheck else ft.recheck
     if not 0 <= argument <= 1:

@@ -1,4 +1,4 @@
-"""Holding a script's learning rate schedulers during the extra steps of semi-synchronous training."""
+"""Pauses a script's learning rate schedulers in the extra steps that semi-synchronous groups take for absent peers."""
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
@@ -25,12 +25,12 @@ class ScheduleHold:
         self._last_rates: list[float] = []
 
     def note_last_step(self) -> None:
-        """Record the learning rates of the run's last step, for extra steps after it, when the schedule has ended."""
+        """Record the learning rates of the run's last step, for use in any extra steps after the schedule has ended."""
         self._last_rates = self._rates()
 
     @contextmanager
     def holding(self) -> Iterator[None]:
-        """Context manager for an extra step, which leaves the schedulers and learning rates as they were."""
+        """Context manager for an optimizer step that must not advance the schedulers or change the learning rates."""
         objects, rates = self._objects, self._rates()
         custom = [(o, copy.deepcopy(o.state_dict())) for o in objects.others if self._is_custom_scheduler(o)]
         self._set_rates(self._last_rates)

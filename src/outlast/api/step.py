@@ -16,9 +16,10 @@ from outlast.parallel.parallelize import reshard
 
 
 class Scaling:
-    """Records whether a script that calls backward itself, and then `unit.count(loss, n)`, scales its loss first.
+    """Records whether a script that calls `backward()` itself scales its loss first.
 
-    One that has read `unit.scale` runs backward on `loss * n * unit.scale`. One that never has runs it on `loss`.
+    A script that has read `microbatch.scale` is assumed to run backward on `loss * n * microbatch.scale`, where `n` is
+    the number of targets. Any other script is assumed to run it on `loss`.
     """
 
     was_read = False
@@ -26,13 +27,13 @@ class Scaling:
 
 
 class Unit:
-    """A microbatch: forward and backward, a pure function of its number and the weights.
+    """One microbatch of a step. Its loss and gradient must depend only on its number and the weights.
 
     Attributes:
-        number: Among all microbatches of the run, from 0.
-        values: Side values: nested plain values and tensors, which all groups get in `step.values`.
-        is_repeat: This process computes the microbatch more than once, and this is not the time that is reported.
-        factor: Turns each `p.grad` into what is accumulated. None until a backward is known.
+        number: The microbatch's index among all microbatches of the run, from 0.
+        values: Nested plain values and tensors that the script attaches. All groups receive them in `step.values`.
+        is_repeat: Whether this is an additional computation of the microbatch, whose result is not reported.
+        factor: The multiplier applied to each `p.grad` when it is accumulated. None until a backward pass is declared.
     """
 
     def __init__(
@@ -56,11 +57,15 @@ class Unit:
 
     @property
     def scale(self) -> float:
-        """The loss scale for a manual backward: run it on `loss * n * unit.scale`, then call `unit.count(loss, n)`."""
+        """The loss scale for a manual backward pass.
+
+        Run backward on `loss * n * microbatch.scale`, where `n` is the number of targets, then call
+        `microbatch.count(loss, n)`.
+        """
         if self._scaling.was_unscaled:
             raise UserError(
-                "unit.scale is used after unit.count(loss, n) had followed a backward without it: expected one recipe "
-                "for all microbatches, or unit.count(loss, n, scale=1.0) where backward ran on the loss itself"
+                "microbatch.scale was read after an earlier backward ran without it: use it for all microbatches or "
+                "none, or call microbatch.count(loss, n, scale=1.0) after each backward on the unscaled loss"
             )
         self._scaling.was_read = self._is_scaled = True
         self._convert(1.0)
@@ -104,9 +109,9 @@ class Unit:
 
         Args:
             loss: A mean over targets.
-            weight: How many targets.
-            scale: Backward ran on `loss * scale`. Default: on `loss`, or, if the script uses `unit.scale`, on
-                `loss * weight * unit.scale`.
+            weight: The number of targets.
+            scale: The factor by which `loss` was multiplied for backward. Default: 1, or `weight * microbatch.scale` if
+                the script uses `microbatch.scale`.
         """
         self._check(weight, 1.0 if scale is None else scale)
         if weight and self._scale and (scale is not None or self._sharded or self._has_gradients()):
@@ -117,10 +122,10 @@ class Unit:
                 factor = int(weight) * self._scale / (scale or 1.0)
             used = self._sharded.factor if self._sharded else self.factor
             if used is not None and not math.isclose(used, factor, rel_tol=1e-12):
-                why = "the model is sharded" if self._sharded else "it has several backward passes of unequal weight"
+                why = "the model is sharded" if self._sharded else "its backward passes have unequal weights"
                 raise UserError(
-                    f"microbatch {self.number}: unit.count(loss, {weight}) came after an unannounced backward, and "
-                    f"{why}: call unit.expect({weight}) before the backward, or use unit.backward(loss, {weight})"
+                    f"microbatch {self.number} needs its number of targets before backward runs, because {why}: call "
+                    f"microbatch.expect({weight}) before the backward, or use microbatch.backward(loss, {weight})"
                 )
             self.factor = factor
         self._add(float(loss.detach() if isinstance(loss, Tensor) else loss) if weight else 0.0, weight)
@@ -133,7 +138,8 @@ class Unit:
         """
         if not self.counted:
             raise UserError(
-                f"microbatch {self.number} was skipped: call unit.backward(loss, num_targets) for every microbatch"
+                f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) for every "
+                "microbatch"
             )
         self._is_closed = True
         return (self.factor or 0.0) if self._scale else 0.0
@@ -145,14 +151,19 @@ class Unit:
 
     def _check(self, weight: int, scale: float = 1.0) -> None:
         if self._is_closed:
-            raise UserError(f"microbatch {self.number} has ended: expected its backward inside the loop over the step")
+            raise UserError(
+                f"microbatch {self.number} was used after its loop iteration ended: call its backward() or count() "
+                "inside `for microbatch in step`"
+            )
         if int(weight) != weight or weight < 0:
             raise UserError(
-                f"unit.backward(loss, {weight!r}): expected the number of targets that the loss is the mean of"
+                f"microbatch.backward(loss, {weight!r}): expected a non-negative integer, the number of targets that "
+                "the loss is averaged over"
             )
         if not 0 < scale < math.inf:
             raise UserError(
-                f"unit.count(…, scale={scale!r}): expected the positive factor that the loss had in backward"
+                f"microbatch.count(…, scale={scale!r}): expected the positive factor by which the loss was multiplied "
+                "for backward"
             )
 
     def _has_gradients(self) -> bool:
@@ -172,7 +183,7 @@ class Unit:
 
 
 class Step(int):
-    """An optimizer step, which is also its number, counted from 1.
+    """One optimizer step. It is also an `int`: the step's number, counted from 1.
 
     Iterate over it for the microbatches that this process has to compute. After that loop, each `p.grad` is the mean
     over all of the step's microbatches, bitwise identical on all groups, and the attributes are set.
@@ -180,8 +191,8 @@ class Step(int):
     Attributes:
         loss: The mean loss over the step's targets.
         weight: The number of targets.
-        values: The `unit.values` of all microbatches, in order, whichever group computed them.
-        skipped: Why the update does nothing, or None.
+        values: The `microbatch.values` of all microbatches, in order, whichever group computed them.
+        skipped: The reason why this step's update is skipped, or None.
         is_extra: Whether this is an extra step of semi-synchronous training, which makes up for an absent group. It
             repeats a step number, and schedulers ignore it.
     """
@@ -235,8 +246,8 @@ class Step(int):
 class Evaluation:
     """Microbatches that are computed in `eval` mode and without gradients, shared between the groups.
 
-    Iterate over it, and call `unit.count(loss, num_targets)` for each microbatch. Losses are summed in order, and the
-    microbatches of a group that fails are recomputed, so the result is bitwise identical for any number of groups.
+    Iterate over it, and call `microbatch.count(loss, num_targets)` for each microbatch. Losses are summed in order, and
+    the microbatches of a group that fails are recomputed, so the result is bitwise identical for any number of groups.
 
     Attributes:
         loss: The mean over all targets. NaN until the loop has ended.
@@ -290,7 +301,8 @@ class Evaluation:
                     yield unit
                 if not unit.counted:
                     raise UserError(
-                        f"microbatch {unit.number} of an evaluation was skipped: call unit.count(loss, num_targets)"
+                        f"microbatch {unit.number} of an evaluation was skipped: call microbatch.count(loss, "
+                        "num_targets) for every microbatch"
                     )
                 if not task.is_padding:
                     results[0, task.index], results[1, task.index] = 1, unit.weight

@@ -31,7 +31,7 @@ FIRST_MICROBATCH_WAIT_S = 1.0
 TOP, TAIL, EVALUATION, END = -2, -1, -3, -4
 """The sections of a script that get an RNG seed of their own, besides its microbatches."""
 _CLEARED = "outlast.cleared"
-"""The key, among the side values of a step's first microbatch, of the parameters on which it called `zero_grad`."""
+"""The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
 
 Check = bool | Literal["buffers"]
 
@@ -86,7 +86,8 @@ class StepDriver:
             yield step
         if not step.settled:
             raise UserError(
-                f"step {step}: the loop over its microbatches was left early: expected it to run to its end"
+                f"step {step}: the loop over its microbatches was left early: let `for microbatch in step` run to its "
+                "end in every step, without break"
             )
         self._forgotten.check(self._unapplied.stepped)
         self._unapplied.collect(self._loop.objects, bool(step.skipped))

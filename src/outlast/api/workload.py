@@ -1,4 +1,4 @@
-"""Presents a custom loop to the engine."""
+"""The adapter through which the engine drives a custom training loop."""
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.config import Config

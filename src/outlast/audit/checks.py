@@ -21,6 +21,7 @@ from outlast.audit.records import (
 )
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.events import to_ranges
+from outlast.storage.run_identity import display_name
 
 Invariant = Literal["events", "config", "steps", "units", "samples", "weights", "bits", "digests"]
 
@@ -132,7 +133,7 @@ def check_configs(run: RecordedRun, free: Collection[str] = ()) -> Iterator[Find
         key = first_difference(expected, actual)
         if key is not None:
             text = (
-                f"{incarnation.name} ran with {key} = {actual.get(key, 'not set')!r}, "
+                f"{incarnation.name} ran with {display_name(key)} = {actual.get(key, 'not set')!r}, "
                 f"but {reference.life} ran with {expected.get(key, 'not set')!r}"
             )
             yield Finding(0, "config", text)
@@ -174,7 +175,10 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
                 held &= r.held
             case Unit():
                 if committed is not None and r.step != committed + 1:
-                    text = f"{r.life} computed microbatch {r.unit} of step {r.step} with {committed} steps committed"
+                    text = (
+                        f"{r.life} computed microbatch {r.unit} of step {r.step}, but its last committed step was "
+                        f"{committed}"
+                    )
                     yield Finding(r.step, "steps", text)
                 elif r.unit in held:
                     text = f"{incarnation.name} accumulated microbatch {r.unit} of step {r.step} twice"
@@ -262,7 +266,7 @@ def _check_samples(run: RecordedRun) -> Iterator[Finding]:
         for c in commits:
             if c.samples == expected:
                 continue
-            problem = "the wrong number for a step"
+            problem = "which is the wrong number of samples for a step"
             if c.samples[0] != expected[0]:
                 problem = "overlapping the previous step" if c.samples[0] < expected[0] else "leaving a gap"
             text = (

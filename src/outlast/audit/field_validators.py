@@ -88,7 +88,7 @@ def work_unit_ranges(value: Any) -> frozenset[int]:
     try:
         return frozenset(from_ranges(string(value), max_count=MAX_LEASED))
     except ValueError:
-        raise ValueError('expected ranges of work units, like "120-155,168"') from None
+        raise ValueError('expected ranges of microbatch numbers, like "120-155,168"') from None
 
 
 def mapping_of(read: Callable[[Any], Any]) -> Callable[[Any], dict[str, Any]]:

@@ -5,9 +5,12 @@ from dataclasses import dataclass
 from typing import Any
 
 ARITHMETIC_TOLERANCE = 1e-6
-"""Relative and absolute, for losses of the same weights. Arithmetic 1 rounded each microbatch's loss to 2^-24."""
+"""Relative and absolute tolerance for losses that different outlast versions computed from the same weights.
+
+Arithmetic version 1 rounded each microbatch's loss to 2^-24.
+"""
 NUMERICS_TOLERANCE = 1e-3
-"""Relative, for losses and norms of weights that were rounded differently."""
+"""Relative tolerance for losses and norms, if two outlast versions round the weights differently."""
 
 
 @dataclass(frozen=True)

@@ -70,7 +70,7 @@ class Committed(Record):
 
     step: int = _validated(field_validators.count)
     lr: float | None = _validated(field_validators.optional(field_validators.number))
-    """None in a semi-synchronous user program, where each group's scheduler counts its own steps."""
+    """The learning rate. None for a semi-synchronous custom loop, where each group has its own scheduler."""
     tokens: int = _validated(field_validators.count)
     key: str | None = _validated(field_validators.optional(field_validators.string), default=None)
     lineage: str | None = _validated(field_validators.optional(field_validators.string), default=None)

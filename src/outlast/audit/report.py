@@ -188,24 +188,24 @@ def _summary(a: Audit, name: str) -> Table:
     if _is_empty(a):
         table.add_row("run", escape(name))
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
-        table.add_row("groups, incarnations", f"{a.groups}, {a.lives}")
+        table.add_row("groups, process starts", f"{a.groups}, {a.lives}")
         return table
     rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
     rows = [
         ("run", escape(name)),
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {a.steps}{rounds}{'' if a.finished else ' (not finished)'}"),
-        ("each microbatch once", _yes_no(a.units_exactly_once)),
-        ("each sample once", _yes_no(a.samples_exactly_once)),
+        ("each microbatch used once", _yes_no(a.units_exactly_once)),
+        ("each sample used once", _yes_no(a.samples_exactly_once)),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
-        ("outer weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
+        ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
         ("final digest", a.final_digest or "none logged"),
         ("final loss", "none" if a.final_loss is None else repr(a.final_loss)),
-        ("groups, incarnations", f"{a.groups}, {a.lives}"),
+        ("groups, process starts", f"{a.groups}, {a.lives}"),
         ("goodput", "none" if a.goodput is None else f"{a.goodput:.3f}"),
         *(_semisync_rows(a, a.rounds) if a.rounds else [("microbatches redone", str(a.redone_units))]),
         *([("microbatches rechecked", f"{a.checked_units}, each by a second group")] if a.checked_units else ()),
-        ("committed twice", _format_steps(a.twice_committed, "rounds" if a.rounds else "steps")),
+        ("redone after a failure", _format_steps(a.twice_committed, "rounds" if a.rounds else "steps")),
     ]
     for row in rows:
         table.add_row(*row)

@@ -17,10 +17,10 @@ from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.config import UNSAID
-from outlast.storage.run_identity import NUMERICS_KEY, differences, numerics_version
+from outlast.storage.run_identity import NUMERICS_KEY, differences, display_name, numerics_version
 
 COMPARED_FIELDS = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skipped")
-"""The fields of a committed step that are bitwise identical in two runs with the same trajectory."""
+"""The fields of a committed step that must be bitwise identical for two runs to count as the same."""
 
 
 @dataclass(frozen=True)
@@ -218,7 +218,7 @@ def _describe_change(change: Change) -> str:
     if isinstance(change, Upgrade):
         old, new = change.changes[NUMERICS_KEY]
         return f"after step {change.step} the run continued with outlast's numerics {new} (previously {old})"
-    changed = ", ".join(f"{key} from {old!r} to {new!r}" for key, (old, new) in change.changes.items())
+    changed = ", ".join(f"{display_name(key)} from {old!r} to {new!r}" for key, (old, new) in change.changes.items())
     return f"after step {change.step} the run continued with deliberately changed settings: {changed}"
 
 

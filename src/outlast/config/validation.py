@@ -107,8 +107,9 @@ def check_config(c: Config, ranks: int = 1) -> None:
     if t.global_batch_size % microbatch_size:
         factors = f"training.local_batch_size = {t.local_batch_size}" + (f" x {ranks} ranks" if ranks > 1 else "")
         raise ConfigError(
-            f"training.global_batch_size = {t.global_batch_size} is not a multiple of the microbatch size, "
-            f"{factors} sequences; nearest: {max(1, round(t.global_batch_size / microbatch_size)) * microbatch_size}"
+            f"training.global_batch_size = {t.global_batch_size} is not a multiple of the microbatch size ({factors} "
+            "sequences); use a multiple, nearest: "
+            f"{max(1, round(t.global_batch_size / microbatch_size)) * microbatch_size}"
         )
     if c.units(ranks) > MAX_UNITS:
         raise ConfigError(
@@ -117,8 +118,8 @@ def check_config(c: Config, ranks: int = 1) -> None:
         )
     if c.profiling.enable and c.profiling.first_step > t.steps:
         raise ConfigError(
-            f"profiling.first_step = {c.profiling.first_step} is after the last step (training.steps = {t.steps}): "
-            "nothing would be profiled"
+            f"profiling.first_step = {c.profiling.first_step} is after the last step (training.steps = {t.steps}), so "
+            "nothing would be profiled; choose an earlier step"
         )
     if c.metrics.enable_wandb and not _is_installed("wandb"):
         raise ConfigError("metrics.enable_wandb needs wandb, which isn't installed: pip install wandb")
@@ -243,7 +244,8 @@ def _check_checkpoint(c: Config) -> None:
     if 0 < c.checkpoint.max_unsaved_steps < c.checkpoint.interval:
         raise ConfigError(
             f"checkpoint.max_unsaved_steps = {c.checkpoint.max_unsaved_steps} is less than checkpoint.interval = "
-            f"{c.checkpoint.interval}: the first failed checkpoint would abort the run; expected at least that, or 0"
+            f"{c.checkpoint.interval}: the first failed checkpoint would abort the run; expected at least "
+            f"{c.checkpoint.interval}, or 0 for the default"
         )
     if c.checkpoint.store and not c.checkpoint.enable:
         raise ConfigError("checkpoint.store is set, but checkpoint.enable is false: remove one of them")
@@ -253,7 +255,9 @@ def _check_checkpoint(c: Config) -> None:
             raise ConfigError(f"checkpoint.allow_change: {key} can't change when resuming; start a new run")
         if "." in key and key not in known:  # keys without a dot describe the data; the trainer checks those
             near = difflib.get_close_matches(key, known, 1, 0.0)[0]
-            raise ConfigError(f"checkpoint.allow_change: {key} is not in the run fingerprint; did you mean {near}?")
+            raise ConfigError(
+                f"checkpoint.allow_change: {key} is not a setting that is compared on resume; did you mean {near}?"
+            )
 
 
 def _check_fault_tolerance(c: Config, ranks: int) -> None:
@@ -265,8 +269,8 @@ def _check_fault_tolerance(c: Config, ranks: int) -> None:
         )
     if f.min_replica_size > f.group_size:
         raise ConfigError(
-            f"fault_tolerance.min_replica_size = {f.min_replica_size} is more than group_size = {f.group_size}: "
-            "no step could be committed"
+            f"fault_tolerance.min_replica_size = {f.min_replica_size} is more than group_size = {f.group_size}, so no "
+            "step could be committed; lower it, or start more groups"
         )
     if f.process_group == "nccl" and c.training.device == "cpu":
         raise ConfigError(
@@ -313,7 +317,7 @@ def _check_semi_sync(c: Config, ranks: int) -> None:
     if f.module_fqns_per_model_fragment and len(f.module_fqns_per_model_fragment) != f.num_fragments:
         raise ConfigError(
             f"fault_tolerance.module_fqns_per_model_fragment names {len(f.module_fqns_per_model_fragment)} fragments, "
-            f"but num_fragments = {f.num_fragments}"
+            f"but num_fragments = {f.num_fragments}; make them equal"
         )
     if f.fragment_pattern != "strided" and (f.num_fragments == 1 or f.module_fqns_per_model_fragment):
         raise ConfigError(
@@ -363,8 +367,9 @@ def check_method(name: str, outer: OuterOptimizer) -> None:
         raise ConfigError("outer_optimizer.nesterov needs outer_optimizer.momentum; set nesterov = false")
     if outer.lr is None and (outer.momentum, outer.nesterov) != (0.9, True):
         raise ConfigError(
-            f"outer_optimizer.momentum = {outer.momentum}, nesterov = {str(outer.nesterov).lower()} without a learning "
-            "rate: the automatic setting chooses both; set outer_optimizer.lr, or remove these settings"
+            f"outer_optimizer.momentum = {outer.momentum}, nesterov = {str(outer.nesterov).lower()} without a "
+            "learning rate would be ignored, because both are then chosen automatically; set outer_optimizer.lr, or "
+            "remove these settings"
         )
 
 

@@ -152,7 +152,7 @@ class Engine:
         return has_data and self.sync.is_synchronous and step % self.config.validation.interval == 0
 
     def is_validation(self, index: int) -> bool:
-        """Return whether an index is that of a validation microbatch. These follow the training microbatches."""
+        """Return whether a microbatch index is for validation. These follow the step's training indices."""
         return self.sync.is_synchronous and index >= self.workload.spec.microbatches
 
     def num_microbatches(self) -> int:

@@ -1,4 +1,4 @@
-"""The two interchangeable parts of the engine: who computes a step, and how groups synchronize."""
+"""The engine's two interchangeable parts: `Coordinator` assigns microbatches, `SyncStrategy` synchronizes groups."""
 
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
@@ -85,7 +85,7 @@ class Coordinator(Protocol):
         ...
 
     def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
-        """Communicate with the peers in the background. Return None if there are none."""
+        """Run a function that communicates with peers in the background. Return its future, or None without peers."""
         ...
 
     def busy(self, reason: str = "", timeout_s: float | None = None) -> AbstractContextManager[Any]:
@@ -132,7 +132,7 @@ class SyncStrategy(Protocol):
 
     @property
     def has_ended_early(self) -> bool:
-        """Whether the last commit has ended the run, after `request_end` in any group."""
+        """Whether the last commit ended the run early, because a group called `request_end`."""
         ...
 
     def local_steps(self) -> Iterator[StepPlan]:
@@ -140,11 +140,11 @@ class SyncStrategy(Protocol):
         ...
 
     def final_steps(self) -> Iterator[StepPlan]:
-        """Yield the steps that a user's loop has yet to count after the last commit."""
+        """Yield the steps without microbatches that bring a user's loop up to the last step, after training is done."""
         ...
 
     def request_end(self) -> None:
-        """Ask all groups to end the run early. It has no effect if they all decide that themselves, in one step."""
+        """Ask all groups to end the run early. It does nothing in synchronous training, where each group decides."""
         ...
 
     def microbatch_number(self, step: int, index: int) -> int:

@@ -11,7 +11,7 @@ from outlast.optim.accumulator import Totals
 from outlast.tasks import Task
 
 MAX_RESCALES = 8
-"""The limit per step. Deterministic microbatches need at most one."""
+"""How often one step may be recomputed with a new fixed-point range. Deterministic microbatches need at most once."""
 
 
 def rescale(engine: Engine, error: OutOfRangeError, attempt: int) -> bool:
@@ -27,8 +27,8 @@ def rescale(engine: Engine, error: OutOfRangeError, attempt: int) -> bool:
     changed = [name for name, old, new in zip(ranges.names, ranges.limits, error.limits, strict=True) if old != new]
     if attempt >= MAX_RESCALES:
         raise UserError(
-            f"step {engine.step + 1}: the gradients had another magnitude each of the {attempt + 1} times that they "
-            "were computed: expected microbatches that depend only on their number and the weights"
+            f"step {engine.step + 1} was computed {attempt + 1} times, and its gradients had a different magnitude "
+            "each time: each microbatch must depend only on its number and the weights"
         )
     if changed:
         engine.events.emit("range", step=engine.step + 1, parameters=changed[:10])

@@ -122,7 +122,7 @@ class Workload:
         return "none"
 
     def on_early_end(self) -> None:
-        """Note that the step that was just committed or loaded ends the run before its planned last step."""
+        """Handle an early end of the run: the step that was just committed or loaded is now the last."""
 
     def before_reduce(self) -> None:
         """Handle the end of a step's forward and backward passes, just before the gradients are all-reduced."""

@@ -61,7 +61,7 @@ def _apply_to_items(items: list[Any], initial_items: list[Any], name: str, chang
 
 
 def _scalar(node: Any) -> Any:
-    """Return an encoded NumPy scalar as a Python number, and anything else as it is."""
+    """Convert an encoded NumPy scalar to a Python number. Return other values unchanged."""
     return node["value"] if isinstance(node, dict) and "numpy" in node else node
 
 

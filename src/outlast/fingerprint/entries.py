@@ -14,7 +14,7 @@ from outlast.fingerprint.hyperparameters import class_name, describe, is_volatil
 from outlast.numerics.tensor_hash import tensor_bytes
 
 _RELEASED = ("the model", "the module", "the first batch")
-"""The entries that runs with numerics version 0.1.0 stored a hash of."""
+"""The names of the fingerprint entries that runs with numerics version 0.1.0 stored as hashes."""
 
 
 class FingerprintEntries:
@@ -35,7 +35,7 @@ class FingerprintEntries:
         for name, value in hashed.items():
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
-        """The corresponding entries under numerics version 0.1.0."""
+        """The same hashes in the format of numerics version 0.1.0, so that runs of that version can resume."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return an empty dict. This object has no state, but its argument position affects later checkpoint keys."""

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from outlast.numerics.tensor_hash import tensor_bytes
 
 MAX_CHARS = 80
-"""Longer values are abbreviated: groups send their fingerprints to the lighthouse."""
+"""The longest fingerprint value that is not abbreviated. Fingerprints are sent to the lighthouse, so must be small."""
 MAX_ITEMS = 256
-"""A larger container becomes a single entry."""
+"""A container with more items than this becomes a single fingerprint entry, instead of one per item."""
 MAX_DEPTH = 8
 
 _ENVIRONMENT = re.compile(
@@ -31,12 +31,12 @@ _LABEL = re.compile(
     r"(^|_)(paths?|dirs?|directory|folder|file|filename|root|ur[il]|host|hostname|date|id|uuid|version"
     r"|(run|exp|experiment|job|trial)_?name)$"
 )
-"""Names of strings that identify a location or a launch."""
+"""Matches the names of string settings that identify a location or a launch, which fingerprints omit."""
 _GENERATED = re.compile(
     r"^\S*[/\\]\S*$|^/|0x[0-9a-f]{6}|\d{4}[-_]\d\d[-_]\d\d|\d\d[-_:]\d\d[-_:]\d\d|\d\d:\d\d|(?<![\d.])\d{8}"
     r"|(?<![0-9a-z.])(?=[a-f]*\d)[0-9a-f]{8}"
 )
-"""Paths, addresses, dates, times and random identifiers."""
+"""Matches paths, addresses, dates, times and random identifiers, which fingerprints omit."""
 _CLOCK = re.compile(r"(^|_)(time|start|started|t0|tic|clock|now|created|last)(_|$)")
 _CONFIG_CLASS = re.compile(r"(Config|Args|Arguments|Params|Settings|Options|Namespace)$")
 

@@ -18,7 +18,7 @@ from outlast.state.object_keys import object_key, object_label
 from outlast.storage.run_identity import FROZEN, INITIAL_STATE
 
 MAX_LOGGED_VALUES = 1024
-"""Longest `numbers` parameter that `wrapped_digests` allows for."""
+"""The largest number of logged values per run for which `wrapped_digests` reproduces the hashes of version 0.1.0."""
 
 
 def leaves(value: Any, name: str) -> Iterator[tuple[str, Any]]:

@@ -1,4 +1,4 @@
-"""Python attributes that user code changes during training, as state: a callback's counter, a model's loss weight."""
+"""Checkpoints the Python attributes that user code changes in training, such as a callback's counter."""
 
 import operator
 import re
@@ -125,7 +125,7 @@ def _imported(current: Any, value: Any) -> Any:
 
 
 def _is_clock(name: str, value: Any) -> bool:
-    """Return whether a value is a reading of a clock, which means nothing to another process."""
+    """Return whether a value looks like a timestamp, which would be meaningless in another process."""
     if not isinstance(value, float) or value.is_integer():
         return False
     return is_volatile(name, value) or "deadline" in name or abs(value - time.monotonic()) < 1.0
@@ -257,7 +257,7 @@ class UserAttributes:
         self.loaded = {name: values for name, values in (self.loaded or {}).items() if not name.startswith("callback ")}
 
     def rewind(self, scalars: SavedAttributes) -> None:
-        """Set up the attributes for repeating an earlier hook: the given `scalars`, and the loaded non-scalars."""
+        """Prepare to rerun a hook: set scalar attributes from `scalars`, and the rest from the loaded state."""
         for owner, values in (self.loaded or {}).items():
             containers = {name: value for name, value in values.items() if not isinstance(value, _SCALAR)}
             self._assign(owner, {**containers, **scalars.get(owner, {})})

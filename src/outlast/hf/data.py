@@ -1,4 +1,4 @@
-"""A trainer's DataLoader as steps of `outlast.run`, each with the batches that the plain trainer would use."""
+"""Adapts a `Trainer`'s DataLoader to `outlast.run`, giving each step the batches that the plain trainer would use."""
 
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,4 +1,4 @@
-"""Repeating a hook in a process that has loaded a state which already contains the hook's effect."""
+"""Helpers for rerunning a callback hook after a resume without applying its effect on the training state twice."""
 
 import copy
 import random

@@ -48,7 +48,7 @@ class MicrobatchRunner:
     unit: Unit | None = None
     """The microbatch that is being computed."""
     is_padding = False
-    """Whether the last placeholder stood for no batch, because the epoch's last step is short."""
+    """Whether the last dummy batch had no real batch behind it, because the epoch's last step has fewer batches."""
 
     def __init__(
         self,
@@ -153,7 +153,7 @@ class MicrobatchRunner:
         self._batches.clear()
 
     def _count_step(self) -> None:
-        """Add the step's microbatches to the trainer's totals. A semi-synchronous group's stand for all groups'."""
+        """Add the step's microbatches to the trainer's totals, extrapolated to all groups in semi-synchronous mode."""
         share = self._steps.num_microbatches // len(self._step.values)
         for values in self._step.values[self._applied :]:
             self._apply(values, share)

@@ -123,13 +123,13 @@ class Session:
         groups = Run.launched[0].fault_tolerance.group_size if Run.launched else 1
         if steps.num_microbatches < groups and self.run.is_leader:
             logger.info(
-                f"gradient_accumulation_steps={steps.num_microbatches}: groups divide a step's microbatches, so "
-                f"only {steps.num_microbatches} of {groups} groups can work at a time; use {groups} or more"
+                f"gradient_accumulation_steps={steps.num_microbatches}: groups divide a step's microbatches, so only "
+                f"{steps.num_microbatches} of {groups} groups can work at a time; set it to {groups} or more"
             )
         if (sampler := steps.reseeded_sampler()) and self.run.is_leader:
             logger.info(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "
-                "differs from the one without survive"
+                "differs from that of a Trainer without survive()"
             )
         self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
         self._original_backward = self._replace(t.accelerator, "backward", self._backward)
@@ -306,14 +306,17 @@ class Session:
         return t.control
 
     def _offer(self, step: Step) -> bool:
-        """Prepare a step, and return whether it is left to the trainer's loop. An extra step is made here."""
+        """Prepare a step, and return whether the `Trainer` loop should run it. If it is an extra step, run it here."""
         self._prepare(step)
         if is_extra := self._is_extra(step):
             self._step_outside_loop(step)
         return not is_extra
 
     def _is_extra(self, step: Step) -> bool:
-        """Return whether the trainer must not count a step. In older checkpoints, its count can be ahead of the run."""
+        """Return whether a semi-synchronous step must not advance the trainer's step count.
+
+        That includes steps that the trainer has already counted, as it may have in older checkpoints.
+        """
         counted = self._trainer.state.global_step - self.steps.prior_steps
         return step.is_extra or (self._is_semi_sync and step <= counted)
 
@@ -366,9 +369,9 @@ class Session:
         expected = start.get("first batch")
         if found and expected and found != expected and t._run_options.get("check", True):
             raise DataError(
-                f"the first batch of epoch {epoch} differs from the one that the run has trained on: expected that "
-                "set_epoch or on_epoch_begin derives the data from the epoch's number alone, because a restarted "
-                "process repeats only those; survive(trainer, check=False) continues with the data as it is"
+                f"the first batch of epoch {epoch} differs from the one before the restart: make set_epoch and "
+                "on_epoch_begin derive the data from the epoch number alone, or accept the changed data with "
+                "survive(trainer, check=False)"
             )
 
     def _call_epoch_hooks(self, epoch: int) -> str | None:
@@ -398,8 +401,8 @@ class Session:
             self.steps.offset -= 1  # a reopened run reads these batches again
         elif control.should_epoch_stop:
             raise UserError(
-                f"a callback set should_epoch_stop between the microbatches of step {step}, whose gradient "
-                "transformers would carry into the next epoch: expected that it is set in on_step_end"
+                f"a callback set should_epoch_stop between the microbatches of step {step}, whose partial gradient "
+                "transformers would carry into the next epoch: set it in on_step_end instead"
             )
         return control
 

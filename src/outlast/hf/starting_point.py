@@ -1,4 +1,4 @@
-"""A run's directory and starting point, which every process that joins or restarts later must share."""
+"""The run directory and initial checkpoint of a `Trainer.train` call, shared by all processes that join or restart."""
 
 import json
 import os

@@ -67,14 +67,16 @@ def _check_supported(trainer: Any) -> None:
         "auto_find_batch_size=True lets each group find a different batch size: set per_device_train_batch_size": (
             args.auto_find_batch_size
         ),
-        f"it has {args.n_gpu} GPUs, but each process uses one: start it with `{launch}`": (args.n_gpu > 1),
+        f"the trainer sees {args.n_gpu} GPUs, but each process must use one: start the script with `{launch}`": (
+            args.n_gpu > 1
+        ),
         "DeepSpeed isn't supported: use fsdp=True to shard the model": trainer.is_deepspeed_enabled,
     }
     data = trainer.train_dataset
     if data is not None and not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
         unsupported[
-            "its dataset can only be read in order, and any group may need any batch: expected one with a length; "
-            "load it without streaming=True, or keep it on disk with `datasets.Dataset.from_generator`"
+            "its dataset can only be read in order, but groups read batches by index: use a map-style dataset (load "
+            "it without streaming=True, or store it with `datasets.Dataset.from_generator`)"
         ] = True
     if reasons := [reason for reason, applies in unsupported.items() if applies]:
         raise ConfigError(f"survive({type(trainer).__name__}): {reasons[0]}")
@@ -117,7 +119,10 @@ class FaultTolerantMixin(TrainerOverrides):
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
         """Exit with an error, because a search needs a separate run for each trial."""
         raise exit_for_error(
-            ConfigError("hyperparameter_search starts a run for each trial: call it on a trainer without survive")
+            ConfigError(
+                "hyperparameter_search isn't supported, because each trial needs its own run: call it on a trainer "
+                "without survive()"
+            )
         )
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:

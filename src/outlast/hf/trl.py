@@ -24,8 +24,8 @@ def check_supported(trainer: Any) -> None:
         return
     if args.fsdp:
         raise ConfigError(
-            f"survive({kind}): with fsdp all ranks run the model together, but they generate completions of different "
-            "lengths: expected an unsharded model on each rank; a LoRA adapter helps it fit"
+            f"survive({kind}): fsdp isn't supported, because sharded ranks must run each forward pass together but "
+            "generate completions of different lengths; remove fsdp (a LoRA adapter helps the model fit)"
         )
     required = {"steps_per_generation": 1, "num_iterations": 1, "use_vllm": False}
     if wrong := [name for name, value in required.items() if getattr(args, name, value) != value]:

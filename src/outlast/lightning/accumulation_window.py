@@ -107,9 +107,9 @@ class Window:
         if self._is_watching and has_hook(trainer, "on_after_backward", "backward"):
             self._dependency = "on_after_backward or backward is overridden, and sees the accumulated gradient"
         self._shared = min(1, size) if (sharing.is_sequential and not span.leased) or self._dependency else size
-        """How many batches are microbatches of the run."""
+        """How many of the step's batches are divided among the groups. Every group computes the rest."""
         self._available = self._shared
-        """How many of those can still be computed."""
+        """How many of the batches that are divided among the groups can still be computed."""
         self._has_zero_grad_hook = has_hook(trainer, "on_before_zero_grad", "optimizer_zero_grad")
         watches_weights = self._is_watching and (context.has_batch_hooks or self._has_zero_grad_hook)
         self._watched = Weights(trainer.lightning_module) if watches_weights else None
@@ -413,9 +413,9 @@ class ReplicatedWindow(Window):
                         self._serve(unit, record=True)
                     if changed := weights.overwritten(signatures):
                         raise UserError(
-                            f"{changed[0]} changed while a batch was computed: expected that only the optimizer and "
-                            "hooks change the model, because other groups compute the other batches. Replace BatchNorm "
-                            "by GroupNorm or put it in eval mode; move other updates to on_train_batch_end"
+                            f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
+                            "change the model, because each group computes different batches. Replace BatchNorm with "
+                            "GroupNorm or put it in eval mode; move other updates to on_train_batch_end"
                         )
         self._staging.commit()
         if self._shared and not self._step.values[0]:
@@ -438,7 +438,7 @@ class ReplicatedWindow(Window):
         in_backward = effects.obstacle(backward, self._start)
         obstacle = effects.obstacle(forward, self._start) or in_backward
         if obstacle:
-            self._context.notify(f"{obstacle} can't be replayed from another group, so every group runs training_step")
+            self._context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
         step_fn = self._real_forward(i, closure._step_fn) if obstacle else lambda: self._replayed_forward(forward)
         backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
         with _functions_replaced(closure, step_fn, backward_fn):
@@ -482,8 +482,8 @@ class ReplicatedWindow(Window):
         if i and is_reproducible and not self.span.leased and _loss_repr(loss) != recorded["loss"]:
             raise UserError(
                 f"batch {self.span.indices[i]} has the loss {_loss_repr(loss)} after the preceding batches of its "
-                f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Expected independent "
-                "batches, or survive(trainer, sequential=True)"
+                f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "
+                "independent, or use survive(trainer, sequential=True)"
             )
 
 

@@ -33,9 +33,9 @@ Path = tuple[Any, ...]
 
 METRICS = (Metric, MetricCollection)
 MAX_DEPTH = 8
-"""Levels of collections and helper objects. Submodules don't count."""
+"""The deepest nesting of collections and helper objects that a snapshot inspects. Submodules don't count."""
 _SAMPLES = 16
-"""In a longer collection, only this many items are checked for changes inside them."""
+"""The number of items of a long collection that are checked for in-place changes."""
 _SMALL_ELEMENTS = 4096
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _FRAMEWORK_NAMES = frozenset(
@@ -67,7 +67,7 @@ class Kind(Enum):
     OBJECT = auto()
     STATEFUL = auto()
     OPAQUE = auto()
-    """Tracked only by identity."""
+    """A value whose replacement is detected, but whose contents are not inspected."""
 
 
 @dataclass(eq=False, slots=True)

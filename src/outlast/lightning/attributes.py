@@ -58,7 +58,7 @@ class UserAttributes(DeferredState):
 
     _outlast_label = "Attributes"
     compared = False
-    """Attributes may hold timings, or values that only the leader computes."""
+    """Not compared between groups: attributes may hold timings, or values that only the leader computes."""
 
     def __init__(self, trainer: Any, root: str, loader: "DataLoader[Any]", registered: Sequence[Any]) -> None:
         self._trainer, self._device = trainer, trainer.strategy.root_device
@@ -84,7 +84,7 @@ class UserAttributes(DeferredState):
         self._initial, self._latest_data = self.snapshot(), take_snapshot(self._data, self._data_scope)
         self._data_changes: dict[Path, Encoded] = {}
         self._epochs: dict[int, Encoded] = {}
-        """Epoch -> changes that put the scalars which its start hooks changed back to their previous values."""
+        """Epoch -> the changes that undo what the epoch's start hooks did to scalar attributes."""
         self._created_in: dict[Any, int] = {}
         """Path of a value that can't be encoded -> the epoch whose start hooks assigned it."""
         self._unrecoverable: dict[Path, bool] = {}
@@ -105,7 +105,7 @@ class UserAttributes(DeferredState):
         if lost := restore(snapshot, self.snapshot()):
             raise UserError(
                 f"{describe(lost[0])} is changed in place while a batch is computed, and is too large to be sent to "
-                "other groups: expected that on_train_batch_end changes it, which every group runs"
+                "other groups: change it in on_train_batch_end, which every group runs"
             )
         self._latest = snapshot
 
@@ -202,15 +202,15 @@ class UserAttributes(DeferredState):
         for name, affects_training in names.items():
             if affects_training and name not in allowed:
                 raise UserError(
-                    f"{name} was changed during training to a value that a checkpoint can't hold: expected tensors and "
-                    "plain values, or an assignment in on_train_epoch_start. To resume with its initial value: "
+                    f"{name} was changed during training to a value that a checkpoint can't hold: use tensors and "
+                    "plain values, assign it in on_train_epoch_start, or resume with its initial value: "
                     f"survive(trainer, allow_change=[{name!r}])"
                 )
         return [*names]
 
 
 def _affects_training(change: Change) -> bool:
-    """Guess whether a change that can't be checkpointed affects training: one of a list, a function or a layer."""
+    """Guess whether an attribute that can't be checkpointed affects training, as a list, function or layer does."""
     old = change.old.value if change.old else MISSING
     is_replaced = (
         change.new is not None and callable(change.new.value) and (callable(old) or isinstance(old, nn.Module))

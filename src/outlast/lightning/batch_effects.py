@@ -14,7 +14,7 @@ from outlast.lightning.hooks import shadowed
 from outlast.lightning.value_encoding import Encoded, UnsupportedValue, decode, encode, join
 
 MAX_BYTES = 2**24
-"""If a batch's effects are larger, computing it again in every group is taken to be cheaper than sending them."""
+"""The size limit of a batch's recorded side effects. Above it, every group recomputes the batch instead."""
 
 _BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
 _TORCH_REDUCTIONS: dict[str, Any] = {name: getattr(torch, name) for name in ("min", "max", "sum", "mean")}

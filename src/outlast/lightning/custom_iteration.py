@@ -37,8 +37,8 @@ def check_iteration(loader: "DataLoader[Any]") -> None:
         is_same = all(_epoch_hash(probe, type(loader)) == expected and snapshot.is_current() for _ in range(2))
     if not is_same:
         raise ConfigError(
-            f"{type(loader).__name__}.__iter__ changes the batches or the dataset, but groups read batches by index: "
-            "expected that collate_fn, on_after_batch_transfer or on_train_epoch_start makes the change"
+            f"{type(loader).__name__}.__iter__ changes the batches or the dataset, but groups read batches by index "
+            "and bypass it: move the change to collate_fn, on_after_batch_transfer or on_train_epoch_start"
         )
     logger.info(
         f"outlast: {type(loader).__name__}.__iter__ left the first batches unchanged and is bypassed; batches come "

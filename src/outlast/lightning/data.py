@@ -26,7 +26,10 @@ class TrainingData:
     def __init__(self, loop: Any, seed: int) -> None:
         self._trainer, self._seed, combined = loop.trainer, seed, loop._combined_loader
         if len(combined.flattened) != 1:
-            raise ConfigError(f"the module has {len(combined.flattened)} training loaders: expected one")
+            raise ConfigError(
+                f"the module has {len(combined.flattened)} training loaders: expected one; combine their datasets "
+                "into one DataLoader"
+            )
         self._structure, (loader,) = combined._spec, combined.flattened
         if not isinstance(loader, DataLoader) and hasattr(loader, "__getitem__") and hasattr(loader, "__len__"):
             loader = DataLoader(loader, batch_size=None, collate_fn=copy_batch)  # its items are batches

@@ -109,7 +109,8 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, A
         run_dir = root / name
         if (found := _program_differences(run_dir, program, options)) and _is_complete(run_dir, options["steps"]):
             raise ConfigError(
-                f"{run_dir} was trained with {describe_differences(found)}; use the same, or another default_root_dir"
+                f"{run_dir} was trained with {describe_differences(found)}; use the same settings and code, or "
+                "another default_root_dir"
             )
 
     def record_program() -> None:

@@ -25,7 +25,7 @@ class FitLoop:
     """The options passed to `survive`."""
     leader_role: LeaderRole
     session: Session | None = None
-    """None outside of `fit`, when the loops behave as Lightning's."""
+    """The session of the current `fit` call. None outside of `fit`, when the loops behave as Lightning's."""
     continues_epoch = False
     """Whether the loop is about to enter an epoch that has already begun."""
 
@@ -178,8 +178,8 @@ def _check_module(loop: Any, fetcher: Any) -> None:
     module = loop.trainer.lightning_module
     if not module.automatic_optimization:
         raise ConfigError(
-            f"{type(module).__name__} has automatic_optimization = False: expected that Lightning makes the updates; "
-            "write the loop with outlast.run instead"
+            f"{type(module).__name__} has automatic_optimization = False, which survive() doesn't support: set it to "
+            "True, or write the loop with outlast.run instead"
         )
     if isinstance(fetcher, import_module(f"{loop.root}.loops.fetchers")._DataLoaderIterDataFetcher):
         raise ConfigError(

@@ -24,13 +24,13 @@ class LoggedMetrics(DeferredState):
 
     _outlast_label = "Logged"
     compared = False
-    """Logged values may include timings."""
+    """Not compared between groups, because logged values may include timings."""
 
     def __init__(self, trainer: Any, root: str) -> None:
         self._trainer, self._results = trainer, trainer.fit_loop.epoch_loop._results
         self._types = import_module(f"{root}.trainer.connectors.logger_connector.result")
         self._sums: dict[str, Any] = {}
-        """Key -> total and batch size, from a checkpoint that doesn't have the options of `self.log`."""
+        """Metric name -> total and batch size, loaded from an older-format checkpoint."""
         super().__init__()
 
     def read(self) -> dict[str, Any]:

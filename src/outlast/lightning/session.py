@@ -152,7 +152,10 @@ class Session:
             raise StateReplaced
 
     def _is_extra(self) -> bool:
-        """Return whether Lightning must not count the open step. In older checkpoints, its count can be ahead."""
+        """Return whether a semi-synchronous step must not advance Lightning's step count.
+
+        That includes steps that Lightning has already counted, as it may have in older checkpoints.
+        """
         counted = self._trainer.global_step - self._first_step
         return self._is_semi_sync and self.step is not None and (self.step.is_extra or self.step <= counted)
 
@@ -254,7 +257,7 @@ class Session:
         return ReplicatedWindow(self._context, self.step, span, self._staging)
 
     def _stage_weights(self) -> None:
-        """Give `on_train_batch_start` copies of the weights it changed before, so that peers read committed values.
+        """Point the weights that `on_train_batch_start` modifies at copies, so that peers fetch committed values.
 
         Also start watching for changes to the other weights.
         """

@@ -76,7 +76,7 @@ class CallbackStates(DeferredState):
 
     _outlast_label = "Callbacks"
     compared = False
-    """Paths differ between groups."""
+    """Not compared between groups, because checkpoint paths differ."""
 
     def __init__(self, trainer: Any) -> None:
         self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ != "Callback.state_dict"]

@@ -81,7 +81,7 @@ def _check_supported(trainer: Any) -> None:
     """Raise a `ConfigError` for the first unsupported setting of a trainer."""
     callbacks = {type(callback).__name__ for callback in trainer.callbacks}
     unsupported = {
-        f"it has {trainer.world_size} processes: expected one per group; use devices=1 and `outlast launch --groups`": (
+        f"the trainer has {trainer.world_size} processes: expected one; use devices=1 and `outlast launch --groups`": (
             trainer.world_size > 1
         ),
         'precision="16-mixed" uses dynamic loss scaling, which isn\'t supported: expected "bf16-mixed" or "32-true"': (

@@ -1,4 +1,4 @@
-"""Assignment of work units to replica groups, as a pure function of what each group holds and how fast it is."""
+"""Assignment of microbatches to replica groups, as a pure function of each group's speed and finished work."""
 
 import heapq
 from collections.abc import Collection, Mapping, Sequence

@@ -7,21 +7,21 @@ from outlast.protocol.assignment import StepWork
 from outlast.protocol.effects import FetchResult
 
 MAX_REPLAY_RATIO = 4
-"""A group stops following its peers' rounds after this many times the size of their state: its link is too slow."""
+"""A rejoining group stops replaying updates once they total this many times the state's size: its link is too slow."""
 
 
 @dataclass
 class CatchUp:
-    """What a group has loaded so far in one heal.
+    """What a lagging group has loaded from its peers so far, during one recovery.
 
     Attributes:
-        step: The number of commits in its state.
-        window: Step -> lineage of the recent commits.
-        work: The work that follows the state.
-        has_copied: Whether it has loaded a peer's complete state.
-        replayed: The number of updates that it has applied.
-        took_s: The time for all of that.
-        bytes_by_donor: The bytes that it has received.
+        step: The number of commits that the group's state includes.
+        window: Step -> history hash (lineage), for the recent commits.
+        work: The microbatches that remain to be trained on after that state.
+        has_copied: Whether the group has loaded a peer's complete state.
+        replayed: The number of missed updates that the group has applied.
+        took_s: The total duration so far.
+        bytes_by_donor: Peer -> bytes received from it.
     """
 
     step: int
@@ -35,12 +35,12 @@ class CatchUp:
 
     @property
     def lineage(self) -> str:
-        """The lineage of the last commit."""
+        """The hash that identifies the history of committed steps loaded so far."""
         return self.window[self.step]
 
     @property
     def is_worth_following(self) -> bool:
-        """Whether to ask for a further update, which the peers may have committed during this heal."""
+        """Whether to ask for another update, which the peers may have committed while this group was recovering."""
         is_done = self.work is not None and self.work.done
         return (
             self.has_copied
@@ -54,7 +54,7 @@ class CatchUp:
         self.has_copied, self._state_bytes = True, self.bytes_by_donor.total()
 
     def add_update(self, result: FetchResult) -> None:
-        """Record that the next update was fetched."""
+        """Record that one more missed update was fetched from a peer."""
         self._add(self.step + 1, result)
         self.replayed += 1
 

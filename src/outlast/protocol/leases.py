@@ -1,9 +1,9 @@
-"""The lease table of semi-synchronous training: which units are committed, and which group trains on which next.
+"""Tracks which microbatches a semi-synchronous run has trained on, and which group trains on which next.
 
-The global sample order is divided into work units. Uncommitted units form a queue: first those that were leased and
-never committed, then those that were never leased. Each round leases the front of the queue, by position, to the
-participating groups. The commit removes the completed units, and the rest stay queued for the next round. Each unit is
-therefore committed exactly once regardless of failures, and no lease outlives its round.
+The global sample order is divided into work units (microbatches). Uncommitted units form a queue: first those that were
+assigned (leased) and never committed, then those that were never leased. Each round leases the front of the queue, by
+position, to the participating groups. The commit removes the completed units, and the rest stay queued for the next
+round. Each unit is therefore committed exactly once regardless of failures, and no lease outlives its round.
 """
 
 import itertools

@@ -35,9 +35,9 @@ HARDWARE_KEYS = {
     "torch",
 }  # fingerprint keys that may differ in semi-synchronous mode
 UNREGISTERED_STATE = (
-    "has a different loss or gradient here than on its peer. The likely cause is state that training changes but that "
-    "outlast doesn't know, such as a global variable, a counter or an iterator: keep it in run.state, or pass an "
-    "object with state_dict() and load_state_dict() to outlast.run"
+    "has a different loss or gradient here than on its peer. The likely cause is state that training changes but "
+    "that outlast doesn't track, such as a global variable, a counter or an iterator: keep it in run.state, or pass "
+    "an object with state_dict() and load_state_dict() to outlast.run"
 )
 HARDWARE_HINT = "test the hardware with `outlast check`"
 LOST_STATE_WAIT_QUORUMS = 90  # quorums for which fresh groups wait for a peer that holds the committed steps
@@ -213,6 +213,8 @@ def decide(
     compatible = _reference_members(members)
     if me.fingerprint != compatible[0].fingerprint:
         mismatch = describe_difference(me.fingerprint, compatible[0].fingerprint)
+        if mismatch.startswith("units is "):  # the stored key of what users pass as `microbatches`
+            mismatch = mismatch.replace("units", "microbatches", 1)
         return Leave(
             f"rejected by the run: {mismatch}{semi_sync_hint(me.fingerprint, compatible[0].fingerprint)}",
             retryable=False,
@@ -278,7 +280,7 @@ def decide(
 
     if excluded := _member_to_exclude(active, rules.min_groups):
         if me is excluded:
-            return Wait("the all-reduce keeps failing; the other groups retry without this one", excluded=True)
+            return Wait("the all-reduce keeps failing; the other groups retry without this group", excluded=True)
         active.remove(excluded)
 
     done = work.done if work else latest == rules.steps
@@ -347,7 +349,7 @@ def decide(
         leader=next((m.name for m in active if not m.untried), names[0]),
         reason=f"{len(active)} at step {latest}"
         + (f", {len(joiners)} healing" if joiners else "")
-        + (f", {sum(map(len, accepted.values()))} units kept" if accepted else ""),
+        + (f", {sum(map(len, accepted.values()))} microbatches kept" if accepted else ""),
         lanes=me.ranks if len({m.ranks for m in active}) == 1 else 1,
         unsharded=unsharded,
         checks=_rechecks(active, assignment, latest, rules, recheck_fraction),

@@ -1,7 +1,7 @@
-"""Detection of silent data corruption (SDC) by recomputing some work units on a second group.
+"""Detection of silent data corruption (SDC) by recomputing some microbatches on a second group.
 
-All groups compute bitwise identical gradients for a unit. A mismatch between two groups shows that one is faulty, and
-recomputing the unit on all groups shows which.
+All groups compute bitwise identical gradients for a microbatch. A mismatch between two groups shows that one is faulty,
+and recomputing the microbatch on all groups shows which.
 """
 
 from collections import Counter
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 
 MAX_RECOMPUTATIONS = 5
-"""A tie that remains after every member has computed a unit this many times is undecidable."""
+"""How often all groups recompute a microbatch with conflicting gradients before giving up on a majority."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ def plan_rechecks(
 
 
 GradientHashes = Mapping[int, Sequence[int]]
-"""Unit -> hashes of its gradient, one per computation."""
+"""Microbatch index -> hashes of its gradient, one per computation."""
 
 
 def heal_checks(

@@ -54,7 +54,7 @@ class Replica:
         self._recent_unit_us = deque[float](maxlen=20)
         self._has_committed = self._has_finished = self._quorum_failed = False
         self._had_peers = False
-        """Whether the last commit left a state that peers can verify."""
+        """Whether peers took part in the last commit, and so can verify this group's state."""
 
     def run(self) -> EffectGenerator:
         """Run the protocol until this group exits, yielding each I/O request (effect) and receiving its result.
@@ -191,7 +191,9 @@ class Replica:
             if not self._should_continue(status):
                 yield from self._leave()  # there is no time to wait for it
             if result.permanent and not self.at_end:
-                raise StorageError(f"{result.reason}; the lighthouse has been unreachable for too long")
+                raise StorageError(
+                    f"{result.reason}; the lighthouse has been unreachable for too long: check that it is running"
+                )
             return p.on_quorum_failure(result.reason)
         known = p.checkpoint
         next_action = p.on_quorum(result)
@@ -382,7 +384,7 @@ class Replica:
         return replace(next_action, request=p.request()) if isinstance(next_action, AwaitQuorum) else next_action
 
     def _copy_state(self, action: Heal, progress: CatchUp) -> EffectGenerator:
-        """Load the peers' state. Return the error, if any."""
+        """Fetch and load the peers' training state. Return an error message, or "" on success."""
         result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
         if isinstance(result, Failed):
             return result.reason
@@ -390,14 +392,14 @@ class Replica:
         return ""
 
     def _replay_steps(self, action: Heal, progress: CatchUp) -> EffectGenerator:
-        """Apply the synchronous updates up to the peers' step. Return the error, if any."""
+        """Fetch and apply the synchronous updates that this group missed. Return an error message, or ""."""
         while (step := progress.step) < action.step:
             result = yield effects.FetchUpdate(action.donors, step, progress.lineage)
             if isinstance(result, Failed):
                 return result.reason
             expected = _extend_lineage(progress.lineage, result.gradient_hash, update_hash=result.update_hash)
             if expected != result.window[step + 1]:
-                return "the missed update belongs to a different state than this group's"
+                return "the update fetched from a peer doesn't continue this group's history of committed steps"
             progress.add_update(result)
             applied: effects.UpdateApplied = yield effects.ApplyUpdate(progress.lineage)
             progress.took_s += applied.took_s
@@ -407,10 +409,10 @@ class Replica:
         return ""
 
     def _replay_rounds(self, action: Heal, progress: CatchUp) -> EffectGenerator:
-        """Apply the outer updates up to the peers' round, and then those that they have committed since.
+        """Fetch and apply the semi-synchronous updates that this group missed. Return an error message, or "".
 
-        A state that took several rounds to arrive is thus only one round old at the next quorum. Return the error, if
-        any; it is none that a later round is missing.
+        Updates that the peers commit meanwhile are applied too if available, so that a state that took several rounds
+        to arrive is only one round old at the next quorum.
         """
         while (is_required := progress.step < action.step) or (action.away and progress.is_worth_following):
             if not is_required and (yield effects.PollStatus()).stopping:

@@ -179,7 +179,9 @@ class StepStateMachine:
         self.failures += 1
         self.unresponsive = {process_group_id("", self.plan.active): unanswered} if self.plan and unanswered else {}
         if self.failures > MAX_FAILURES:
-            return Leave(f"{MAX_FAILURES} attempts in a row failed; last error: {reason}", retryable=True)
+            return Leave(
+                f"{MAX_FAILURES} attempts in a row failed to complete a step; last error: {reason}", retryable=True
+            )
         return self._await_quorum(reason, cancel=True, pause_s=min(0.02 * (2 ** (self.failures - 1) - 1), 1.0))
 
     def on_quorum(self, quorum: effects.QuorumResult) -> Action:
@@ -192,7 +194,7 @@ class StepStateMachine:
                 continue  # not an outlast group; the lighthouse admits any client
         me = next((m for m in members if m.name == self.rules.name), None)
         if me is None or me.nonce != self.nonce:
-            return self.on_failure("the quorum answers a different request")
+            return self.on_failure("the lighthouse's reply belongs to a different request")
         if peer_version := conflicting_protocol_version(me, len(members), quorum.participants):
             problem = (
                 f"outlast's protocol is {PROTOCOL_VERSION} here and {peer_version} there: use one version on all groups"
@@ -209,7 +211,9 @@ class StepStateMachine:
                 self.exclusions += 1
                 if self.exclusions > MAX_EXCLUSIONS:
                     return Leave(
-                        f"this group was excluded {MAX_EXCLUSIONS} times in a row after failures", retryable=True
+                        f"the other groups excluded this group {MAX_EXCLUSIONS} times in a row after failed "
+                        "all-reduces; check its network connection to them",
+                        retryable=True,
                     )
                 return self._await_quorum(
                     reason, cancel=True, pause_s=EXCLUSION_S * 4 ** (self.exclusions - 1), away=True
@@ -301,7 +305,7 @@ class StepStateMachine:
         """Return the action after this group has computed its microbatches: an all-reduce, or a new quorum request."""
         if not self.plan or not self.plan.exchange:  # a member was healing or checkpointing, and may be done by now
             pause_s = 0.0 if self.plan and self.plan.checkpoint else 0.01
-            return self._await_quorum("a member was busy", cancel=False, pause_s=pause_s)
+            return self._await_quorum("a peer was healing or writing a checkpoint", cancel=False, pause_s=pause_s)
         return effects.AllReduce(self.seal + self._recheck_checksum(), self.plan.active)
 
     @property
@@ -390,7 +394,10 @@ class StepStateMachine:
         """Return the action after a failure to fetch a peer's state: retry, or exit after `MAX_HEALS` failures."""
         self.heals += 1
         if self.heals >= MAX_HEALS:
-            return Leave(f"{MAX_HEALS} heals failed; last error: {reason}", retryable=True)
+            return Leave(
+                f"{MAX_HEALS} heals failed (attempts to load the training state from a peer); last error: {reason}",
+                retryable=True,
+            )
         return self._await_quorum(reason, cancel=True, pause_s=0.1)
 
 

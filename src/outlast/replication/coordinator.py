@@ -341,9 +341,9 @@ class ReplicatedCoordinator:
         if seconds > limit_s and not (self.lighthouse.client.remembers or self._warned_of_long_round):
             self._warned_of_long_round = True
             self.engine.log(
-                f"warning: a round took {seconds:.0f} s, but torchft's lighthouse waits only {limit_s:g} s, "
-                "so rejoining peers may continue without this one and its round is lost; use `outlast lighthouse`, "
-                "raise fault_tolerance.join_timeout_ms, or set sync_seconds"
+                f"warning: a semi-synchronous round took {seconds:.0f} s, but torchft's lighthouse waits only "
+                f"{limit_s:g} s, so rejoining peers may continue without this group, which then loses the round; use "
+                "`outlast lighthouse`, raise fault_tolerance.join_timeout_ms, or set fault_tolerance.sync_seconds"
             )
 
     # Effects ---------------------------------------------------------------------------------------
@@ -552,7 +552,7 @@ class ReplicatedCoordinator:
 
     def _warm_up(self, step: int) -> None:
         """Compute a first microbatch, which may be slow, before any peer depends on this group."""
-        reason = "the first microbatch is slow here (data, compilation); other groups continue without this one"
+        reason = "the first microbatch is slow here (data, compilation); other groups continue without this group"
         notice = threading.Timer(self.timeouts.join, self.quorums.log_waiting, [reason])
         notice.start()
         try:

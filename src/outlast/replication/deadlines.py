@@ -9,7 +9,7 @@ from outlast.lighthouse import hang_limits
 from outlast.lighthouse.heartbeat import Heartbeat
 
 MIN_SAMPLES = 3
-"""Until this many microbatches of a kind have been timed, the generous limit of a first microbatch applies."""
+"""The number of timed microbatches needed to derive a timeout. Until then, a first microbatch's long limit applies."""
 
 
 def set_hang_limits(engine: Engine, member: str, heartbeat: Heartbeat, timeouts: Timeouts) -> None:

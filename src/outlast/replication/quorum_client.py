@@ -25,7 +25,7 @@ from outlast.protocol.effects import Failed, Participant, QuorumResult
 from outlast.utils.sockets import wait_for_listener
 
 OPTIONAL_BEATS = 4
-"""Heartbeat timeouts after which a quorum request is abandoned if the group can finish without it."""
+"""The number of heartbeat timeouts after which a group that can finish without a quorum abandons its request."""
 
 
 class LighthouseConnection:
@@ -78,7 +78,7 @@ class LighthouseConnection:
         q = self.client.quorum(member, self._timeouts.busy_member + 10 * self._timeouts.heartbeat, should_cancel)
         previous, self._last_quorum = self._last_quorum, (int(q.quorum_id), [m.replica_id for m in q.participants])
         if self._last_quorum[0] <= previous[0] and self._last_quorum[1] != previous[1]:  # its ids restarted from 0
-            raise LighthouseError("it has restarted, and may not have heard from every group yet")
+            raise LighthouseError("the lighthouse has restarted, and may not have heard from every group yet")
         members = [
             Participant(m.replica_id, m.step, m.address, m.store_address, _parse(m.data)) for m in q.participants
         ]
@@ -190,7 +190,10 @@ class QuorumClient:
             reason = f"is waiting: {missing}"
         except UnknownCallError:  # torchft's lighthouse
             if self._heartbeat.beats > beats_at_start:
-                reason = "hears this group, but is waiting for more (its --min_replicas) or for one that fell silent"
+                reason = (
+                    "hears this group, but is waiting for more groups (see its --min_replicas) or for one that "
+                    "stopped responding"
+                )
         except LighthouseError:
             pass
         self.log_waiting(f"the lighthouse at {self._lighthouse.address} {reason}")

@@ -13,9 +13,9 @@ class QuorumWarnings:
 
     def __init__(self, name: str, log: Callable[[str], None]) -> None:
         self.committed_step = 0
-        """The highest step that the run directory's events showed when this incarnation began."""
+        """The highest committed step in the run directory's events when this process started."""
         self.lighthouse_step = 0
-        """The highest step that the lighthouse had seen by then, of this run or an earlier one with the same token."""
+        """The highest step that the lighthouse had seen when this process started, possibly from an earlier run."""
         self._name, self._log = name, log
         self._warned_of_duplicate = False
 
@@ -36,6 +36,7 @@ class QuorumWarnings:
         elif not step and self.lighthouse_step > 1 and active[0] == self._name:
             self._log(
                 f"warning: starting from step 1, although groups that have left reached step {self.lighthouse_step} "
-                "at this lighthouse. If that was this run, stop this group and use their run directory or store"
+                "at this lighthouse. To continue their run, stop this group and restart it with their run directory "
+                "or checkpoint store"
             )
         self.committed_step = self.lighthouse_step = 0

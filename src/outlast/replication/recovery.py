@@ -32,7 +32,7 @@ from outlast.semisync.replay import pack_update, unpack_update
 from outlast.semisync.strategy import RoundTotals, SemiSync
 
 USER_PROGRAM_COPY_S = 1.0
-"""How long a user program waits for the copy of its state, since the top of its loop body may edit tensors in place."""
+"""How long a custom loop waits while its state is copied for peers, as its next step may edit tensors in place."""
 
 
 class Recovery:
@@ -213,8 +213,8 @@ class Recovery:
             engine.coordinator.load_metadata(metadata)
             if sync.outer.hash() != metadata["result"]:
                 raise StorageError(
-                    f"round {sync.round}: the replayed outer update gives other weights here than on the peer: "
-                    "expected identical ones; if this recurs after the restart, test the hardware with `outlast check`"
+                    f"round {sync.round}: replaying a missed update gave this group different weights than its peer; "
+                    "if this recurs after the restart, test the hardware with `outlast check`"
                 )
         return self._result(fetched, began_at)
 

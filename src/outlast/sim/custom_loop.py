@@ -1,4 +1,4 @@
-"""A simulated replica with a custom loop, whose update joins the lineage and may depend on unregistered state."""
+"""A simulated replica group with a custom loop, whose updates may depend on state that outlast doesn't track."""
 
 from dataclasses import replace
 

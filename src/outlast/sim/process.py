@@ -63,7 +63,7 @@ class SimProcess:
         self.address = f"{uid}"
         self.snapshot: Snapshot | None = None
         self.updates: list[CachedUpdate] = []
-        """The updates since that snapshot."""
+        """The updates cached since the snapshot that this process serves to peers."""
         self.cached_from: int | None = None
         """The first step whose update peers can fetch."""
         self.body = self.run()

@@ -37,7 +37,7 @@ class SimReplica(ReplicaIO):
     custom_loop = False
     """Whether a custom loop applies the updates."""
     corrupt = False
-    """See `Snapshot.corrupt`."""
+    """Whether a bit has flipped in the state without the commit history's hash showing it yet."""
     draw = staticmethod(draw)
     """Draws a scenario for this kind of replica."""
 
@@ -201,7 +201,7 @@ class SimReplica(ReplicaIO):
         if not w.unlucky(w.scenario.unit_p):
             w.event_counts["unit"] += 1
             return None
-        w.log(self, f"exception inside unit {unit}")
+        w.log(self, f"exception inside microbatch {unit}")
         self.add_half(unit)
         self.on_unit_error()
         if w.rng.random() < 0.5:
@@ -231,7 +231,11 @@ class SimReplica(ReplicaIO):
         counters = add_counters(gathered)
         units = w.scenario.units + self.protocol.rules.validation_units_after(self.step)
         if counters.counts != tuple(int(unit < units) for unit in range(len(counters.counts))):
-            w.fail("units", f"{self.name}: the sums of {len(gathered)} members hold the units {counters.counts} times")
+            w.fail(
+                "units",
+                f"{self.name}: the all-reduce of {len(gathered)} groups counted the microbatches {counters.counts} "
+                "times: expected once each",
+            )
         total, bits, skipped = 0, mix(*counters.flags), any(counters.flags)
         if not skipped:
             parts = yield from self.collect(self.sums.partial_sum(), w.times.exchange)

@@ -139,7 +139,7 @@ class SemiSyncReplica(SimReplica):
             return self.retry(reports)
         if len({s.bits for s in reports}) > 1:
             w.event_counts["other means"] += 1
-            return self.retry(Failed("the groups have different means"))
+            return self.retry(Failed("the groups computed different averages"))
         self.deltas, self.bits, self.done = deltas, bits, [s.done for s in reports]
         if (seal := sum(s.seal for s in reports)) != effect.seal * len(effect.active):
             w.fail("attempts", f"{self.name}: members of different attempts joined one all-reduce")

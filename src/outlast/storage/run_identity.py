@@ -89,6 +89,11 @@ def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str
     return out
 
 
+def display_name(key: str) -> str:
+    """Return the name that messages use for a fingerprint key: `units` is what users pass as `microbatches`."""
+    return "microbatches" if key == "units" else key
+
+
 def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
     """Format the differences between two run fingerprints to complete the sentence "The run was trained with"."""
     parts: list[str] = []
@@ -96,7 +101,7 @@ def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
         if key.startswith("Given."):
             key = key.removeprefix("Given.").removesuffix(", hashed")
         elif key not in (INITIAL_STATE, FROZEN) and not (str(old).startswith("#") and str(new).startswith("#")):
-            parts.append(f"{key} = {_format_value(old)}, this run has {_format_value(new)}")
+            parts.append(f"{display_name(key)} = {_format_value(old)}, this run has {_format_value(new)}")
             continue
         is_initial_state = key == INITIAL_STATE
         name = "the initial frozen parameters" if key == FROZEN else key

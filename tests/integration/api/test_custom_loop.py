@@ -122,7 +122,7 @@ def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
     assert code == EXIT_OK, out
     done, audit = checkpoint_files.done_marker(tmp_path / "run"), outlast("audit", tmp_path / "run")
     assert done and done["step"] == 60
-    assert audit.returncode == EXIT_OK and re.search(r"outer weights equal +yes", audit.stdout), audit.stdout
+    assert audit.returncode == EXIT_OK and re.search(r"shared weights equal +yes", audit.stdout), audit.stdout
 
 
 @pytest.mark.parametrize(

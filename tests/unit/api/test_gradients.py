@@ -99,7 +99,7 @@ def test_unannounced_backward_passes_of_unequal_weight_are_rejected(tmp_path: Pa
             (loss := loss_of(model, n)).backward()
             unit.count(loss, n)
 
-    assert "unit.expect(5)" in rejection(capsys, lambda: one_step(tmp_path, model, compute))
+    assert "microbatch.expect(5)" in rejection(capsys, lambda: one_step(tmp_path, model, compute))
 
 
 def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):

@@ -147,7 +147,7 @@ VIOLATIONS: dict[str, tuple[Callable[[list[Event]], Any], str, str]] = {
     ),
     "different number of microbatches": (
         lambda e: change(e, "start", {"units": 5}, life="life4"),
-        "g2:life4 ran with units = 5, but g0:life1 ran with 6",
+        "g2:life4 ran with microbatches = 5, but g0:life1 ran with 6",
         "",
     ),
     "commit without a loss": (

@@ -78,7 +78,7 @@ class SnapshotCache:
 
     @property
     def has_lagging_peers(self) -> bool:
-        """Whether a group may still ask for the updates that follow a snapshot."""
+        """Whether a lagging peer may still request the updates committed after its snapshot."""
         return bool(self._behind)
 
     def has(self, name: str) -> bool:
@@ -142,12 +142,12 @@ class SnapshotCache:
             self._copying = self._copying if self._copying.is_alive() else None
 
     def stage(self, tensors: Mapping[str, Tensor], **metadata: Any) -> None:
-        """Copy the input of an update before it is applied, if a peer may need to replay it."""
+        """Copy an update's gradient before it is applied, if a lagging peer may need to replay it."""
         if self._behind or self._keeps_last:
             self._staged = pack("", tensors, metadata)
 
     def add_update(self, step: int, lineage: str, metadata: Mapping[str, Any], unsharded: bool = False) -> None:
-        """Cache the update that followed the commit (step, lineage). If nothing was staged, it was skipped."""
+        """Cache the update that follows a commit, for lagging peers. If nothing was staged, it was skipped."""
         if not self._behind and not self._keeps_last:
             return
         update, self._staged = self._staged or pack("", {}, {}), None
@@ -170,7 +170,7 @@ class SnapshotCache:
         self._drop(keep_updates=int(self._keeps_last))
 
     def clear(self) -> None:
-        """Drop everything, because this rank is about to load a state that these updates didn't lead to."""
+        """Drop all cached snapshots and updates, because this rank is about to load a different state."""
         self._drop(keep_updates=0)
 
     def _drop(self, keep_updates: int) -> None:
@@ -188,5 +188,5 @@ class SnapshotCache:
 
 
 def _group(member: str) -> str:
-    """Return a member's group, because a later incarnation can stand in for this one."""
+    """Return the group id in a member's name (`g0` for `g0:3fa2`), which stays the same across restarts."""
     return member.partition(":")[0]
