@@ -81,7 +81,7 @@ def test_killed_group_rejoins_when_its_command_is_repeated(tmp_path: Path, ranks
     os.kill(victim, signal.SIGKILL)
     assert g1.end() == 1, "without MAX_RESTARTS, torchrun doesn't restart the group"
     assert "[rank0]:" in g0.output() and "[rank0]:" not in g1.output()
-    missing = "g1 (127.0.0.1) has been away for" if ranks == 1 else "is waiting for more (its --min_replicas)"
+    missing = "g1 (127.0.0.1) has been away for" if ranks == 1 else "is waiting for more groups (see its --min_replicas"
     eventually(
         lambda: missing in g0.output(), "the survivor logs that it is waiting; only our lighthouse names the group"
     )

@@ -59,4 +59,4 @@ def test_the_batches_of_a_killed_group_are_trained_on(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_groups_that_cannot_share_a_step_evenly_are_rejected(tmp_path: Path) -> None:
-    assert "expected a multiple of 3" in launch(tmp_path, groups=3, code=EXIT_REFUSED)
+    assert "to a multiple of 3" in launch(tmp_path, groups=3, code=EXIT_REFUSED)

@@ -122,12 +122,12 @@ VIOLATIONS: dict[str, tuple[Callable[[list[Event]], Any], str, str]] = {
     ),
     "missing commit": (
         lambda e: remove(e, "commit", step=2, group=1),
-        "g1:life2 computed microbatch 2 of step 3 with 1 steps committed",
+        "g1:life2 computed microbatch 2 of step 3, but its last committed step was 1",
         "steps",
     ),
     "heal to the wrong step": (
         lambda e: change(e, "heal", {"step": 3}),
-        "g2:life4 computed microbatch 4 of step 5 with 3 steps committed",
+        "g2:life4 computed microbatch 4 of step 5, but its last committed step was 3",
         "steps",
     ),
     "step never committed": (
