@@ -1,17 +1,15 @@
 """Compare the loss of semi-synchronous training with that of data parallelism on the same samples.
 
     python bench/semisync.py --results semisync.jsonl            # takes an hour on one core; rerun it to resume
-    python bench/semisync.py --results semisync.jsonl --only "2 groups" "2 groups, int8"
+    python bench/semisync.py --results semisync.jsonl --only "10 rounds, 2 groups, automatic"
+    python bench/semisync.py --results small.jsonl --small       # codecs, fragments and absent groups
 
-All groups run in one process, with the real trainer, lease table and codecs but no network. A model of 102,000
-parameters trains on the source of Python's standard library. As in the DiLoCo paper, all runs start from the same
-pretrained weights: outer momentum needs many rounds to stabilize, and it hurts in the first few, when a new model
-learns fastest. Each run trains on as many samples as its baseline, for at least 20 rounds, and is scored by the final
-validation loss of the outer weights.
+All groups run in one process, with the real trainer, lease table and codecs but no network. A model of 984,000
+parameters trains from scratch on the source of Python's standard library. Each run trains on as many samples as its
+baseline, and is scored by the final validation loss of the outer weights. The inner learning rate was tuned for data
+parallelism, and the automatic outer setting was chosen, on a seed that isn't among those reported.
 
-Tuning uses a separate seed. All runs use the best of three inner learning rates for data parallelism. The outer
-learning rate is the best of four for each number of groups and each H. Runs with codecs, fragments or dropped groups
-use their baseline's rate.
+With --small, a model of 102,000 parameters continues from pretrained weights, with a fixed outer learning rate.
 
 Each finished run is appended to --results and is not repeated. Prints a table and one JSON line.
 """
@@ -26,7 +24,8 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, redirect_stdout
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
+from itertools import product
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -35,35 +34,45 @@ from torch import Tensor
 
 from outlast.config import Config, load_config
 from outlast.events import EventLog, read_events
+from outlast.optim import muon
+from outlast.semisync.outer_schedule import automatic_schedule
 from outlast.testing.semisync import InProcessGroups
 from outlast.trainer import Trainer
 
 SETTINGS = {
-    "model.dim": 56,
     "model.n_layers": 2,
-    "model.n_heads": 2,
-    "model.n_kv_heads": 2,
-    "model.ffn_dim": 144,
-    "training.seq_len": 64,
     "training.global_batch_size": 8,
     "training.accumulation": "float",
     "training.threads": 1,
-    "lr_scheduler.warmup_steps": 30,
-    "lr_scheduler.min_lr_factor": 0.0,
     "validation.enable": "true",
-    "validation.samples": 256,
     "validation.interval": 1_000_000,
     "checkpoint.enable": "false",
     "metrics.enable_tensorboard": "false",
     "metrics.digest_every": 0,
 }
-"""Overrides of the demo's settings."""
+"""Overrides of the demo's settings, for both models."""
+LARGE = {
+    "model.dim": 192,
+    "model.n_heads": 6,
+    "model.n_kv_heads": 6,
+    "model.ffn_dim": 512,
+    "training.seq_len": 32,
+    "optimizer.lr": 8e-4,
+    "lr_scheduler.warmup_steps": 20,
+    "validation.samples": 512,
+}
+SMALL = {
+    "model.dim": 56,
+    "model.n_heads": 2,
+    "model.n_kv_heads": 2,
+    "model.ffn_dim": 144,
+    "training.seq_len": 64,
+    "optimizer.lr": 5e-3,
+    "lr_scheduler.warmup_steps": 30,
+    "lr_scheduler.min_lr_factor": 0.0,
+    "validation.samples": 256,
+}
 SEEDS = (0, 1, 2)
-TUNING_SEED = 100
-INNER_RATES = (2.5e-3, 5e-3, 1e-2)
-OUTER_RATES = (0.1, 0.2, 0.4, 0.7)
-STEPS = {10: 300, 30: 600, 100: 2000}
-"""The number of global batches to train on, by H. Each gives at least 20 rounds."""
 
 
 @dataclass(frozen=True)
@@ -71,57 +80,64 @@ class Arm:
     """One configuration of the experiment.
 
     Attributes:
+        steps: The number of global batches to train on.
         groups: The number of groups, or 0 for data parallelism with the plain trainer.
-        h: Inner steps between synchronizations. Also selects the length of the run from `STEPS`.
-        settings: Additional `fault_tolerance` settings.
-        drop: Whether a random half of the groups misses each round and heals afterwards.
+        h: Inner steps between synchronizations.
+        settings: Additional settings.
         against: The name of the baseline arm.
         limit: The maximum expected ratio of this arm's loss to the baseline's.
-        tuned: Whether to tune the outer learning rate instead of using the baseline's.
+        drop: Whether a random half of the groups misses each round and heals afterwards.
     """
 
+    steps: int
     groups: int = 0
-    h: int = 10
+    h: int = 0
     settings: Mapping[str, Any] = field(default_factory=dict)
-    drop: bool = False
     against: str = ""
     limit: float | None = None
-    tuned: bool = True
+    drop: bool = False
 
 
-def _streaming(h: int, delay: int, against: str) -> Arm:
-    overlap = {"fragment_sync_delay": delay, "fragment_update_alpha": 0.5} if delay else {}
-    return Arm(2, h, {"num_fragments": 2, **overlap}, against=against, limit=1.01, tuned=False)
+def large_arms() -> dict[str, Arm]:
+    """Return the arms that compare outer optimizers, by name, most informative first."""
+    lengths = {"10 rounds": (300, 30), "100 rounds": (500, 5)}
+    methods = {
+        "automatic": {},
+        "LocalSGD": {"fault_tolerance.semi_sync_method": "local_sgd"},
+        "lr 0.7": {"outer_optimizer.lr": 0.7},
+    }
+    arms = {f"{length}, data parallel": Arm(steps) for length, (steps, _) in lengths.items()}
+    for (method, settings), (length, (steps, h)), groups in product(methods.items(), lengths.items(), (2, 4)):
+        limit = 1.02 if method == "automatic" else None
+        arms[f"{length}, {groups} groups, {method}"] = Arm(
+            steps, groups, h, settings, f"{length}, data parallel", limit
+        )
+    inner, baseline = {"optimizer.name": "Muon"}, "10 rounds, data parallel, Muon"
+    return arms | {baseline: Arm(300, settings=inner), "10 rounds, 2 groups, Muon": Arm(300, 2, 30, inner, baseline)}
 
 
-def _codec(name: str, limit: float | None = None) -> Arm:
-    return Arm(2, settings={"codec": name}, against="2 groups", limit=limit, tuned=False)
+def small_arms() -> dict[str, Arm]:
+    """Return the arms that measure the cost of codecs, fragments and absent groups, by name."""
 
+    def arm(groups: int, against: str, limit: float | None = None, drop: bool = False, **options: Any) -> Arm:
+        settings = {f"fault_tolerance.{name}": value for name, value in options.items()}
+        return Arm(300, groups, 10, settings | {"outer_optimizer.lr": 0.1}, against, limit, drop)
 
-ARMS = {
-    "data parallel": Arm(),
-    "2 groups": Arm(2, against="data parallel"),
-    "2 groups, int8": _codec("int8", 1.005),
-    "2 groups, 2 fragments, τ 1": _streaming(10, 1, "2 groups"),
-    "2 groups, half dropped": Arm(2, drop=True, against="2 groups", limit=1.02, tuned=False),
-    "2 groups, int4": _codec("int4"),
-    "1 group": Arm(1, against="data parallel"),
-    "4 groups": Arm(4, against="data parallel"),
-    "4 groups, half dropped": Arm(4, drop=True, against="4 groups", limit=1.02, tuned=False),
-    "2 groups, 2 fragments, τ 0": _streaming(10, 0, "2 groups"),
-    "2 groups, e3m0": _codec("e3m0"),
-    "2 groups, bf16": _codec("bf16"),
-    "data parallel, 600 steps": Arm(h=30),
-    "2 groups, H 30": Arm(2, 30, against="data parallel, 600 steps"),
-    "2 groups, H 30, 2 fragments, τ 5": _streaming(30, 5, "2 groups, H 30"),
-    "data parallel, 2000 steps": Arm(h=100),
-    "2 groups, H 100": Arm(2, 100, against="data parallel, 2000 steps"),
-}
-"""The arms by name, most informative first. H is 10 unless the name states otherwise."""
+    overlap = {"fragment_sync_delay": 1, "fragment_update_alpha": 0.5}
+    return {
+        "data parallel": Arm(300),
+        "2 groups": arm(2, "data parallel"),
+        "4 groups": arm(4, "data parallel"),
+        **{f"2 groups, {codec}": arm(2, "2 groups", 1.005, codec=codec) for codec in ("bf16", "int8", "int4", "e3m0")},
+        "2 groups, 2 fragments, τ 0": arm(2, "2 groups", 1.01, num_fragments=2),
+        "2 groups, 2 fragments, τ 1": arm(2, "2 groups", 1.01, num_fragments=2, **overlap),
+        "2 groups, half dropped": arm(2, "2 groups", 1.02, drop=True),
+        "4 groups, half dropped": arm(4, "4 groups", 1.02, drop=True),
+    }
 
 
 class PretrainedTrainer(Trainer):
-    """A trainer that starts from pretrained weights."""
+    """A trainer that starts from pretrained weights, if there are any."""
 
     pretrained: ClassVar[dict[str, Tensor]] = {}
 
@@ -132,12 +148,12 @@ class PretrainedTrainer(Trainer):
 
 
 def load_pretrained(path: Path) -> dict[str, Tensor]:
-    """Return the pretrained weights that all runs start from, cached at `path`."""
+    """Return the pretrained weights that all runs of the small model start from, cached at `path`."""
     if not path.exists():
         settings = {"training.steps": 600, "training.local_batch_size": 8, "training.seed": 1000}
-        settings |= {"lr_scheduler.decay_type": "constant", "optimizer.lr": INNER_RATES[-1]}
+        settings |= {"lr_scheduler.decay_type": "constant", "optimizer.lr": 1e-2}
         with tempfile.TemporaryDirectory(prefix="outlast_semisync_") as directory:
-            torch.save(train_plain(make_config(settings, Path(directory))).model.state_dict(), path)
+            torch.save(train_plain(make_config(SMALL | settings, Path(directory))).model.state_dict(), path)
     return torch.load(path)
 
 
@@ -147,15 +163,18 @@ def make_config(settings: dict[str, Any], run_dir: Path) -> Config:
     return load_config(Path(__file__).parents[1] / "src" / "outlast" / "demo.toml", args)
 
 
-def train(arm: Arm, seed: int, inner: float, outer: float | None, run_dir: Path) -> float:
-    """Train one arm, and return its final validation loss in nats per token."""
-    settings = {"training.steps": STEPS[arm.h], "training.seed": seed, "optimizer.lr": inner}
+def arm_settings(arm: Arm, model: dict[str, Any], seed: int) -> dict[str, Any]:
+    """Return the settings of one run."""
+    settings = model | {"training.steps": arm.steps, "training.seed": seed}
     settings["training.local_batch_size"] = 8 // max(1, arm.groups)
     if arm.groups:
         settings |= {"fault_tolerance.enable": "true", "fault_tolerance.group_size": arm.groups}
         settings |= {"fault_tolerance.semi_sync_method": "diloco", "fault_tolerance.sync_steps": arm.h}
-        settings |= {f"fault_tolerance.{name}": value for name, value in arm.settings.items()}
-        settings["outer_optimizer.lr"] = outer
+    return settings | dict(arm.settings)
+
+
+def train(arm: Arm, settings: dict[str, Any], run_dir: Path) -> float:
+    """Train one arm, and return its final validation loss in nats per token."""
     config = make_config(settings, run_dir)
     trainers = train_groups(config, arm.drop) if arm.groups else [train_plain(config)]
     trainers[0].evaluator.validate()
@@ -184,55 +203,42 @@ def train_groups(config: Config, drop: bool) -> Sequence[Trainer]:
     return groups.trainers
 
 
+def orthogonalize_in_float32(matrix: Tensor) -> Tensor:
+    """Run Muon's Newton-Schulz iteration in float32, because bfloat16 is 20 times slower on CPUs that emulate it."""
+    is_tall = matrix.shape[0] > matrix.shape[1]
+    x = (matrix.T if is_tall else matrix).float() / matrix.norm().clamp(min=1e-7)
+    for _ in range(5):
+        gram = x @ x.T
+        x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
+    return x.T if is_tall else x
+
+
 def quiet() -> AbstractContextManager[Any]:
     """Return a context manager that suppresses the trainers' console output."""
     return redirect_stdout(io.StringIO())
 
 
-class Results:
-    """A cache of finished runs in a JSON Lines file.
-
-    Args:
-        path: The results file.
-        outer_rates: The candidate outer learning rates.
-    """
-
-    def __init__(self, path: Path, outer_rates: Sequence[float]) -> None:
-        self.path, self.outer_rates = path, outer_rates
-
-    def loss(self, name: str, seed: int, inner: float, outer: float | None) -> float:
-        """Return a run's loss, training first if it isn't cached."""
-        key = {"arm": name, "seed": seed, "inner_lr": inner, "outer_lr": outer}
-        for line in self.path.read_text().splitlines() if self.path.exists() else ():
-            if key.items() <= (result := json.loads(line)).items():
-                return result["loss"]
-        started = time.monotonic()
-        with tempfile.TemporaryDirectory(prefix="outlast_semisync_") as directory, quiet():
-            loss = train(ARMS[name], seed, inner, outer, Path(directory))
-        line = json.dumps(key | {"loss": loss, "seconds": round(time.monotonic() - started, 1)}, ensure_ascii=False)
-        with self.path.open("a") as f:
-            f.write(line + "\n")
-        print(line, file=sys.stderr, flush=True)
-        return loss
-
-    def inner_rate(self) -> float:
-        """Return the best learning rate for data parallelism."""
-        return min(INNER_RATES, key=lambda rate: self.loss("data parallel", TUNING_SEED, rate, None))
-
-    def evaluate(self, name: str) -> dict[str, Any]:
-        """Return an arm's best outer learning rate, and its loss for each seed at that rate."""
-        arm, inner, outer = ARMS[name], self.inner_rate(), None
-        if arm.groups:
-            tuned = name if arm.tuned else arm.against
-            outer = self.outer_rates[0]
-            if len(self.outer_rates) > 1:
-                outer = min(self.outer_rates, key=lambda rate: self.loss(tuned, TUNING_SEED, inner, rate))
-        return {"outer_lr": outer, "losses": [self.loss(name, seed, inner, outer) for seed in SEEDS]}
+def cached_loss(path: Path, arm: Arm, settings: dict[str, Any]) -> float:
+    """Return a run's loss from a JSON Lines file. If it isn't there, train first and append the result."""
+    key = {"settings": settings, "drop": arm.drop}
+    if settings.get("fault_tolerance.semi_sync_method") == "diloco" and "outer_optimizer.lr" not in settings:
+        key["automatic"] = asdict(automatic_schedule(arm.steps // arm.h, arm.groups))
+    for line in path.read_text().splitlines() if path.exists() else ():
+        if key.items() <= (result := json.loads(line)).items():
+            return result["loss"]
+    started = time.process_time()
+    with tempfile.TemporaryDirectory(prefix="outlast_semisync_") as directory, quiet():
+        loss = train(arm, settings, Path(directory))
+    line = json.dumps(key | {"loss": loss, "cpu_seconds": round(time.process_time() - started, 1)})
+    with path.open("a") as f:
+        f.write(line + "\n")
+    print(line, file=sys.stderr, flush=True)
+    return loss
 
 
-def compare(arm: Arm, result: dict[str, Any], reference: dict[str, Any]) -> dict[str, Any]:
+def compare(arm: Arm, losses: Sequence[float], baseline: Sequence[float]) -> dict[str, Any]:
     """Return the mean and range of the per-seed ratios of an arm's loss to its baseline's."""
-    ratios = [a / b for a, b in zip(result["losses"], reference["losses"], strict=True)]
+    ratios = [a / b for a, b in zip(losses, baseline, strict=True)]
     mean = statistics.fmean(ratios)
     out = {"against": arm.against, "ratio": round(mean, 4), "range": [round(r, 4) for r in (min(ratios), max(ratios))]}
     return out | ({"limit": arm.limit, "holds": mean <= arm.limit} if arm.limit else {})
@@ -246,29 +252,38 @@ def format_row(name: str, result: dict[str, Any]) -> str:
         ratio = f"{result['ratio']:.4f} [{low:.4f}, {high:.4f}] × {result['against']}"
     expected = f"≤ {result['limit']}: {'yes' if result['holds'] else 'no'}" if "limit" in result else ""
     spread = f"{statistics.fmean(losses):.4f} [{min(losses):.4f}, {max(losses):.4f}]"
-    return f"| {name} | {result['outer_lr'] or ''} | {spread} | {ratio} | {expected} |"
+    return f"| {name} | {spread} | {ratio} | {expected} |"
 
 
 def main() -> None:
     """Train the runs that aren't cached, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--results", type=Path, default=Path("semisync.jsonl"), help="results file to resume from")
-    parser.add_argument("--only", nargs="+", choices=ARMS, default=list(ARMS), metavar="ARM", help=", ".join(ARMS))
-    text = "candidate outer learning rates; give one to skip tuning"
-    parser.add_argument("--outer-rates", nargs="+", type=float, default=OUTER_RATES, help=text)
+    parser.add_argument("--small", action="store_true", help="compare codecs, fragments and absent groups")
+    parser.add_argument("--only", nargs="+", metavar="ARM", help="names of the arms to run")
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     options = parser.parse_args()
+    model, arms = (SMALL, small_arms()) if options.small else (LARGE, large_arms())
+    if unknown := [name for name in options.only or () if name not in arms]:
+        parser.error(f"unknown arm {unknown[0]!r}: expected one of {list(arms)}")
     torch.set_num_threads(1)
-    with quiet():
-        PretrainedTrainer.pretrained = load_pretrained(options.results.with_suffix(".pt"))
-    results = Results(options.results, options.outer_rates)
+    muon.orthogonalize = orthogonalize_in_float32
+    if options.small:
+        with quiet():
+            PretrainedTrainer.pretrained = load_pretrained(options.results.with_suffix(".pt"))
+
+    def losses(arm: Arm) -> list[float]:
+        return [cached_loss(options.results, arm, arm_settings(arm, model, seed)) for seed in options.seeds]
+
     table: dict[str, dict[str, Any]] = {}
-    for name in options.only:
-        table[name] = results.evaluate(name)
-        if reference := ARMS[name].against:
-            table[name] |= compare(ARMS[name], table[name], results.evaluate(reference))
-    print("| | outer rate | loss | ratio | expected |\n|---|---|---|---|---|")
+    for name in options.only or arms:
+        arm = arms[name]
+        table[name] = {"losses": losses(arm)}
+        if arm.against:
+            table[name] |= compare(arm, losses(arm), losses(arms[arm.against]))
+    print("| | loss | ratio | expected |\n|---|---|---|---|")
     print(*(format_row(name, result) for name, result in table.items()), sep="\n")
-    print(json.dumps({"inner_lr": results.inner_rate(), "seeds": SEEDS, "arms": table}, ensure_ascii=False))
+    print(json.dumps({"seeds": options.seeds, "arms": table}, ensure_ascii=False))
 
 
 if __name__ == "__main__":

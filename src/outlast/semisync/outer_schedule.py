@@ -3,8 +3,8 @@
 import math
 from dataclasses import dataclass
 
-SHORT_ROUNDS, MEASURED_ROUNDS, LONG_ROUNDS = 10, 100, 3000
-"""Run lengths, in rounds per fragment: the two that were benchmarked, and that of the published runs."""
+MEASURED_ROUNDS, LONG_ROUNDS = 100, 3000
+"""Run lengths, in rounds per fragment: the longest that was benchmarked, and the order of the published runs."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +45,9 @@ FORMER_DEFAULT = OuterSchedule(lr=0.7, momentum=0.9)
 def automatic_schedule(rounds: int, groups: int) -> OuterSchedule:
     """Choose the outer optimizer's setting for a run.
 
+    Up to `MEASURED_ROUNDS`, the rate is 1 and the momentum only makes up for averaging. From there to `LONG_ROUNDS`,
+    the setting moves to the published one.
+
     Args:
         rounds: How often each fragment is synchronized.
         groups: The expected number of replica groups.
@@ -54,7 +57,7 @@ def automatic_schedule(rounds: int, groups: int) -> OuterSchedule:
     published_lr = 0.4 if groups == 1 else 0.6 if groups < 8 else 0.8  # arXiv 2503.09799, with momentum 0.9
     length = _log_fraction(rounds, MEASURED_ROUNDS, LONG_ROUNDS)
     lr, memory = published_lr**length, short_gain ** (1 - length) * 10**length
-    momentum, warmup_rounds = round(1 - 1 / memory, 2), max(2, rounds // 20)
+    momentum, warmup_rounds = round(1 - 1 / memory, 2), max(2, min(rounds, MEASURED_ROUNDS) // 5)
     if not momentum or rounds <= 2 * warmup_rounds:
         return OuterSchedule(1.0, 0.0)
     return OuterSchedule(round(lr, 2), momentum, warmup_rounds)
