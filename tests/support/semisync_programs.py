@@ -132,7 +132,7 @@ RATES = schedule()
 def custom_loop():
     model = Bigram()
     optimizer, scheduler = optimization(model)
-    options = {"steps": STEPS, "microbatches": MICROBATCHES, "resume": FAULT == "reopen"}
+    options = {"steps": STEPS, "microbatches": MICROBATCHES, "resume": FAULT == "reopen", "check_data": False}
     with outlast.run("run", model, probe.watch(optimizer), scheduler, **options) as run:
         for step in run:
             for unit in step:

@@ -47,6 +47,7 @@ class CustomLoopState:
         evaluation_losses: The results of the evaluations that followed the last step.
         replayed_losses: The same results from a peer, which the evaluations of a replayed step return in order.
         is_ending: The script has called `run.end()`.
+        last_rates: The number of a semi-synchronous run's last step -> its learning rates, once it has begun.
         origin: JSON about how the run began. It is checkpointed and healed, but not compared between groups.
         end_salt: Part of the seed after the run, so that the next model of an ensemble starts from other weights.
         keep_initial: Given a checkpoint's metadata, returns whether to copy the initial state before loading it, for
@@ -66,6 +67,7 @@ class CustomLoopState:
         self.evaluation_losses: list[float] = []
         self.replayed_losses: list[float] = []
         self.is_ending = False
+        self.last_rates: dict[str, list[float]] = {}
         self.origin: dict[str, Any] = {}
         initial = self._fingerprint.get(INITIAL_STATE)
         self.end_salt = [xxhash.xxh3_64_intdigest(initial.encode()) >> 11] if initial else []
@@ -166,6 +168,7 @@ class CustomLoopState:
             "evaluated": [loss if math.isfinite(loss) else None for loss in self.evaluation_losses],
             "losses": [],
             "ranges": self.gradients.state_dict(),
+            **({"last_rates": self.last_rates} if self.last_rates else {}),
         }
 
     def replay_metadata(self) -> dict[str, Any]:
@@ -176,6 +179,7 @@ class CustomLoopState:
             self._captured = self.objects.capture()
         self.origin, self.end_salt = metadata.get("origin", {}), metadata.get("end_salt", [])
         self.loss = math.nan if metadata["loss"] is None else metadata["loss"]
+        self.last_rates = metadata.get("last_rates", {})
         self.gradients.load_state_dict(metadata.get("ranges", {}))
         self.is_ending = metadata["ends"] and not (_is_checkpoint(metadata) and self._reopen(metadata))
         if self.is_ending:

@@ -22,18 +22,17 @@ class ScheduleHold:
 
     def __init__(self, objects: StatefulObjects) -> None:
         self._objects = objects
-        self._last_rates: list[float] = []
-
-    def note_last_step(self) -> None:
-        """Record the learning rates of the run's last step, for use in any extra steps after the schedule has ended."""
-        self._last_rates = self._rates()
 
     @contextmanager
-    def holding(self) -> Iterator[None]:
-        """Context manager for an optimizer step that must not advance the schedulers or change the learning rates."""
-        objects, rates = self._objects, self._rates()
+    def holding(self, step_rates: Sequence[float] = ()) -> Iterator[None]:
+        """Context manager for an extra step, which leaves the schedulers and learning rates as they were.
+
+        Args:
+            step_rates: The learning rates to use in the step, as from `rates`. Default: the current ones.
+        """
+        objects, rates = self._objects, self.rates()
         custom = [(o, copy.deepcopy(o.state_dict())) for o in objects.others if self._is_custom_scheduler(o)]
-        self._set_rates(self._last_rates)
+        self._set_rates(step_rates)
         with _steps_ignored(objects.schedulers()):
             yield
         for scheduler, state in custom:
@@ -50,7 +49,8 @@ class ScheduleHold:
         groups = (group for optimizer in self._objects.optimizers for group in optimizer.param_groups)
         return [group for group in groups if group.get("lr") is not None]
 
-    def _rates(self) -> list[float]:
+    def rates(self) -> list[float]:
+        """Return the current learning rate of each parameter group."""
         return [float(group["lr"]) for group in self._groups()]
 
     def _set_rates(self, rates: Sequence[float]) -> None:

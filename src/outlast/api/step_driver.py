@@ -5,7 +5,7 @@ import math
 import struct
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Literal
 
 import torch
@@ -80,9 +80,7 @@ class StepDriver:
         step._loop, step.units = self._loop, units
         self._unapplied.assign(self._loop.objects)
         self.seed(step, TOP)
-        if step == self._engine.total_steps and not step.is_extra:
-            self._hold.note_last_step()
-        with self._hold.holding() if step.is_extra else nullcontext():
+        with self._scheduling(step):
             yield step
         if not step.settled:
             raise UserError(
@@ -91,6 +89,15 @@ class StepDriver:
             )
         self._forgotten.check(self._unapplied.stepped)
         self._unapplied.collect(self._loop.objects, bool(step.skipped))
+
+    def _scheduling(self, step: Step) -> AbstractContextManager[Any]:
+        """Return the context manager for a step's body. Extra steps after the last step reuse its learning rates."""
+        state, engine = self._loop.state, self._engine
+        if step.is_extra:
+            return self._hold.holding(state.last_rates.get(str(step), ()))
+        if step == engine.total_steps and not engine.sync.is_synchronous:
+            state.last_rates = {str(step): self._hold.rates()}
+        return nullcontext()
 
     def begin_microbatches(self) -> None:
         """Prepare for a step's microbatch loop: check the script's changes to the model, and set up the accumulator.

@@ -28,6 +28,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.parallelize import local
 from outlast.storage import checkpoint_files, rollback
 from outlast.storage.run_config import refresh_config
+from outlast.storage.run_identity import display_name
 from outlast.utils.atomic_fs import has_unfinished_write, staging_dir, writer_progress
 from outlast.utils.stop_token import StopToken
 
@@ -162,7 +163,10 @@ class CheckpointManager:
         self.log(f"resumed from step {step}, {saved.path}{other}")
         if changed:
             self.events.emit("change", step=step, changes=changed)
-            self.log("changed settings: " + ", ".join(f"{k} from {a!r} to {b!r}" for k, (a, b) in changed.items()))
+            self.log(
+                "changed settings: "
+                + ", ".join(f"{display_name(k)} from {a!r} to {b!r}" for k, (a, b) in changed.items())
+            )
         return saved
 
     def check_disk_space(self, state: Mapping[str, Tensor]) -> None:

@@ -40,8 +40,9 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         if not isinstance(cast(Any, trainer).strategy, StrategyMixin):
             _install(trainer)
         seed = int(os.environ.get("PL_GLOBAL_SEED", 0))
+        options = with_current_names(options)
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
-        cast(Any, trainer).fit_loop.options = {"seed": seed, "check": "buffers", **with_current_names(options), **fixed}
+        cast(Any, trainer).fit_loop.options = {"seed": seed, "check": "buffers", **options, **fixed}
     except UserError as e:
         raise exit_for_error(e) from None
     return trainer

@@ -1,4 +1,4 @@
-"""Serialization of a microbatch's side values (`unit.values`): a JSON header, then raw tensor bytes. No pickle."""
+"""Serialization of side values (`microbatch.values`): a JSON header, then raw tensor bytes. No pickle."""
 
 import json
 import math
@@ -23,16 +23,16 @@ def encode(values: Mapping[str, Any]) -> bytes:
         return b""
     tensors: dict[str, Tensor] = {}
     try:
-        plain = flatten(dict(values), "unit.values", tensors)
+        plain = flatten(dict(values), "microbatch.values", tensors)
     except UserError as e:
-        raise UserError(f"unit.values can't be sent to other groups: {e}") from None
+        raise UserError(f"microbatch.values can't be sent to other groups: {e}") from None
     tensors = {name: t.to_dense().resolve_conj().resolve_neg() for name, t in tensors.items()}
     layout = [[name, str(t.dtype).removeprefix("torch."), list(t.shape)] for name, t in tensors.items()]
     return b"".join([json.dumps([plain, layout]).encode(), b"\n", *map(tensor_bytes, tensors.values())])
 
 
 def decode(encoded: bytes) -> dict[str, Any]:
-    """Deserialize a microbatch's `unit.values` from the bytes that `encode` produced. Tensors are on the CPU."""
+    """Deserialize a microbatch's `microbatch.values` from the bytes that `encode` produced. Tensors are on the CPU."""
     if not encoded:
         return {}
     start = encoded.index(b"\n") + 1

@@ -129,7 +129,7 @@ class SemiSync:
             round_size: The number of microbatches that all groups were assigned. Default: as many for each.
         """
         engine, clock, delay = self._engine, self._clock, self._engine.config.fault_tolerance.fragment_sync_delay
-        self._began_at = time.monotonic()
+        self._began_at, self._is_ending = time.monotonic(), self._ranks.any(self._is_ending)
         self.leased |= zip(indices, self.work.units(indices), strict=True)
         if not indices and not self._is_new:  # a spare follows the run; a joiner mustn't delay its first exchange
             yield from self._idle_steps(self.work.step)
@@ -155,7 +155,7 @@ class SemiSync:
     def _idle_steps(self, reached: int) -> Iterator[StepPlan]:
         """Yield idle steps until a user's loop has counted `reached` steps, unless the run is ending early."""
         for plan in self._clock.idle_steps(reached) if self._clock else ():
-            if self._is_ending or self.work.last_step:
+            if self.work.last_step or self._ranks.any(self._is_ending):
                 return
             yield plan
 

@@ -87,7 +87,8 @@ class ScriptChanges:
         for prefix, name in counters.keys[:1]:
             self._warn(
                 f"warning: {prefix}.{name} changes with every forward pass, so its value differs between replica "
-                "groups; if training depends on it, derive it from unit.number or collect it through unit.values"
+                "groups; if training depends on it, derive it from microbatch.number or collect it through "
+                "microbatch.values"
             )
 
     @contextmanager

@@ -18,7 +18,14 @@ from typing import Any
 from outlast import rollback_log
 from outlast.config import Checkpoint, is_fixed
 from outlast.errors import ConfigError, DataError, UserError
-from outlast.storage.run_identity import NUMERICS_KEY, Metadata, describe_differences, differences, numerics_version
+from outlast.storage.run_identity import (
+    NUMERICS_KEY,
+    Metadata,
+    describe_differences,
+    differences,
+    display_name,
+    numerics_version,
+)
 from outlast.utils.atomic_fs import install_dir, refresh, remove, staging_dir, sweep, sync, unique_suffix, write_atomic
 
 FORMAT = 2
@@ -295,7 +302,7 @@ def check_changes(
         if not flags:
             remedy, change = (
                 location_setting or "run directory",
-                f"outlast.run(…, allow_change={[*allowed, *rejected]!r})",
+                f"outlast.run(…, allow_change={[*dict.fromkeys(map(display_name, [*allowed, *rejected]))]!r})",
             )
         if not flags or not any(map(is_fixed, rejected)):
             remedy += f"; to resume with the change: {change}"

@@ -48,12 +48,13 @@ def rates(name: str, extra_steps: list[int]) -> list[set[float]]:
         optimizer.step()
         scheduler.step()
 
+    last_rates = []
     for index, count in enumerate(extra_steps):
         for _ in range(count):
-            with hold.holding():
+            with hold.holding(last_rates):
                 body(index)
         if index == STEPS - 1:
-            hold.note_last_step()
+            last_rates = hold.rates()
         if index < STEPS:
             body(index)
     return seen
