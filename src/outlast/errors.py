@@ -77,7 +77,10 @@ def os_error_message(error: OSError) -> str:
 
 
 def error_line(message: str) -> str:
-    """Return an error message with the prefix `outlast: `. A prefix such as `outlast.run: ` moves to the end."""
+    """Return an error message with the prefix `outlast: `.
+
+    `outlast.run: no optimizer` becomes `outlast: no optimizer (in outlast.run)`.
+    """
     if match := re.match(r"(outlast[ .]\w+): ", message):
         message = f"{message[match.end() :]} (in {match[1]})"
     return f"outlast: {message}"

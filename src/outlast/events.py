@@ -265,6 +265,6 @@ def from_ranges(text: str, limit: int | None = None, max_count: int | None = Non
         if hi < lo or (limit is not None and hi >= limit):
             raise ValueError(f"not a range below {limit}: {part[:40]!r}")
         if max_count is not None and len(out) + hi - lo >= max_count:
-            raise ValueError(f"more than {max_count} numbers: {part[:40]!r}")
+            raise ValueError(f"the range {part[:40]!r} is too long: expected at most {max_count} microbatches in all")
         out.update(range(lo, hi + 1))
     return out

@@ -27,7 +27,7 @@ from outlast.parallel.parallelize import local
 from outlast.state.export_restore import export_state, restore_flags, restore_state
 from outlast.state.migration import migrate, read_outer
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
-from outlast.state.uncompared_objects import export_uncompared, load_uncompared
+from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
 from outlast.storage.run_identity import INITIAL_STATE
 
 MAX_VALUES = 50

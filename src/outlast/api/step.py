@@ -64,8 +64,8 @@ class Unit:
         """
         if self._scaling.was_unscaled:
             raise UserError(
-                "microbatch.scale was read after an earlier backward ran without it: use it for all microbatches or "
-                "none, or call microbatch.count(loss, n, scale=1.0) after each backward on the unscaled loss"
+                "this microbatch's loss is multiplied by microbatch.scale, but an earlier one's wasn't: expected the "
+                "same for all; to mix them, call microbatch.count(loss, n, scale=1.0) after an unscaled backward"
             )
         self._scaling.was_read = self._is_scaled = True
         self._convert(1.0)

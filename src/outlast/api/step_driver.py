@@ -40,11 +40,11 @@ class StepDriver:
     """Runs each step of a custom loop: yields its microbatches to the script, then assigns the mean gradient.
 
     Args:
-        loop: The run's workload.
-        user_values: `run.state`.
-        unapplied: The gradients that earlier steps have left.
-        changes: Tracks what a custom loop changes besides its objects' state. None for an integration.
-        check: As `outlast.run` takes it. It applies to the first microbatch of this process.
+        loop: Gives access to the engine, the model and its gradients.
+        user_values: The script's `run.state` dictionary, which a repeated microbatch must not change.
+        unapplied: Carries over gradients that a script accumulates across steps before it calls `optimizer.step`.
+        changes: Tracks attributes, layers and hooks that the script changes. None for transformers and Lightning.
+        check: Whether to verify that this process's first microbatch is reproducible; see `outlast.run`.
     """
 
     def __init__(
@@ -211,7 +211,10 @@ class StepDriver:
         self._enter_update(step)
 
     def begin_idle_update(self, step: Step) -> None:
-        """Prepare the update of a semi-synchronous step without microbatches. It repeats the last loss and values."""
+        """Let the script's optimizer and scheduler calls run without gradients, in a step that other groups trained.
+
+        This happens only in semi-synchronous training. `step.loss` and `step.values` repeat the last known ones.
+        """
         if self._changes:
             self._changes.after_microbatches()
         self._last_values = step.values = self._last_values or self._no_values()

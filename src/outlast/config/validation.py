@@ -185,7 +185,7 @@ def check_lora(lora: LoRA, m: Model) -> None:
         ConfigError: Describes the first violated rule.
     """
     if lora.rank < 0:
-        raise ConfigError(f"lora.rank = {lora.rank}: expected more than 0, or 0 for no adapter")
+        raise ConfigError(f"lora.rank = {lora.rank}: expected a positive rank, or 0 for no adapter")
     if not lora.rank:
         for f in dataclasses.fields(lora):
             if getattr(lora, f.name) != f.default:

@@ -42,7 +42,11 @@ class Recording:
             self.add_encoded(name, None)
 
     def add_encoded(self, name: str, event: Encoded | None) -> None:
-        """Record a serialized side effect. If it is None or too large, record `name` as preventing replay."""
+        """Record one side effect of a batch, such as a `self.log` call, for other groups to repeat.
+
+        If it couldn't be serialized (`event` is None) or is too large, every group has to run the batch itself, and
+        `name` describes the effect in the notice.
+        """
         if event is None or sum(t.nbytes for t in event.tensors) > MAX_BYTES:
             self.obstacle = self.obstacle or name
         else:

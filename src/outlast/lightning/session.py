@@ -29,10 +29,10 @@ from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, batch_signature
-from outlast.lightning.experiment import choose_run_dir, fingerprint_entries
 from outlast.lightning.hooks import Phase, has_hook, inherits, reseed, shadowed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.logged_metrics import LoggedMetrics
+from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.log import logger

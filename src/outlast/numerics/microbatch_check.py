@@ -76,6 +76,5 @@ def check_repeated(number: int, first: tuple[float, int, int], second: tuple[flo
         raise UserError(
             f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
             f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
-            "look "
-            "for a data iterator, a private RNG or a nondeterministic kernel in the microbatch loop"
+            "look for a data iterator, a private RNG or a nondeterministic kernel in the microbatch loop"
         )

@@ -37,7 +37,7 @@ from outlast.protocol.replica import Replica
 from outlast.protocol.state_machine import ROOT_LINEAGE, StepStateMachine
 from outlast.replication.all_reduce import PeerCollectives
 from outlast.replication.deadlines import set_hang_limits
-from outlast.replication.peer_rules import make_rules
+from outlast.replication.join_declaration import make_rules
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
 from outlast.replication.recovery import Recovery

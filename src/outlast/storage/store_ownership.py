@@ -92,5 +92,6 @@ class StoreClaim:
             return None
         except (ValueError, KeyError, TypeError):  # may be half written, so the caller retries
             raise OSError(
-                f"{self._remote.address}/{CLAIM} is not a valid ownership file; delete it if this error persists"
+                f"{self._remote.address}/{CLAIM}, which records the run that writes to this store, is damaged; "
+                "if this error persists and no other run uses the store, delete that file"
             ) from None

@@ -76,7 +76,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
             break
         except UnknownCallError:
             raise ConfigError(
-                f"the lighthouse at {url} does not assign group numbers: expected `outlast lighthouse` of this version"
+                f"the lighthouse at {url} does not assign group numbers: run `outlast lighthouse` of this version"
             ) from None
         except LighthouseError as e:
             if time.monotonic() > deadline:
