@@ -6,22 +6,34 @@ these files. `docs/events.md` lists the event kinds and their fields.
 Imports no torch.
 """
 
+import heapq
 import json
-import mmap
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, Literal
+from typing import IO, Any, Literal
 
 from outlast.errors import StorageError, UnsavedError
 from outlast.log import STDERR, logger
 from outlast.rollback_log import last_rollback_time
+from outlast.utils import bounded_json
 
 VERSION = 1
 HASH_BITS = 48
 """Width of a sample's hash in events, chosen so that the sum of 32,768 hashes fits in 63 bits."""
+MAX_EVENT_BYTES = 8 << 20
+"""The maximum length of an event's line. Readers skip longer lines without holding them in memory."""
+MAX_EVENT_DEPTH = 64
+"""The maximum nesting of arrays and objects in an event."""
+MAX_TIME = 1e11
+"""Exclusive upper bound on an event's Unix time, in the year 5138."""
+_FIRST_BLOCK_BYTES = 1 << 12
+_BLOCK_BYTES = 1 << 16
+
+OnDamaged = Callable[[Path, str], object]
+"""Called for each skipped line with its file, and a text that completes a sentence starting with "the event"."""
 
 
 class EventLog:
@@ -114,10 +126,20 @@ class EventTail:
     Args:
         run_dir: The run directory.
         past: Whether to read existing files too. If False, follow only the processes that start from now on.
+        on_damaged: Called for each line that is skipped.
+        check: Called with each event. If it raises ValueError, the event is skipped as damaged.
     """
 
-    def __init__(self, run_dir: str | Path, *, past: bool = True) -> None:
+    def __init__(
+        self,
+        run_dir: str | Path,
+        *,
+        past: bool = True,
+        on_damaged: OnDamaged | None = None,
+        check: Callable[[dict[str, Any]], object] | None = None,
+    ) -> None:
         self.folder = Path(run_dir) / "events"
+        self._on_damaged, self._check = on_damaged, check
         self._offsets: dict[str, int] = {}
         self._finished = set[str]() if past else self._files()
         """Files that are no longer written. A long run has thousands, so they are not opened again."""
@@ -128,24 +150,74 @@ class EventTail:
 
     def read(self) -> list[dict[str, Any]]:
         """Return the complete events appended since the last call, sorted by time."""
-        out: list[dict[str, Any]] = []
-        for name in sorted(self._files() - self._finished):
-            offset = self._offsets.get(name, 0)
-            with (self.folder / name).open("rb") as f:
-                f.seek(offset)
-                data = f.read()
-            end = data.rfind(b"\n") + 1  # leave an incomplete last line for the next call
-            self._offsets[name] = offset + end
-            out += parse_events(data[:end].splitlines())
-        return sorted(out, key=lambda e: e["t"])
+        return sorted((event for file in self._new_events() for event in file), key=lambda e: e["t"])
+
+    def stream(self) -> Iterator[dict[str, Any]]:
+        """Yield the complete events appended since the last call, holding only one block per file in memory.
+
+        The files are merged by time, and each file's events keep their order. Exhaust the result before the next call.
+        """
+        return heapq.merge(*self._new_events(), key=lambda e: e["t"])
+
+    def _new_events(self) -> list[Iterator[dict[str, Any]]]:
+        return [self._events_of(self.folder / name) for name in sorted(self._files() - self._finished)]
+
+    def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
+        for lines, offset in iter_line_blocks(path, self._offsets.get(path.name, 0)):
+            self._offsets[path.name] = offset
+            yield from _parse_lines(path, lines, self._on_damaged, self._check)
 
     def mark_finished(self, source: str) -> None:
         """Stop reading a source whose process has exited and whose events have all been read."""
         self._finished.add(f"{source}.jsonl")
 
 
+def iter_events(path: str | Path, on_damaged: OnDamaged | None = None) -> Iterator[dict[str, Any]]:
+    """Yield the events of one file in file order, in constant memory.
+
+    No file descriptor is held between events, so thousands of files can be merged.
+
+    Args:
+        path: An event file.
+        on_damaged: Called for each line that is skipped. The unfinished last line of a killed process doesn't count.
+    """
+    path = Path(path)
+    for lines, _ in iter_line_blocks(path):
+        yield from _parse_lines(path, lines, on_damaged)
+
+
+def iter_line_blocks(path: Path, offset: int = 0) -> Iterator[tuple[list[bytes], int]]:
+    """Yield the complete lines that a file has now, from `offset` on, in blocks.
+
+    A line longer than `MAX_EVENT_BYTES` is truncated, but remains too long for `parse_event`.
+
+    Yields:
+        At least one line, without line endings, and the offset from which to continue.
+    """
+    size = path.stat().st_size
+    block_bytes = _FIRST_BLOCK_BYTES  # a merge holds the first block of every file at once
+    while offset < size:
+        with path.open("rb") as f:
+            f.seek(offset)
+            lines, offset = _read_lines(f, block_bytes)
+        if not lines:
+            return
+        yield lines, offset
+        block_bytes = _BLOCK_BYTES
+
+
+def _read_lines(f: IO[bytes], num_bytes: int) -> tuple[list[bytes], int]:
+    """Read the complete lines that start in the next `num_bytes` bytes. Return them and the offset of their end."""
+    *lines, rest = (f.read(num_bytes - 1) + f.readline(MAX_EVENT_BYTES + 1)).split(b"\n")
+    if len(rest) <= MAX_EVENT_BYTES:
+        return lines, f.tell() - len(rest)
+    while (skipped := f.readline(_BLOCK_BYTES)) and not skipped.endswith(b"\n"):
+        pass
+    return [*lines, rest], f.tell()
+
+
 def read_events(run_dir: str | Path) -> list[dict[str, Any]]:
-    """Return all events of a run, sorted by time."""
+    """Return all events of a run, sorted by time. For a long run, use `iter_events` or `EventTail.stream`."""
     return EventTail(run_dir).read()
 
 
@@ -173,7 +245,7 @@ def is_progress_lost(run_dir: str | Path, checkpointing: bool) -> bool:
         run_dir: The run directory.
         checkpointing: Whether checkpointing is enabled.
     """
-    return not checkpointing or any(_contains(path, b'"kind":"checkpoint"') for path in _current_files(run_dir))
+    return not checkpointing or any(first_event(path, "checkpoint") for path in _current_files(run_dir))
 
 
 def _current_files(run_dir: str | Path) -> Iterator[Path]:
@@ -184,43 +256,81 @@ def _current_files(run_dir: str | Path) -> Iterator[Path]:
             yield path
 
 
-def _contains(path: Path, text: bytes) -> bool:
-    with path.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as contents:
-        return contents.find(text) >= 0
-
-
 def first_event(path: Path, kind: str) -> dict[str, Any] | None:
     """Return the first event of a kind in one process's file, if there is one."""
+    return next(_of_kind(kind, (line for lines, _ in iter_line_blocks(path) for line in lines)), None)
+
+
+def _of_kind(kind: str, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
+    """Yield the events of one kind, without parsing the other lines."""
     marker = f'"kind":"{kind}"'.encode()
-    with path.open("rb") as f:
-        return next((e for e in parse_events(line for line in f if marker in line) if e["kind"] == kind), None)
+    return (event for event in parse_events(line for line in lines if marker in line) if event["kind"] == kind)
 
 
 def _start_time(path: Path) -> float:
     """Return the Unix time of a file's first event, or 0."""
-    with path.open("rb") as f:
-        return next((float(event["t"]) for event in parse_events([f.readline()])), 0.0)
+    return next((float(event["t"]) for event in iter_events(path)), 0.0)
 
 
 def _last_commit(path: Path, count: str) -> int:
     """Return the last step or round that one process committed, or 0."""
-    with path.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as text:
-        offset = len(text)
-        while (offset := text.rfind(b'"kind":"commit"', 0, offset)) >= 0:
-            line = text[text.rfind(b"\n", 0, offset) + 1 : text.find(b"\n", offset) + 1]
-            for event in parse_events([line]):
-                return event.get(count, event["step"])
-    return 0
+    numbers = (event.get(count, event.get("step")) for event in _of_kind("commit", _reversed_lines(path)))
+    return next((number for number in numbers if type(number) is int and 0 <= number < 2**63), 0)
+
+
+def _reversed_lines(path: Path) -> Iterator[bytes]:
+    """Yield a file's complete lines, last first. Lines longer than `MAX_EVENT_BYTES` are yielded as b""."""
+    with path.open("rb") as f:
+        end, tail = f.seek(0, os.SEEK_END), None  # the end of the current line; None if that line is to be dropped
+        while end:
+            begin = max(end - _BLOCK_BYTES, 0)
+            f.seek(begin)
+            *earlier, last = f.read(end - begin).split(b"\n")
+            end, tail = begin, None if tail is None or len(tail) > MAX_EVENT_BYTES else last + tail
+            if earlier:
+                yield from (tail or b"", *reversed(earlier[1:]))
+                tail = earlier[0]
+        yield tail or b""
+
+
+def parse_event(line: bytes) -> dict[str, Any]:
+    """Parse one line of an event file. Only the fields that all kinds have are checked.
+
+    Raises:
+        ValueError: The line is not an event. The message completes a sentence that starts with "the event".
+    """
+    try:
+        event = bounded_json.loads(line, max_bytes=MAX_EVENT_BYTES, max_depth=MAX_EVENT_DEPTH)
+    except ValueError as e:
+        raise ValueError(f"can't be parsed: {e}") from None
+    if type(event) is not dict or "v" not in event or type(event.get("kind")) is not str:
+        raise ValueError("is not a JSON object with the fields 'v' and 'kind'")
+    t = event.get("t")
+    if not ((type(t) is float or type(t) is int) and 0 <= t < MAX_TIME):
+        raise ValueError("has no Unix time in the field 't'")
+    return event
 
 
 def parse_events(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
     """Yield the events in these lines, skipping lines that are not valid events."""
+    return _parse_lines(Path(), lines, None)
+
+
+def _parse_lines(
+    path: Path,
+    lines: Iterable[bytes],
+    on_damaged: OnDamaged | None,
+    check: Callable[[dict[str, Any]], object] | None = None,
+) -> Iterator[dict[str, Any]]:
     for line in lines:
         try:
-            event = json.loads(line)
-        except ValueError:
-            continue  # a process died in the middle of a line
-        if isinstance(event, dict) and isinstance(event.get("t"), int | float) and {"kind", "v"} <= event.keys():
+            event = parse_event(line)
+            if check:
+                check(event)
+        except ValueError as e:
+            if on_damaged and line.strip():
+                on_damaged(path, str(e))
+        else:
             yield event
 
 
@@ -257,14 +367,25 @@ def from_ranges(text: str, limit: int | None = None, max_count: int | None = Non
         ValueError: A range is malformed or descending, or exceeds a limit.
     """
     out: set[int] = set()
+    for part in parse_ranges(text, limit):
+        if max_count is not None and len(out) + part.stop - part.start > max_count:
+            found = f"{part.start}-{part.stop - 1}"
+            raise ValueError(f"the range {found!r} is too long: expected at most {max_count} microbatches in all")
+        out.update(part)
+    return out
+
+
+def parse_ranges(text: str, limit: int | None = None) -> Iterator[range]:
+    """Yield the ranges in the output of `to_ranges`, without expanding them. See `from_ranges`."""
+    end = 0
     for part in text.split(",") if text else ():
-        first, _, last = part.partition("-")
-        if not first.isascii() or not first.isdigit() or (last and not (last.isascii() and last.isdigit())):
+        first, dash, last = part.partition("-")
+        if not (part.isascii() and len(part) <= 40 and first.isdigit() and (last.isdigit() or not dash)):
             raise ValueError(f"not a range of numbers: {part[:40]!r}")
         lo, hi = int(first), int(last or first)
         if hi < lo or (limit is not None and hi >= limit):
-            raise ValueError(f"not a range below {limit}: {part[:40]!r}")
-        if max_count is not None and len(out) + hi - lo >= max_count:
-            raise ValueError(f"the range {part[:40]!r} is too long: expected at most {max_count} microbatches in all")
-        out.update(range(lo, hi + 1))
-    return out
+            raise ValueError(f"not a range below {limit}: {part!r}")
+        if lo < end:  # repeating a long range would take unbounded time
+            raise ValueError(f"not an ascending range: {part!r}")
+        end = hi + 1
+        yield range(lo, end)

@@ -14,7 +14,8 @@ import outlast
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
     ("errors", "log", "tasks", "rollback_log"),
-    ("events", "utils"),
+    ("utils",),
+    ("events",),
     ("__init__",),
     ("config",),
     ("storage", "parallel", "callbacks", "backends"),
