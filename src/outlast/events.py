@@ -376,16 +376,19 @@ def from_ranges(text: str, limit: int | None = None, max_count: int | None = Non
 
 
 def parse_ranges(text: str, limit: int | None = None) -> Iterator[range]:
-    """Yield the ranges in the output of `to_ranges`, without expanding them. See `from_ranges`."""
+    """Yield the numbers that `from_ranges` returns as disjoint ascending ranges, without expanding them."""
     end = 0
-    for part in text.split(",") if text else ():
-        first, dash, last = part.partition("-")
-        if not (part.isascii() and len(part) <= 40 and first.isdigit() and (last.isdigit() or not dash)):
-            raise ValueError(f"not a range of numbers: {part[:40]!r}")
-        lo, hi = int(first), int(last or first)
-        if hi < lo or (limit is not None and hi >= limit):
-            raise ValueError(f"not a range below {limit}: {part!r}")
-        if lo < end:  # repeating a long range would take unbounded time
-            raise ValueError(f"not an ascending range: {part!r}")
-        end = hi + 1
-        yield range(lo, end)
+    for first, last in sorted(_parse_range(part, limit) for part in (text.split(",") if text else ())):
+        if last >= end:  # overlaps are removed, so that repeating a long range costs no time
+            yield range(max(first, end), last + 1)
+            end = last + 1
+
+
+def _parse_range(text: str, limit: int | None) -> tuple[int, int]:
+    first, _, last = text.partition("-")
+    if not (text.isascii() and len(text) <= 40 and first.isdigit() and (last.isdigit() or not last)):
+        raise ValueError(f"not a range of numbers: {text[:40]!r}")
+    lo, hi = int(first), int(last or first)
+    if hi < lo or (limit is not None and hi >= limit):
+        raise ValueError(f"not a range below {limit}: {text!r}")
+    return lo, hi

@@ -107,7 +107,15 @@ def test_any_text_is_rejected_or_parsed_within_the_limits() -> None:
             assert len(from_ranges(text, max_count=50)) <= 50
 
 
-@pytest.mark.parametrize("text", ["0-9,0-9", "5,3", "3-", "-3", "3-1", "1,,2", "²"])
-def test_malformed_and_overlapping_ranges_are_rejected(text: str) -> None:
+@pytest.mark.parametrize("text", ["-3", "3-1", "1,,2", "²"])
+def test_malformed_ranges_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="range"):
         from_ranges(text)
+
+
+def test_ranges_may_overlap_and_come_in_any_order() -> None:
+    rng = random.Random(0)
+    for _ in range(500):
+        pairs = [sorted(rng.choices(range(30), k=2)) for _ in range(rng.randrange(5))]
+        numbers = {n for first, last in pairs for n in range(first, last + 1)}
+        assert from_ranges(",".join(f"{first}-{last}" for first, last in pairs), max_count=len(numbers)) == numbers
