@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from scripted import OddTrainer
 
-from outlast.optim.accumulator import Wait
+from outlast.optim.accumulator import IncompleteStepError, Wait
 from outlast.semisync import average
 from outlast.semisync.fragment_sync import FragmentExchanger
 from outlast.semisync.strategy import RoundTotals, SemiSync
@@ -29,19 +29,25 @@ class OddDiesAt(OddTrainer):
     """Like `DiesAt`, but with the model of `OddTrainer`."""
 
 
-def maybe_die(sync: SemiSync, point: str) -> None:
-    """Kill this process if the fault file names this point. The file is deleted first, so the fault happens once.
+def is_due(sync: SemiSync, point: str) -> bool:
+    """Return whether the fault file names this point, on a group's last rank. If so, delete it: a fault happens once.
 
     The round "closing" stands for a draining round, which has no work.
     """
     engine = sync._engine
     fault_file = engine.run_dir.with_suffix(".dies")
     group, when = engine.config.fault_tolerance.replica_id, "closing" if sync.work.draining else sync.round
-    here = f"{group} {when} {point}"
     with suppress(FileNotFoundError):
-        if engine.ranks.rank == engine.ranks.size - 1 and fault_file.read_text() == here:
+        if engine.ranks.rank == engine.ranks.size - 1 and fault_file.read_text() == f"{group} {when} {point}":
             fault_file.unlink()
-            os.kill(os.getpid(), signal.SIGKILL)
+            return True
+    return False
+
+
+def maybe_die(sync: SemiSync, point: str) -> None:
+    """Kill this process if the fault file names this point."""
+    if is_due(sync, point):
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 class DyingExchange:
@@ -76,7 +82,10 @@ def install_fault_points(cls: type[SemiSync]) -> None:
 
     def patched_average(self: FragmentExchanger, flat: torch.Tensor, tokens: int, exchange: Any) -> Any:
         alone = isinstance(exchange, average.LocalExchange)
-        return average_fragment(self, flat, tokens, exchange if alone else DyingExchange(exchange, self._engine.sync))
+        mean = average_fragment(self, flat, tokens, exchange if alone else DyingExchange(exchange, self._engine.sync))
+        if is_due(self._engine.sync, "fails"):
+            raise IncompleteStepError("injected failure of one rank's exchange")
+        return mean
 
     def patched_reduce(self: SemiSync, exchange: Any = None, seal: int = 0) -> RoundTotals:
         totals = reduce(self, exchange, seal)

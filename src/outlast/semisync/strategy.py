@@ -42,7 +42,7 @@ class RoundTotals(Totals):
     Attributes:
         fragment_mean: The result of the fragment's exchange.
         completed: How many microbatches of its lease each group has trained on.
-        all_stopping: Whether all groups were asked to stop.
+        all_stopping: Whether all groups were asked to stop. Ranks may differ, if the request came during the exchange.
         any_ending: Whether any group has asked to end the run early.
     """
 
@@ -254,9 +254,11 @@ class SemiSync:
         exchange = LocalExchange() if peers is None or peers.size == 1 else peers
         overlapped, self._overlapped = self._overlapped, None
 
+        was_stopping, is_ending = self._ranks.any(self._engine.stop.requested), int(self._ranks.any(self._is_ending))
+
         def summands() -> list[int]:
-            is_stopping = int(self._ranks.any(self._engine.stop.requested))
-            is_ending = int(self._ranks.any(self._is_ending))
+            # No collective of the ranks here: one whose exchange has failed never gets this far.
+            is_stopping = int(was_stopping or self._engine.stop.requested)
             losses = np.zeros(exchange.size)  # one slot per group, so summing their bits gathers them
             losses[exchange.rank] = self._loss_sum
             data_hash = self._data_hash % 2**HASH_BITS
@@ -303,7 +305,7 @@ class SemiSync:
         trained = [indices[:count] for indices, count in zip(leases, totals.completed, strict=True)]
         committed = {index for indices in trained for index in indices}
         microbatches = self.work.units(sorted(committed))
-        work = replace(self.work.commit(committed), stopping=totals.all_stopping)
+        work = replace(self.work.commit(committed), stopping=self._ranks.any(totals.all_stopping))
         work = work.ended(engine.step) if totals.any_ending else work
         names, step = list(by) if by else [""], work.step
         engine.events.emit(

@@ -134,6 +134,14 @@ def test_a_group_dies_in_an_exchange(
         )
 
 
+def test_an_exchange_that_fails_on_only_one_rank_is_retried(tmp_path: Path) -> None:
+    (tmp_path / "run.dies").write_text("1 1 fails")
+    settings = {"job__trainer": "dies_at:DiesAt", "training__steps": 12, "training__global_batch_size": 4}
+    run = Launch(tmp_path / "run", 2, ranks=2, **SEMI_SYNC | settings | {"fault_tolerance__sync_steps": 3})
+    assert_finished(run, 12, 4)
+    assert any("injected failure" in e["cause"] for e in run.events("retry"))
+
+
 def test_the_grid_has_every_pair() -> None:
     assert 20 <= len(pairwise()) <= 24
 

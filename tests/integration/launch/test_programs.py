@@ -143,6 +143,7 @@ def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag
 # The end of a launch -------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_group_that_hangs_in_its_first_microbatch_is_killed_once_the_run_has_finished(tmp_path: Path) -> None:
     body = """
 from outlast.api.run import Run
