@@ -67,7 +67,7 @@ SMALL = {
     "model.n_kv_heads": 2,
     "model.ffn_dim": 144,
     "training.seq_len": 64,
-    "optimizer.lr": 5e-3,
+    "optimizer.lr": 1e-2,
     "lr_scheduler.warmup_steps": 30,
     "lr_scheduler.min_lr_factor": 0.0,
     "validation.samples": 256,
