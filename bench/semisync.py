@@ -1,6 +1,6 @@
 """Compare the loss of semi-synchronous training with that of data parallelism on the same samples.
 
-    python bench/semisync.py --results semisync.jsonl            # takes an hour on one core; rerun it to resume
+    python bench/semisync.py --results semisync.jsonl            # takes half an hour on one core; rerun it to resume
     python bench/semisync.py --results semisync.jsonl --only "10 rounds, 2 groups, automatic"
     python bench/semisync.py --results small.jsonl --small       # codecs, fragments and absent groups
 

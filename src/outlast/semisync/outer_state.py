@@ -157,8 +157,8 @@ class OuterState:
         yield f"outer optimizer: {setting} ({origin})"
         if is_known_poor(setting, rounds, groups):
             yield (
-                f"warning: outer {setting} amplifies updates {setting.gain:.2g} times, which raises the final loss "
-                f"with {run}; {remedy} to get the automatic setting: {automatic}"
+                f"warning: outer {setting} amplifies updates {setting.gain:.2g} times, which usually raises the "
+                f"final loss with {run}; {remedy} to get the automatic setting: {automatic}"
             )
 
     def metadata(self) -> dict[str, Any]:
