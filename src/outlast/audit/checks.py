@@ -1,7 +1,7 @@
 """Invariant checks for a synchronous run's events."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
@@ -84,14 +84,9 @@ def allowed_differences(run: RecordedRun) -> list[Finding]:
     return notes
 
 
-def digests_by_step(run: RecordedRun) -> dict[int, list[Digest]]:
+def digests_by_step(run: RecordedRun) -> Mapping[int, list[Digest]]:
     """Return the logged training state hashes, grouped by ascending step and in time order within a step."""
-    out: dict[int, list[Digest]] = {}
-    for d in sorted(
-        (d for incarnation in run.incarnations for d in incarnation.all(Digest)), key=lambda d: (d.step, d.t)
-    ):
-        out.setdefault(d.step, []).append(d)
-    return out
+    return run.digests
 
 
 def first_difference(a: dict[str, Any], b: dict[str, Any]) -> str | None:
@@ -161,6 +156,17 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
     held: set[int] = set()
     for r in incarnation.records:
         match r:
+            case Unit():
+                if committed is not None and r.step != committed + 1:
+                    text = (
+                        f"{r.life} computed microbatch {r.unit} of step {r.step}, but its last committed step was "
+                        f"{committed}"
+                    )
+                    yield Finding(r.step, "steps", text)
+                elif r.unit in held:
+                    text = f"{incarnation.name} accumulated microbatch {r.unit} of step {r.step} twice"
+                    yield Finding(r.step, "units", text)
+                held.add(r.unit)
             case Start() | Heal():
                 committed = r.step
                 held.clear()
@@ -173,17 +179,6 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
                 held &= frozenset() if r.drop else r.held
             case Retry():
                 held &= r.held
-            case Unit():
-                if committed is not None and r.step != committed + 1:
-                    text = (
-                        f"{r.life} computed microbatch {r.unit} of step {r.step}, but its last committed step was "
-                        f"{committed}"
-                    )
-                    yield Finding(r.step, "steps", text)
-                elif r.unit in held:
-                    text = f"{incarnation.name} accumulated microbatch {r.unit} of step {r.step} twice"
-                    yield Finding(r.step, "units", text)
-                held.add(r.unit)
             case Commit():
                 if committed is not None and r.step != committed + 1:
                     text = f"{r.life} committed step {r.step} after step {committed}: expected step {committed + 1}"
@@ -204,6 +199,9 @@ def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
     """Check that each committed step counts every microbatch once, and that the group credited with it computed it."""
     for step, commits in run.commits.items():
         done: set[str] = set()
+        computed: dict[str, set[int]] = {}
+        for u in run.units.get(step, ()):
+            computed.setdefault(u.life, set()).add(u.unit)
         for c in commits:
             if run.reference and c.units != run.reference.units:
                 text = f"{c.life} committed step {step} with {c.units} microbatches: expected {run.reference.units}"
@@ -223,11 +221,9 @@ def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
                     yield Finding(step, "units", text)
             # Timestamps are ignored here, because the clocks of different hosts are not synchronized closely enough.
             for name, units in c.by.items():
-                incarnation = run.by_name.get(name)
-                missing = units - ({u.unit for u in incarnation.units.get(step, ())} if incarnation else set())
-                if missing:
+                if missing := units - computed.get(name, set()):
                     text = f"{c.life} committed step {step} with microbatches {_ranges(missing)} from {name}, "
-                    text += "which never computed them" if incarnation else "which has no events"
+                    text += "which never computed them" if name in run.by_name else "which has no events"
                     yield Finding(step, "units", text)
 
 
@@ -236,9 +232,9 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     if run.reference is None:
         return
     num_units, size = run.reference.units, run.reference.unit_samples
-    first: dict[tuple[int, int], Unit] = {}
-    for incarnation in run.incarnations:
-        for u in (u for units in incarnation.units.values() for u in units):
+    for units in run.units.values():
+        first: dict[int, Unit] = {}
+        for u in units:
             if u.unit >= num_units:
                 text = f"{u.life} computed microbatch {u.unit} of step {u.step}, but a step has only {num_units}"
                 yield Finding(u.step, "units", text)
@@ -250,7 +246,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
                     f"expected {_interval((begin, begin + size))}"
                 )
                 yield Finding(u.step, "samples", text)
-            other = first.setdefault((u.step, u.unit), u)
+            other = first.setdefault(u.unit, u)
             if other.hash != u.hash:
                 hashes = f"{other.hash} in {other.life}, {u.hash} in {u.life}"
                 yield Finding(u.step, "samples", f"microbatch {u.unit} of step {u.step} had different data: {hashes}")
@@ -314,6 +310,8 @@ def _first_mismatch(run: RecordedRun, records: Sequence[Compared], field: str) -
 
     Each record is compared with the first record written by each version of outlast.
     """
+    if len(records) < 2:
+        return None
     firsts: dict[Versions, Compared] = {}
     for record in records:
         versions, b = run.by_name[record.life].versions, _value(record, field)
@@ -329,7 +327,7 @@ def _first_mismatch(run: RecordedRun, records: Sequence[Compared], field: str) -
 
 def _num_ranks(run: RecordedRun, commit: Commit | Validation) -> int:
     """Return the number of ranks in the group that wrote a record."""
-    start = run.by_name[commit.life].first(Start)
+    start = run.by_name[commit.life].start
     return start.ranks if start else 1
 
 
@@ -348,7 +346,7 @@ def _check_digests(run: RecordedRun) -> Iterator[Finding]:
         first_by_lineage: dict[str | None, Digest] = {}
         for d in found:
             # With float accumulation, only groups with the same commit history must have identical weights.
-            lineage = None if run.exact else _lineage(run.by_name[d.life], d)
+            lineage = None if run.exact else _lineage(run, d)
             if not run.exact and lineage is None:
                 continue
             other = first_by_lineage.setdefault(lineage, d)
@@ -360,8 +358,8 @@ def _check_digests(run: RecordedRun) -> Iterator[Finding]:
                 break
 
 
-def _lineage(incarnation: Incarnation, digest: Digest) -> str | None:
-    commits = [c for c in incarnation.commits if c.step == digest.step and c.t <= digest.t]
+def _lineage(run: RecordedRun, digest: Digest) -> str | None:
+    commits = [c for c in run.commits.get(digest.step, ()) if c.life == digest.life and c.t <= digest.t]
     return commits[-1].lineage if commits else None
 
 

@@ -1,8 +1,10 @@
 """Validators for event fields. Each returns the parsed JSON value, or raises ValueError with the expected form."""
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
+from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED, MAX_UNITS
 from outlast.events import from_ranges
 
@@ -38,6 +40,13 @@ def number(value: Any) -> float:
         return float(value)
     except OverflowError:
         raise ValueError("expected a number within the range of float64") from None
+
+
+def seconds(value: Any) -> float:
+    """Check that an event field is a time or a duration, small enough that sums of them stay finite."""
+    if not -1e15 < (result := number(value)) < 1e15:
+        raise ValueError("expected a finite number of seconds")
+    return result
 
 
 def string(value: Any) -> str:
@@ -78,15 +87,27 @@ def span(value: Any) -> tuple[int, int]:
 def microbatch_ranges(value: Any) -> frozenset[int]:
     """Parse ranges of microbatch indices within a step or a round."""
     try:
+        return _few_microbatches(string(value))
+    except ValueError:
+        pass
+    try:
         return frozenset(from_ranges(string(value), MAX_LEASED))
     except ValueError:
         raise ValueError('expected ranges of microbatch indices, like "0-3,7"') from None
 
 
-def work_unit_ranges(value: Any) -> frozenset[int]:
+@lru_cache(maxsize=512)
+def _few_microbatches(text: str) -> frozenset[int]:
+    """Parse a small set of microbatch indices. Most steps repeat the same sets, so their records share the objects."""
+    if len(text) > 1024:
+        raise ValueError("too long to cache")
+    return frozenset(from_ranges(text, MAX_LEASED, max_count=1024))
+
+
+def work_unit_ranges(value: Any) -> RangeSet:
     """Parse ranges of work unit indices, which count microbatches from the start of the run."""
     try:
-        return frozenset(from_ranges(string(value), max_count=MAX_LEASED))
+        return RangeSet(from_ranges(string(value), max_count=MAX_LEASED))
     except ValueError:
         raise ValueError('expected ranges of microbatch numbers, like "120-155,168"') from None
 

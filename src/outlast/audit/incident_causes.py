@@ -1,12 +1,13 @@
 """Finds the causes of a run's incidents: injected faults, crashes, lighthouse outages, joins and leaves."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
 from outlast.audit.records import Chaos, Died, Exit, Join, Leave, Lighthouse
 from outlast.audit.run_model import Incarnation, RecordedRun
+from outlast.audit.timeline import Timeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 
 Kind = Literal["kill", "stop", "crash", "lighthouse", "join", "leave"]
@@ -41,12 +42,14 @@ def find_disruptions(run: RecordedRun) -> list[Disruption]:
     out: list[Disruption] = []
     killed: set[int] = set()
     gone: set[str] = set()
+    ongoing: dict[int | None, list[Disruption]] = {}  # each group's pauses; under None, the lighthouse's outage
+    timeline = Timeline(run)
 
     def add(kind: Kind, t: float, group: int, pid: int | None) -> None:
-        incarnation = _latest_incarnation(run, group, t, pid)
+        incarnation = timeline.latest_incarnation(group, t, pid)
         if incarnation is not None and (incarnation.name in gone or (kind != "crash" and _exited(incarnation, t))):
             incarnation = None  # the affected incarnation had not written any event yet
-        since = incarnation.records[-1].t if incarnation and kind == "crash" else t
+        since = incarnation.last_t if incarnation and kind == "crash" else t
         out.append(Disruption(kind, t, group, incarnation, since))
         if incarnation is not None and kind != "stop":
             gone.add(incarnation.name)
@@ -58,13 +61,15 @@ def find_disruptions(run: RecordedRun) -> list[Disruption]:
                 killed.add(group)
             case Chaos(action="stop", group=int(group)):
                 add("stop", r.t, group, r.pid)
+                ongoing.setdefault(group, []).append(out[-1])
             case Chaos(action="continue", group=int(group)):
-                _mark_ended(out, r.t, lambda t, group=group: t.kind == "stop" and t.group == group)
+                _mark_ended(ongoing.pop(group, ()), r.t)
             case Chaos(action="kill" | "stop") | Lighthouse(action="died"):
-                if not any(t.kind == "lighthouse" and t.ended_at == math.inf for t in out):
+                if None not in ongoing:
                     out.append(Disruption("lighthouse", r.t))
+                    ongoing[None] = [out[-1]]
             case Chaos(action="continue") | Lighthouse(action="start"):
-                _mark_ended(out, r.t, lambda t: t.kind == "lighthouse")
+                _mark_ended(ongoing.pop(None, ()), r.t)
             case Died() if r.group in killed:
                 killed.discard(r.group)
             case Died() if r.code not in (EXIT_OK, EXIT_STOPPED):
@@ -87,14 +92,8 @@ def incarnation_end_time(incarnation: Incarnation, disruptions: Iterable[Disrupt
         return done.t
     return next(
         (t.t for t in disruptions if t.incarnation is incarnation and t.kind in ("kill", "crash")),
-        incarnation.records[-1].t,
+        incarnation.last_t,
     )
-
-
-def _latest_incarnation(run: RecordedRun, group: int, t: float, pid: int | None) -> Incarnation | None:
-    incarnations = [x for x in run.incarnations if x.group == group and x.records[0].t <= t]
-    of_pid = [x for x in incarnations if x.start is not None and pid is not None and x.start.pid == pid]
-    return (of_pid or incarnations or [None])[-1]
 
 
 def _exited(incarnation: Incarnation, t: float) -> bool:
@@ -102,15 +101,15 @@ def _exited(incarnation: Incarnation, t: float) -> bool:
     return done is not None and done.t <= t
 
 
-def _mark_ended(disruptions: Iterable[Disruption], t: float, matches: Callable[[Disruption], bool]) -> None:
+def _mark_ended(disruptions: Iterable[Disruption], t: float) -> None:
     for disruption in disruptions:
-        if matches(disruption) and disruption.ended_at == math.inf:
-            disruption.ended_at = t
+        disruption.ended_at = t
 
 
 def _unrecorded_crashes(run: RecordedRun, gone: set[str]) -> Iterator[Disruption]:
     """Yield the crashes that no launcher recorded, inferred from groups that restarted without an `exit` event."""
-    for i, incarnation in enumerate(run.incarnations):
-        followed = any(later.group == incarnation.group for later in run.incarnations[i + 1 :])
+    last = {incarnation.group: incarnation for incarnation in run.incarnations}
+    for incarnation in run.incarnations:
+        followed = last[incarnation.group] is not incarnation
         if followed and incarnation.name not in gone and not incarnation.first(Exit):
-            yield Disruption("crash", incarnation.records[-1].t, incarnation.group, incarnation)
+            yield Disruption("crash", incarnation.last_t, incarnation.group, incarnation)

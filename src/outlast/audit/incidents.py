@@ -6,13 +6,16 @@ it, when they continued and how long they committed nothing) and the next incarn
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise, takewhile
 
 from outlast.audit.incident_causes import Disruption
-from outlast.audit.records import Committed, Exit, Heal, Plan, Quorum, R, Record, Retry, Start
+from outlast.audit.record_store import count_until, iter_from
+from outlast.audit.records import Committed, Exit, Heal, Plan, Quorum, R, Record, Retry
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.audit.semisync_history import RoundHistory
+from outlast.audit.timeline import Timeline, progress_records
 
 
 @dataclass(frozen=True)
@@ -57,75 +60,75 @@ def find_incidents(
     """
     if not run.incarnations:
         return ()
-    began = run.records[0].t
+    timeline = Timeline(run)
+    began = min([*(x.first_t for x in run.incarnations), *(r.t for r in run.launcher)])
+    deaths: dict[int | None, list[float]] = {}
+    for disruption in sorted(disruptions, key=lambda d: d.t):
+        if disruption.kind in ("kill", "crash"):
+            deaths.setdefault(disruption.group, []).append(disruption.t)
     out: list[Incident] = []
-    explained = [*_join_and_leave_spans(run)]
+    explained = [*_join_and_leave_spans(timeline)]
     for disruption in disruptions:
-        incident, until = (_join_incident if disruption.kind == "join" else _failure_incident)(
-            run, disruption, disruptions, began
-        )
+        if disruption.kind == "join":
+            incident, until = _join_incident(timeline, disruption, began)
+        else:
+            incident, until = _failure_incident(timeline, disruption, deaths.get(disruption.group, ()), began)
         explained.append((disruption.since, until))
         cost = history.cost(disruption) if history else (_wasted_units(run, disruption, incident.step), None)
         out.append(replace(incident, redone_units=cost[0], never_sent=cost[1]))
-    failed = _failed_attempts(run, explained, began)
+    failed = _failed_attempts(timeline, explained, began)
     out += [replace(incident, redone_units=0) for incident in failed] if history else failed
     return tuple(sorted(out, key=lambda incident: incident.at_s))
 
 
-def _join_and_leave_spans(run: RecordedRun) -> Iterator[tuple[float, float]]:
+def _join_and_leave_spans(timeline: Timeline) -> Iterator[tuple[float, float]]:
     """Yield the time spans in which step retries are expected, because a group is joining or leaving."""
-    for incarnation in run.incarnations:
-        begin, end = incarnation.records[0].t, incarnation.records[-1].t
+    for incarnation in timeline.run.incarnations:
+        begin, end = incarnation.first_t, incarnation.last_t
         yield begin, incarnation.commits[0].t if incarnation.commits else end
         done = incarnation.first(Exit)
         if done is not None:
             yield (
                 incarnation.commits[-1].t if incarnation.commits else begin,
-                _all_committed_at(run.incarnations, done.t),
+                timeline.all_committed_at(done.t),
             )
 
 
-def _join_incident(
-    run: RecordedRun, disruption: Disruption, disruptions: list[Disruption], began: float
-) -> tuple[Incident, float]:
-    incarnation = _next_incarnation(run, disruption)
-    others = [x for x in run.incarnations if x.group != disruption.group]
+def _join_incident(timeline: Timeline, disruption: Disruption, began: float) -> tuple[Incident, float]:
+    incarnation = timeline.next_incarnation(disruption.group, disruption.t)
     begin, until, gap = disruption.t, disruption.t, None
     if incarnation is not None:
-        begin = incarnation.records[0].t
-        until = incarnation.commits[0].t if incarnation.commits else incarnation.records[-1].t
-        gap, _ = _commit_gap(others, begin, until)
-    step = _step_in_progress(run, disruption)
+        begin = incarnation.first_t
+        until = incarnation.commits[0].t if incarnation.commits else incarnation.last_t
+        gap, _ = _commit_gap(_others(timeline, disruption, begin, until), begin, until)
+    step = _step_in_progress(timeline, disruption)
     heal_s = _heal_s(incarnation, begin, math.inf)
     return Incident("join", disruption.group, step, _round_s(disruption.t - began), heal_s=heal_s, gap_s=gap), until
 
 
 def _failure_incident(
-    run: RecordedRun, disruption: Disruption, disruptions: list[Disruption], began: float
+    timeline: Timeline, disruption: Disruption, deaths: Sequence[float], began: float
 ) -> tuple[Incident, float]:
     """Measure the cost of losing a group or the lighthouse.
 
-    Returns the incident, and the time until which step retries are attributed to it.
+    `deaths` are the times at which the affected group was killed or crashed, ascending. Returns the incident, and the
+    time until which step retries are attributed to it.
     """
-    incarnation, step = disruption.incarnation, _step_in_progress(run, disruption)
-    others = [x for x in run.incarnations if disruption.group is None or x.group != disruption.group]
-    survivors = [x for x in others if incarnation is None or _plan_includes(x, disruption.since, incarnation.name)]
-    detection = _first_detection(disruption, survivors)
-    new_plan = _recovery_plan(disruption, survivors, detection) if detection else None
-    gap, until = _commit_gap(others, disruption.since, new_plan.t if new_plan else disruption.t)
+    incarnation, step = disruption.incarnation, _step_in_progress(timeline, disruption)
+    detection, new_plan = _recovery(timeline, disruption)
+    end = new_plan.t if new_plan else disruption.t
+    gap, until = _commit_gap(_others(timeline, disruption, disruption.since, end), disruption.since, end)
     if gap is None:  # no group survived, so the incident lasts until the next commit
-        until = min(
-            (c.t for x in run.incarnations if (c := _first_after(x, Committed, disruption.t))), default=math.inf
-        )
-    recovering = None if disruption.kind == "leave" else _next_incarnation(run, disruption)  # that would be a join
+        commit = timeline.earliest(disruption.t, lambda x: _first_after(x, Committed, disruption.t))
+        until = commit.t if commit else math.inf
+    # After a leave, the next incarnation would be a join.
+    recovering = None if disruption.kind == "leave" else timeline.next_incarnation(disruption.group, disruption.t)
     if disruption.kind == "stop" and incarnation is not None:
         recovering = incarnation
         if disruption.ended_at < math.inf:
             back = _first_after(incarnation, Committed, disruption.ended_at)
-            until = max(until, back.t if back else incarnation.records[-1].t)
-    next_death = (
-        x.t for x in disruptions if x.group == disruption.group and x.t > disruption.t and x.kind in ("kill", "crash")
-    )
+            until = max(until, back.t if back else incarnation.last_t)
+    next_death = bisect_right(deaths, disruption.t)
     incident = Incident(
         disruption.kind,
         disruption.group,
@@ -133,18 +136,21 @@ def _failure_incident(
         at_s=_round_s(disruption.t - began),
         detect_s=_round_s(max(0.0, detection.t - disruption.t)) if detection else None,
         reform_s=_round_s(new_plan.t - detection.t) if detection and new_plan else None,
-        heal_s=_heal_s(recovering, disruption.t, min(next_death, default=math.inf)),
+        heal_s=_heal_s(recovering, disruption.t, deaths[next_death] if next_death < len(deaths) else math.inf),
         gap_s=gap,
     )
     return incident, until
 
 
-def _failed_attempts(run: RecordedRun, explained: list[tuple[float, float]], began: float) -> Iterator[Incident]:
+def _failed_attempts(timeline: Timeline, explained: list[tuple[float, float]], began: float) -> Iterator[Incident]:
     """Yield a `failed attempt` incident for each step that was retried outside the `explained` time spans."""
+    run = timeline.run
     steps = run.reference.steps if run.reference else 0
+    spans = sorted(explained)
+    ends = [-math.inf, *accumulate((end for _, end in spans), max)]
     found: dict[int, list[Retry]] = {}
-    for r in run.records:
-        if isinstance(r, Retry) and r.step <= steps and not any(a <= r.t <= b for a, b in explained):
+    for r in timeline.retries:
+        if r.step <= steps and r.t > ends[bisect_right(spans, (r.t, math.inf))]:
             found.setdefault(r.step, []).append(r)
     for step, retries in found.items():
         first, incarnations = retries[0], [run.by_name[name] for name in dict.fromkeys(r.life for r in retries)]
@@ -165,7 +171,7 @@ def _failed_attempts(run: RecordedRun, explained: list[tuple[float, float]], beg
 
 def lost_units(run: RecordedRun, incarnation: Incarnation, step: int) -> int:
     """Return how many microbatches a group process computed for a step but didn't contribute to its commit."""
-    computed = len(incarnation.units.get(step, ()))
+    computed = sum(u.life == incarnation.name for u in run.units.get(step, ()))
     commit = run.final_commits.get(step)
     return max(0, computed - len(commit.holders.get(incarnation.name, ()))) if commit else computed
 
@@ -173,42 +179,66 @@ def lost_units(run: RecordedRun, incarnation: Incarnation, step: int) -> int:
 def _wasted_units(run: RecordedRun, disruption: Disruption, step: int) -> int | None:
     incarnation = disruption.incarnation
     if disruption.kind == "lighthouse":
-        return sum(lost_units(run, x, step) for x in run.incarnations)
+        return sum(lost_units(run, run.by_name[name], step) for name in {u.life for u in run.units.get(step, ())})
     if incarnation is None:
         return None
-    lost, commits = lost_units(run, incarnation, step), {c.step: c for c in incarnation.commits if c.t <= disruption.t}
-    while (step := step - 1) in commits and commits[step].attempt != run.final_commits[step].attempt:
+    lost = lost_units(run, incarnation, step)
+    while True:
+        step -= 1
+        own = [c for c in run.commits.get(step, ()) if c.life == incarnation.name and c.t <= disruption.t]
+        if not own or own[-1].attempt == run.final_commits[step].attempt:
+            return lost
         lost += lost_units(run, incarnation, step)
-    return lost
 
 
-def _step_in_progress(run: RecordedRun, disruption: Disruption) -> int:
-    incarnations = run.incarnations if disruption.incarnation is None else (disruption.incarnation,)
-    progress = [
-        p
-        for incarnation in incarnations
-        for kind in (Start, Heal, Committed)
-        if (p := incarnation.latest(kind, disruption.t))
-    ]
-    sort_key = (lambda p: p.step) if disruption.incarnation is None else (lambda p: p.t)
-    committed = max(progress, key=sort_key).step if progress else 0
-    return min(committed + 1, run.reference.steps) if run.reference else committed + 1
-
-
-def _first_detection(disruption: Disruption, survivors: list[Incarnation]) -> Record | None:
-    """Return the earliest event record that shows a surviving group noticing a fault, or None."""
-    incarnation = disruption.incarnation
-    if disruption.kind == "lighthouse":
-        detects, until = (lambda r: isinstance(r, Retry)), _all_committed_at(survivors, disruption.ended_at)
-    elif incarnation is not None:
-        back = _first_after(
-            incarnation, Committed, disruption.ended_at
-        )  # the group resumes committing if its pause went undetected
-        detects, until = (lambda r: _shows_missing(r, incarnation.name)), back.t if back else math.inf
+def _step_in_progress(timeline: Timeline, disruption: Disruption) -> int:
+    if disruption.incarnation is None:
+        committed = timeline.highest_step(disruption.t)
     else:
-        return None
-    seen = (next((r for r in x.after(Record, disruption.since) if r.t >= until or detects(r)), None) for x in survivors)
-    return min((r for r in seen if r and r.t < until), key=lambda r: r.t, default=None)
+        latest = max(progress_records(disruption.incarnation, disruption.t), key=lambda r: r.t, default=None)
+        committed = latest.step if latest else 0
+    reference = timeline.run.reference
+    return min(committed + 1, reference.steps) if reference else committed + 1
+
+
+def _others(timeline: Timeline, disruption: Disruption, begin: float, end: float) -> list[Incarnation]:
+    """Return the incarnations of the unaffected groups that ran between two times."""
+    return [x for x in timeline.running(begin, end) if x.group != disruption.group]
+
+
+def _recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None, Plan | None]:
+    """Return the earliest record that shows a survivor noticing a fault, and the work assignment that follows it.
+
+    The assignment is the first that all-reduces without the lost group, or after the lighthouse is back.
+    """
+    since, lost = disruption.since, disruption.incarnation
+    if disruption.kind == "lighthouse":
+        retry = next(iter_from(timeline.retries, count_until(timeline.retries, since)), None)
+        if retry is None or retry.t >= timeline.all_committed_at(disruption.ended_at):
+            return None, None
+        back_at = math.nextafter(max(retry.t, disruption.ended_at), -math.inf)
+        return retry, timeline.earliest(back_at, lambda x: _plan_without(x, back_at, ""))
+    if lost is None:
+        return None, None
+    survivors = [x for x in _others(timeline, disruption, since, since) if _plan_includes(x, since, lost.name)]
+    back = _first_after(lost, Committed, disruption.ended_at)  # the group commits again if its pause went undetected
+    detection = _first_detection(survivors, lost.name, since, back.t if back else math.inf)
+    if detection is None:
+        return None, None
+    detected_at = math.nextafter(detection.t, -math.inf)  # the detecting record may be the plan itself
+    plans = (plan for x in survivors if (plan := _plan_without(x, detected_at, lost.name)))
+    return detection, min(plans, key=lambda p: p.t, default=None)
+
+
+def _first_detection(survivors: Sequence[Incarnation], name: str, since: float, until: float) -> Record | None:
+    """Return the earliest record between two times that shows a survivor missing the group `name`, or None."""
+    first: Record | None = None
+    for kind in (Retry, Quorum, Plan):
+        for survivor in survivors:
+            limit = first.t if first else until
+            records = takewhile(lambda r, limit=limit: r.t < limit, survivor.after(kind, since))
+            first = next((r for r in records if _shows_missing(r, name)), first)
+    return first
 
 
 def _plan_includes(incarnation: Incarnation, t: float, name: str) -> bool:
@@ -229,16 +259,9 @@ def _shows_missing(r: Record, name: str) -> bool:
             return False
 
 
-def _recovery_plan(disruption: Disruption, survivors: list[Incarnation], detection: Record) -> Plan | None:
-    """Return the first work assignment with which the surviving groups continue after a fault, or None.
-
-    It is the first that all-reduces without the lost group, or after the lighthouse is back.
-    """
-    name = disruption.incarnation.name if disruption.incarnation else ""
-    since = max(detection.t, disruption.ended_at) if disruption.kind == "lighthouse" else detection.t
-    since = math.nextafter(since, -math.inf)  # the detecting record may be this plan itself
-    plans = (next((p for p in x.after(Plan, since) if p.exchange and name not in p.active), None) for x in survivors)
-    return min((p for p in plans if p), key=lambda p: p.t, default=None)
+def _plan_without(incarnation: Incarnation, after: float, name: str) -> Plan | None:
+    """Return a group's first work assignment after a time that all-reduces without the group `name`, or None."""
+    return next((p for p in incarnation.after(Plan, after) if p.exchange and name not in p.active), None)
 
 
 def _commit_gap(incarnations: Iterable[Incarnation], begin: float, end: float) -> tuple[float | None, float]:
@@ -249,24 +272,13 @@ def _commit_gap(incarnations: Iterable[Incarnation], begin: float, end: float) -
     """
     longest, until = None, -math.inf
     for incarnation in incarnations:
-        times = incarnation.times(Committed)
-        for i in range(max(1, bisect_right(times, begin)), len(times)):
-            if times[i - 1] > begin and times[i - 1] >= end:
+        commits = incarnation.commits
+        for previous, commit in pairwise(iter_from(commits, max(0, count_until(commits, begin) - 1))):
+            if previous.t > begin and previous.t >= end:
                 break
-            longest = max(longest or 0.0, times[i] - times[i - 1])
-            until = max(until, times[i])
+            longest = max(longest or 0.0, commit.t - previous.t)
+            until = max(until, commit.t)
     return (None if longest is None else _round_s(longest)), until
-
-
-def _all_committed_at(incarnations: Iterable[Incarnation], t: float) -> float:
-    """Return the time by which all groups that keep training after time `t` have committed their next step."""
-    return max(
-        (c.t for incarnation in incarnations if (c := _first_after(incarnation, Committed, t))), default=math.inf
-    )
-
-
-def _next_incarnation(run: RecordedRun, disruption: Disruption) -> Incarnation | None:
-    return next((x for x in run.incarnations if x.group == disruption.group and x.records[0].t >= disruption.t), None)
 
 
 def _heal_s(incarnation: Incarnation | None, after: float, before: float) -> float | None:

@@ -5,11 +5,14 @@ or invalid field in a known kind is reported as a one-line finding.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, TypeVar
 
 from outlast.audit import field_validators
+from outlast.audit.range_set import RangeSet
 from outlast.events import VERSION
 
 
@@ -28,7 +31,7 @@ class Record:
     `life` names the group process that wrote the event, such as `g0:c13c72ec`, or is "" for the launcher.
     """
 
-    t: float = _validated(field_validators.number)
+    t: float = _validated(field_validators.seconds)
     life: str = ""
 
 
@@ -58,7 +61,7 @@ class Unit(Record):
     samples: tuple[int, int] = _validated(field_validators.span)
     tokens: int = _validated(field_validators.count, default=0)
     hash: str = _validated(field_validators.string)
-    seconds: float = _validated(field_validators.number)
+    seconds: float = _validated(field_validators.seconds)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,8 +119,8 @@ class Round(Committed):
     fragment: int = _validated(field_validators.count)
     loss: float | None = _validated(field_validators.optional(field_validators.number))
     data: str = _validated(field_validators.string)
-    work: frozenset[int] = _validated(field_validators.work_unit_ranges)
-    by: Mapping[str, frozenset[int]] = _validated(field_validators.mapping_of(field_validators.work_unit_ranges))
+    work: RangeSet = _validated(field_validators.work_unit_ranges)
+    by: Mapping[str, RangeSet] = _validated(field_validators.mapping_of(field_validators.work_unit_ranges))
     weights: Mapping[str, int] = _validated(field_validators.mapping_of(field_validators.count))
     outer: str = _validated(field_validators.string)
     previous: str | None = _validated(field_validators.optional(field_validators.string), default=None)
@@ -129,7 +132,7 @@ class Round(Committed):
         return self.lineage or self.attempt
 
     @property
-    def holders(self) -> Mapping[str, frozenset[int]]:
+    def holders(self) -> Mapping[str, RangeSet]:
         """The microbatches that each group trained on in this round, by the group's name.
 
         Without fault tolerance the event omits the name, so that of the event's writer is used.
@@ -250,7 +253,7 @@ class Heal(Record):
     """Event: a group finished loading the training state from a peer."""
 
     step: int = _validated(field_validators.count)
-    seconds: float = _validated(field_validators.number)
+    seconds: float = _validated(field_validators.seconds)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -284,7 +287,7 @@ class Chaos(Record):
     def group(self) -> int | None:
         """The number of the targeted group (`g1`, or one of its ranks, `g1.0`), or None for the lighthouse."""
         number = self.target[1:].partition(".")[0]
-        return int(number) if self.target[:1] == "g" and number.isdecimal() else None
+        return int(number) if self.target[:1] == "g" and number.isdecimal() and len(number) < 19 else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -361,17 +364,32 @@ def read_record(event: Mapping[str, Any]) -> tuple[Record, int] | None:
         _read_field(event, "life", field_validators.string),
     )
     is_round = kind == "commit" and "round" in event
-    return _build_record(Round if is_round else GROUP_KINDS[kind], event, f"g{group}:{life}"), group
+    return _build_record(Round if is_round else GROUP_KINDS[kind], event, sys.intern(f"g{group}:{life}")), group
+
+
+def new_record(kind: type[R], values: Iterable[tuple[str, Any]]) -> R:
+    """Create a record from the names and values of all its fields, twice as fast as a frozen dataclass's `__init__`."""
+    record = object.__new__(kind)
+    record.__dict__.update(values)
+    return record
+
+
+@cache
+def _event_fields(kind: type[Record]) -> tuple[tuple[str, Callable[[Any], Any], Any], ...]:
+    """Return the name, validator and default (or `MISSING`) of each field that is read from the event."""
+    return tuple(
+        (f.name, f.metadata["read"], f.default if f.default_factory is dataclasses.MISSING else f.default_factory())
+        for f in dataclasses.fields(kind)
+        if f.name != "life"
+    )
 
 
 def _build_record(kind: type[R], event: Mapping[str, Any], life: str) -> R:
-    values: dict[str, Any] = {"life": life}
-    for f in dataclasses.fields(kind):
-        has_default = f.default is not dataclasses.MISSING or f.default_factory is not dataclasses.MISSING
-        if f.name == "life" or (f.name not in event and has_default):
-            continue
-        values[f.name] = _read_field(event, f.name, f.metadata["read"])
-    return kind(**values)
+    values = [
+        (name, _read_field(event, name, read) if name in event or default is dataclasses.MISSING else default)
+        for name, read, default in _event_fields(kind)
+    ]
+    return new_record(kind, [("life", life), *values])
 
 
 def _read_field(event: Mapping[str, Any], name: str, read: Callable[[Any], Any]) -> Any:

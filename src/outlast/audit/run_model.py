@@ -1,13 +1,14 @@
 """The audit's model of a run: its event records, grouped by the process that wrote them."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import islice
-from typing import Any, cast
+from itertools import accumulate, takewhile
+from typing import Any
 
 from outlast.audit.numerics_versions import Versions
+from outlast.audit.record_store import BlockCache, RecordLog, RecordsByStep, count_until, iter_from
 from outlast.audit.records import (
     Change,
     Checkpoint,
@@ -31,27 +32,21 @@ class Incarnation:
 
     name: str
     group: int
-    records: tuple[Record, ...]
+    records: RecordLog
 
-    @cached_property
-    def _kinds(self) -> dict[type[Record], list[Record]]:
-        out: dict[type[Record], list[Record]] = {}
-        for r in self.records:
-            for kind in (kind for kind in type(r).__mro__ if issubclass(kind, Record)):
-                out.setdefault(kind, []).append(r)
-        return out
+    @property
+    def first_t(self) -> float:
+        """The time of the first event."""
+        return self.records.first_t
 
-    @cached_property
-    def _times(self) -> dict[type[Record], list[float]]:
-        return {kind: [r.t for r in records] for kind, records in self._kinds.items()}
+    @property
+    def last_t(self) -> float:
+        """The time of the last event."""
+        return self.records.last_t
 
-    def all(self, kind: type[R]) -> list[R]:
+    def all(self, kind: type[R]) -> Sequence[R]:
         """Return this group process's event records of type `kind`, including its subclasses."""
-        return cast("list[R]", self._kinds.get(kind, []))
-
-    def times(self, kind: type[Record]) -> list[float]:
-        """Return the timestamps of this group process's event records of type `kind`."""
-        return self._times.get(kind, [])
+        return self.records.of_kind(kind)
 
     def first(self, kind: type[R]) -> R | None:
         """Return this group process's first event record of type `kind`, or None."""
@@ -59,11 +54,11 @@ class Incarnation:
 
     def after(self, kind: type[R], t: float) -> Iterator[R]:
         """Iterate over the event records of type `kind` that were written after time `t`."""
-        return islice(self.all(kind), bisect_right(self.times(kind), t), None)
+        return iter_from(self.all(kind), count_until(self.all(kind), t))
 
     def latest(self, kind: type[R], t: float) -> R | None:
         """Return the last event record of type `kind` that was written at or before time `t`, or None."""
-        n = bisect_right(self.times(kind), t)
+        n = count_until(self.all(kind), t)
         return self.all(kind)[n - 1] if n else None
 
     @cached_property
@@ -78,17 +73,9 @@ class Incarnation:
         return Versions(str(start.trajectory.get(NUMERICS_KEY)), start.arithmetic) if start else Versions()
 
     @cached_property
-    def commits(self) -> list[Committed]:
+    def commits(self) -> Sequence[Committed]:
         """The steps or semi-synchronous rounds that this group process committed, in order."""
         return self.all(Committed)
-
-    @cached_property
-    def units(self) -> dict[int, list[Unit]]:
-        """The microbatches that this group process computed, by step and in order."""
-        out: dict[int, list[Unit]] = {}
-        for u in self.all(Unit):
-            out.setdefault(u.step, []).append(u)
-        return out
 
 
 @dataclass(frozen=True)
@@ -123,14 +110,19 @@ class RecordedRun:
         return first.start if first else None
 
     @cached_property
-    def commits(self) -> dict[int, list[Commit]]:
+    def commits(self) -> Mapping[int, list[Commit]]:
         """Every group's commit events, grouped by ascending step and in time order within a step."""
-        out: dict[int, list[Commit]] = {}
-        for c in sorted(
-            (c for incarnation in self.incarnations for c in incarnation.all(Commit)), key=lambda c: (c.step, c.t)
-        ):
-            out.setdefault(c.step, []).append(c)
-        return out
+        return RecordsByStep((x.records for x in self.incarnations), Commit, by_time=True)
+
+    @cached_property
+    def units(self) -> Mapping[int, list[Unit]]:
+        """The microbatches that were computed, grouped by ascending step and by incarnation within a step."""
+        return RecordsByStep((x.records for x in self.incarnations), Unit)
+
+    @cached_property
+    def digests(self) -> Mapping[int, list[Digest]]:
+        """The logged training state hashes, grouped by ascending step and in time order within a step."""
+        return RecordsByStep((x.records for x in self.incarnations), Digest, by_time=True)
 
     @cached_property
     def final_commits(self) -> dict[int, Commit]:
@@ -167,7 +159,7 @@ class RecordedRun:
         if not incarnations:
             return max((c.step for incarnation in self.incarnations for c in incarnation.commits), default=start.step)
         incarnation = min(incarnations, key=lambda incarnation: incarnation.commits[0].t)
-        before = incarnation.records[: incarnation.records.index(incarnation.commits[0])]
+        before = takewhile(lambda r: not isinstance(r, Committed), incarnation.records)
         loads = (r for r in before if isinstance(r, Start | Heal) or (isinstance(r, Checkpoint) and r.action == "load"))
         return [0, *(r.step for r in loads)][-1]
 
@@ -179,7 +171,7 @@ class RecordedRun:
 
     @cached_property
     def records(self) -> list[Record]:
-        """The event records of all groups and the launcher, in time order."""
+        """The event records of all groups and the launcher, in time order. Unpacks them all: use on short excerpts."""
         return sorted(
             [r for incarnation in self.incarnations for r in incarnation.records] + list(self.launcher),
             key=lambda r: r.t,
@@ -200,20 +192,24 @@ def run_changes(run: RecordedRun) -> list[Change]:
 def split_at_changes(run: RecordedRun) -> list[RecordedRun]:
     """Split a run into parts with constant settings, dropping the steps that a later change rolled back."""
     boundaries = run_changes(run)
-    out: list[RecordedRun] = []
-    for number in range(len(boundaries) + 1):
-        last = min((c.step for c in boundaries[number:]), default=None)
-        incarnations = [
-            Incarnation(
-                incarnation.name,
-                incarnation.group,
-                tuple(r for r in incarnation.records if last is None or not _is_after_step(r, last)),
-            )
-            for incarnation in run.incarnations
-            if sum(c.t <= (incarnation.start or incarnation.records[0]).t for c in boundaries) == number
-        ]
-        out.append(RecordedRun(tuple(incarnations), start_step=boundaries[number - 1].step if number else 0))
-    return out
+    times = [c.t for c in boundaries]
+    parts: list[list[Incarnation]] = [[] for _ in range(len(boundaries) + 1)]
+    last_steps = [*accumulate((c.step for c in reversed(boundaries)), min)][::-1]
+    for incarnation in run.incarnations:
+        number = bisect_right(times, incarnation.start.t if incarnation.start else incarnation.first_t)
+        kept = _until_step(incarnation, last_steps[number]) if number < len(boundaries) else incarnation
+        if kept.records:
+            parts[number].append(kept)
+    start_steps = [0, *(c.step for c in boundaries)]
+    return [RecordedRun(tuple(part), start_step=step) for part, step in zip(parts, start_steps, strict=True)]
+
+
+def _until_step(incarnation: Incarnation, step: int) -> Incarnation:
+    """Return an incarnation without its microbatches, commits and digests of later steps."""
+    log = incarnation.records
+    if all(max(RecordsByStep([log], kind), default=0) <= step for kind in (Unit, Commit, Digest)):
+        return incarnation
+    return replace(incarnation, records=RecordLog(log.cache, (r for r in log if not _is_after_step(r, step))))
 
 
 def _is_after_step(record: Record, step: int) -> bool:
@@ -224,9 +220,11 @@ def read_run(events: Iterable[Mapping[str, Any]]) -> RecordedRun:
     """Parse a run's events and group them by the process that wrote them.
 
     Args:
-        events: The result of `outlast.events.read_events`.
+        events: The events, with each process's in order. They are read once and not retained.
     """
-    incarnations: dict[str, tuple[int, list[Record]]] = {}
+    cache = BlockCache()
+    incarnations: dict[str, Incarnation] = {}
+    newest: dict[int, Incarnation] = {}
     launcher: list[Record] = []
     unreadable: list[str] = []
     for event in events:
@@ -235,13 +233,21 @@ def read_run(events: Iterable[Mapping[str, Any]]) -> RecordedRun:
         except ValueError as e:
             writer = f" of g{event['group']}:{event['life']}" if {"group", "life"} <= event.keys() else ""
             location = f" at step {event['step']}" if "step" in event else f" at time {event.get('t')}"
-            unreadable.append(f"the {event['kind']} event{writer}{location} {e}")
+            unreadable.append(f"the {event['kind']} event{writer[:80]}{location[:40]} {e}")
             continue
         if parsed is None:
             continue
         record, group = parsed
-        (incarnations.setdefault(record.life, (group, []))[1] if record.life else launcher).append(record)
-    ordered = sorted(
-        (Incarnation(name, group, tuple(r)) for name, (group, r) in incarnations.items()), key=lambda x: x.records[0].t
-    )
-    return RecordedRun(tuple(ordered), tuple(launcher), tuple(unreadable))
+        if not record.life:
+            launcher.append(record)
+            continue
+        if record.life not in incarnations:
+            if group in newest:
+                newest[group].records.flush()  # otherwise each restart would leave a few blocks uncompressed
+            incarnations[record.life] = newest[group] = Incarnation(record.life, group, RecordLog(cache))
+        incarnations[record.life].records.append(record)
+    for incarnation in incarnations.values():
+        incarnation.records.flush()
+    cache.num_groups = len(newest)
+    ordered = sorted(incarnations.values(), key=lambda x: x.first_t)
+    return RecordedRun(tuple(ordered), tuple(sorted(launcher, key=lambda r: r.t)), tuple(unreadable))

@@ -5,16 +5,18 @@ same outer weights after each round, each group's contribution to an average is 
 on, and no update remains unsynchronized at the end.
 """
 
+from array import array
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from outlast.audit.checks import Finding, Invariant, check_configs, fingerprint
 from outlast.audit.numerics_versions import Versions, bitwise_equal, values_agree
+from outlast.audit.range_set import RangeSet, overlap, union
 from outlast.audit.records import Digest, Round, Unit
 from outlast.audit.run_model import Incarnation, run_changes
-from outlast.audit.semisync_history import RoundHistory
+from outlast.audit.semisync_history import Contribution, RoundHistory
 from outlast.audit.trainer_kind import target_name, trainer_kind
 from outlast.events import HASH_BITS, to_ranges
 
@@ -119,9 +121,7 @@ def fingerprint_of(history: RoundHistory) -> dict[str, Any]:
 
 def digests(history: RoundHistory) -> dict[int, str]:
     """Return the logged training state hashes by step, omitting rounds that were later discarded."""
-    found = [
-        (d, _round_before(incarnation, d)) for incarnation in history.run.incarnations for d in incarnation.all(Digest)
-    ]
+    found = ((d, _round_before(x, d)) for x in history.run.incarnations for d in x.all(Digest))
     return {d.step: d.sha256 for d, c in found if c and c.node_id in history.node_ids}
 
 
@@ -147,7 +147,7 @@ def _comparable_value(c: Round, name: str) -> Any:
     """Return a round's field for comparison between runs, with `g0` in place of names like `g0:c13c72ec`."""
     if name not in ("groups", "weights"):
         return getattr(c, name)
-    table = {member: to_ranges(units) for member, units in c.by.items()} if name == "groups" else c.weights
+    table = {member: str(units) for member, units in c.by.items()} if name == "groups" else c.weights
     return {member.partition(":")[0]: value for member, value in sorted(table.items())}
 
 
@@ -168,8 +168,8 @@ def _display_value(c: Round, name: str) -> Any:
     """Return a round's field for comparing and printing, with sets of microbatches formatted as ranges."""
     value = getattr(c, name)
     if name == "by":
-        return {member: to_ranges(units) for member, units in sorted(value.items())}
-    return to_ranges(value) if name == "work" else value
+        return {member: str(units) for member, units in sorted(value.items())}
+    return str(value) if name == "work" else value
 
 
 def _check_commits_agree(history: RoundHistory) -> Iterator[Finding]:
@@ -197,57 +197,95 @@ def _check_chain(history: RoundHistory) -> Iterator[Finding]:
 
 def _check_work_units(history: RoundHistory) -> Iterator[Finding]:
     """Check that no microbatch is committed twice, and that a finished run has committed all of them."""
-    seen: dict[int, int] = {}
-    for c in history.final_rounds:
-        counts = Counter(unit for units in c.by.values() for unit in units)
+    committed = [history.to_common_units(c.life, union(c.by.values())) for c in history.final_rounds]
+    for c, repeats in zip(history.final_rounds, _find_repeats(committed), strict=True):
+        contributed = union(c.by.values())
         for problem, units in [
-            ("contributed by more than one group", {unit for unit, count in counts.items() if count > 1}),
-            ("contributed by no group", c.work - counts.keys()),
-            ("contributed by a group but missing from the round's total", counts.keys() - c.work),
+            ("contributed by more than one group", overlap(c.by.values())),
+            ("contributed by no group", c.work.without(contributed)),
+            ("contributed by a group but missing from the round's total", contributed.without(c.work)),
         ]:
             if units:
-                yield Finding(c.round, "units", f"round {c.round} has microbatches {to_ranges(units)} {problem}")
-        repeated: dict[int, set[int]] = {}
-        common = history.to_common_units(c.life, counts)
-        for unit in common & seen.keys():
-            repeated.setdefault(seen[unit], set()).add(unit)
-        for earlier_round, units in repeated.items():
-            text = f"round {c.round} repeats microbatches {to_ranges(units)} from round {earlier_round}"
+                yield Finding(c.round, "units", f"round {c.round} has microbatches {units} {problem}")
+        for earlier, units in repeats.items():
+            text = f"round {c.round} repeats microbatches {units} from round {history.final_rounds[earlier].round}"
             yield Finding(c.round, "units", text)
-        seen |= dict.fromkeys(common, c.round)
     total = history.total_units
     if history.is_truncated or total is None or not history.final_rounds:
         return
     last = history.final_rounds[-1].round
-    if excess := {unit for unit in seen if unit >= total}:
-        yield Finding(last, "units", f"microbatches {to_ranges(excess)} were committed, but the run has only {total}")
-    if history.finished and not history.ended_early and len(seen.keys() - excess) < total:
-        missing = to_ranges(set(range(total)) - seen.keys())
+    seen, expected = union(committed), RangeSet.from_spans([(0, total)])
+    if excess := seen.without(expected):
+        yield Finding(last, "units", f"microbatches {excess} were committed, but the run has only {total}")
+    if history.finished and not history.ended_early and (missing := expected.without(seen)):
         yield Finding(last, "units", f"the run ended without training on microbatches {missing}")
+
+
+def _find_repeats(sets: Sequence[RangeSet]) -> Iterator[dict[int, RangeSet]]:
+    """Yield, for each set, its members that earlier sets had, keyed by the position of the last set that had them."""
+    repeated = overlap(sets)
+    latest: dict[int, RangeSet] = {}
+    for position, numbers in enumerate(sets):
+        found: dict[int, RangeSet] = {}
+        if suspects := numbers.without(numbers.without(repeated)):
+            for earlier, members in list(latest.items()):
+                if common := overlap([members, suspects]):
+                    found[earlier], latest[earlier] = common, members.without(common)
+                    if not latest[earlier]:
+                        del latest[earlier]
+            latest[position] = suspects
+        yield dict(sorted(found.items(), key=lambda item: min(item[1].spans())))
+
+
+class _FirstUnits:
+    """The first record of each work unit, stored as its position in the run's records: 8 bytes per work unit."""
+
+    _PAGE = 256
+
+    def __init__(self, incarnations: Sequence[Incarnation]) -> None:
+        self._units = [incarnation.all(Unit) for incarnation in incarnations]
+        self._numbers = {incarnation.name: number for number, incarnation in enumerate(incarnations)}
+        self._pages: dict[tuple[str, int, int], array[int]] = {}
+
+    def get(self, numerics: str, size: int, index: int) -> Unit | None:
+        """Return the first record of a work unit of `size` samples under a numerics version, or None."""
+        page = self._pages.get((numerics, size, index // self._PAGE))
+        if page is None or page[index % self._PAGE] < 0:
+            return None
+        position, number = divmod(page[index % self._PAGE], len(self._units))
+        return self._units[number][position]
+
+    def add(self, numerics: str, size: int, index: int, life: str, position: int) -> None:
+        """Record that a work unit was first computed as the microbatch at `position` of the incarnation `life`."""
+        key = numerics, size, index // self._PAGE
+        if key not in self._pages:
+            self._pages[key] = array("q", [-1]) * self._PAGE
+        self._pages[key][index % self._PAGE] = position * len(self._units) + self._numbers[life]
 
 
 def _check_data(history: RoundHistory) -> Iterator[Finding]:
     """Check that a microbatch has the same data in every group, and that these hashes sum to the round's data hash."""
-    first: dict[tuple[str, int, int], Unit] = {}
+    first = _FirstUnits(history.run.incarnations)
     for segment in history.segments:
-        for u in segment.units:
+        numerics = segment.incarnation.versions.numerics
+        for position, u in enumerate(segment.units, segment.first_unit):
             number, size = segment.unit_index(u), segment.unit_samples
             if u.samples != (number * size, (number + 1) * size):
                 text = f"{u.life} computed samples [{u.samples[0]}, {u.samples[1]}): expected a microbatch of {size}"
                 yield Finding(0, "samples", text)
-            other = first.setdefault((segment.incarnation.versions.numerics, size, number), u)
-            if (other.hash, other.tokens) != (u.hash, u.tokens):
+            other = first.get(numerics, size, number)
+            if other is None:
+                first.add(numerics, size, number, u.life, position)
+            elif (other.hash, other.tokens) != (u.hash, u.tokens):
                 text = f"microbatch {number} had different data: {other.hash} in {other.life}, {u.hash} in {u.life}"
                 yield Finding(0, "samples", text)
     for c in history.final_rounds:
         incarnation = history.run.by_name[c.life]
-        work = {
-            (incarnation.versions.numerics, max(incarnation.start.unit_samples, 1) if incarnation.start else 1, u)
-            for u in c.work
-        }
-        if work <= first.keys():  # _check_contributions reports work units that were never computed
+        size = max(incarnation.start.unit_samples, 1) if incarnation.start else 1
+        hashes = [u.hash for index in c.work if (u := first.get(incarnation.versions.numerics, size, index))]
+        if len(hashes) == len(c.work):  # _check_contributions reports work units that were never computed
             try:
-                data = sum(int(first[unit].hash, 16) for unit in work) % 2**HASH_BITS
+                data = sum(int(value, 16) for value in hashes) % 2**HASH_BITS
             except ValueError as e:
                 yield Finding(c.round, "samples", f"a microbatch of round {c.round} has an invalid hash: {e}")
                 continue
@@ -264,12 +302,13 @@ def _check_contributions(history: RoundHistory) -> Iterator[Finding]:
         for contribution in segment.contributions:
             c = contribution.round
             contributed.add((c.node_id, name))
-            listed, weight = c.holders.get(name, frozenset()), c.weight_of(name)
-            if sorted(listed) != sorted(contribution.done):
-                text = f"{name} trained on microbatches {to_ranges(contribution.done) or 'none'} in round {c.round}"
-                if len(set(contribution.done)) < len(contribution.done):
+            listed, weight = c.holders.get(name, RangeSet()), c.weight_of(name)
+            if listed != contribution.done or contribution.repeats:
+                done = to_ranges([*contribution.done, *contribution.repeats])
+                text = f"{name} trained on microbatches {done or 'none'} in round {c.round}"
+                if contribution.repeats:
                     text += ", some of them twice"
-                yield Finding(c.round, "units", f"{text}, but the commit lists {to_ranges(listed) or 'none'}")
+                yield Finding(c.round, "units", f"{text}, but the commit lists {listed or 'none'}")
             if contribution.weight is None:
                 text = f"{name} has no `fragment` event for fragment {c.fragment} in round {c.round}"
                 yield Finding(c.round, "weights", text)
@@ -283,7 +322,7 @@ def _check_contributions(history: RoundHistory) -> Iterator[Finding]:
         for name, units in c.holders.items():
             if (c.node_id, name) not in contributed and (units or c.weight_of(name)):
                 problem = "which never sent them" if name in history.run.by_name else "which has no events"
-                text = f"round {c.round} has microbatches {to_ranges(units) or 'none'} from {name}, {problem}"
+                text = f"round {c.round} has microbatches {units or 'none'} from {name}, {problem}"
                 yield Finding(c.round, "units", text)
 
 
@@ -292,25 +331,24 @@ def _check_fragments(history: RoundHistory) -> Iterator[Finding]:
 
     In a finished run, also check that the surviving groups have sent all of their updates.
     """
-    seen: dict[tuple[int, int], int] = {}
-    contributions = [
-        s for segment in history.segments for s in segment.contributions if s.round.node_id in history.node_ids
-    ]
-    for contribution in sorted(contributions, key=lambda s: s.round.round):
-        c = contribution.round
-        sent = history.to_common_units(c.life, contribution.sent)
-        twice = {unit for unit in sent if (c.fragment, unit) in seen}
-        if twice:
-            which = f"rounds {seen[c.fragment, min(twice)]} and {c.round}"
-            text = f"fragment {c.fragment} received the update from microbatches {to_ranges(twice)} twice, in {which}"
-            yield Finding(c.round, "weights", text)
-        seen |= {(c.fragment, unit): c.round for unit in sent}
+    by_fragment: dict[int, list[Contribution]] = {}
+    kept = (s for segment in history.segments for s in segment.contributions if s.round.node_id in history.node_ids)
+    for contribution in sorted(kept, key=lambda s: s.round.round):
+        by_fragment.setdefault(contribution.round.fragment, []).append(contribution)
+    for fragment, contributions in by_fragment.items():
+        sent = [history.to_common_units(s.round.life, s.sent) for s in contributions]
+        for contribution, repeats in zip(contributions, _find_repeats(sent), strict=True):
+            if repeats:
+                c, twice = contribution.round, union(repeats.values())
+                which = f"rounds {contributions[next(iter(repeats))].round.round} and {c.round}"
+                text = f"fragment {fragment} received the update from microbatches {twice} twice, in {which}"
+                yield Finding(c.round, "weights", text)
     for segment in history.segments if history.finished else ():
         for fragment, units in history.unsent_units(segment).items() if history.is_in_last_round(segment) else ():
             text = (
                 f"the run ended before {segment.incarnation.name} sent fragment {fragment}'s update from microbatches "
             )
-            yield Finding(history.final_rounds[-1].round, "weights", text + to_ranges(units))
+            yield Finding(history.final_rounds[-1].round, "weights", text + str(units))
 
 
 def _check_digests(history: RoundHistory) -> Iterator[Finding]:

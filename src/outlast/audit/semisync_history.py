@@ -4,32 +4,43 @@ A partitioned group may commit a round that the other groups redo without it. Th
 continues from the other groups' round. Each commit names its predecessor, so the final history can be traced backwards.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import islice
 
 from outlast.audit.incident_causes import Disruption
-from outlast.audit.records import Checkpoint, Digest, Fragment, Heal, Plan, Record, Retry, Round, Start, Unit
+from outlast.audit.range_set import RangeSet, union
+from outlast.audit.record_store import iter_from
+from outlast.audit.records import Checkpoint, Digest, Fragment, Heal, Plan, Retry, Round, Start, Unit
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config import MAX_UNITS
 
+_SHARED_FIELDS = ("work", "by", "weights", "data", "outer", "key", "lineage", "previous")
+"""The large fields of a commit, which are normally equal in all groups and then stored once."""
 
-@dataclass(frozen=True)
+
+@dataclass(frozen=True, slots=True)
 class Contribution:
     """What one group trained on and sent in one semi-synchronous round.
 
     Attributes:
         round: The round's commit, written by this incarnation or by its peers.
-        done: The work units that the incarnation trained on in this round, in order.
+        done: The work units that the incarnation trained on in this round.
         sent: The work units whose updates it contributed to the average.
         weight: The expected weight of the contribution: the number of targets in `sent`. None if the `fragment` event
             is missing.
+        repeats: One entry for each further time that it trained on a work unit in this round.
     """
 
     round: Round
-    done: tuple[int, ...]
-    sent: frozenset[int]
+    done: RangeSet
+    sent: RangeSet
     weight: int | None
+    repeats: tuple[int, ...] = ()
 
 
 @dataclass
@@ -40,11 +51,18 @@ class Segment:
     """
 
     incarnation: Incarnation
-    units: list[Unit] = field(default_factory=list)
+    first_unit: int = 0
+    """The position of the segment's first microbatch among those of the incarnation."""
+    num_units: int = 0
     contributions: list[Contribution] = field(default_factory=list)
     ended: float = 0.0
 
     @property
+    def units(self) -> Iterator[Unit]:
+        """The microbatches that the group computed in this period of training, in order."""
+        return islice(iter_from(self.incarnation.all(Unit), self.first_unit), self.num_units)
+
+    @cached_property
     def unit_samples(self) -> int:
         """The number of samples per microbatch in this period of training."""
         return max(self.incarnation.start.unit_samples, 1) if self.incarnation.start else 1
@@ -83,7 +101,7 @@ class RoundHistory:
         last = self.run.by_name.get(self.final_rounds[-1].life) if self.final_rounds else None
         return last.start if last else self.run.reference
 
-    @property
+    @cached_property
     def ended_early(self) -> bool:
         """Whether `run.end()` made the newest round the run's last, and the run wasn't reopened."""
         if not self.final_rounds:
@@ -122,23 +140,26 @@ class RoundHistory:
             default=1,
         )
 
-    def to_common_units(self, member: str, units: Iterable[int]) -> frozenset[int]:
+    def to_common_units(self, member: str, units: RangeSet) -> RangeSet:
         """Convert a group's microbatch indices to indices of the smallest microbatch size used in the run."""
         start = self.run.by_name[member].start if member in self.run.by_name else None
         ratio = max(start.unit_samples, 1) // self.unit_samples if start else 1
-        return frozenset(units) if ratio == 1 else frozenset(u * ratio + i for u in units for i in range(ratio))
+        return (
+            units if ratio == 1 else RangeSet.from_spans((first * ratio, end * ratio) for first, end in units.spans())
+        )
 
-    def committed_units(self, segment: Segment) -> frozenset[int]:
+    def committed_units(self, segment: Segment) -> RangeSet:
         """Return the microbatches from one period of a group's training that belong to rounds the run kept."""
-        return frozenset().union(*(s.done for s in segment.contributions if s.round.node_id in self.node_ids))
+        return union(s.done for s in segment.contributions if s.round.node_id in self.node_ids)
 
-    def unsent_units(self, segment: Segment) -> dict[int, frozenset[int]]:
+    def unsent_units(self, segment: Segment) -> dict[int, RangeSet]:
         """Return, per model fragment, the microbatches committed in `segment` whose update the group never sent."""
         contributions = [s for s in segment.contributions if s.round.node_id in self.node_ids]
-        out: dict[int, frozenset[int]] = {}
+        out: dict[int, RangeSet] = {}
+        committed = self.committed_units(segment)
         for fragment in range(_num_fragments(segment.incarnation)):
             sent = (s.sent for s in contributions if s.round.fragment == fragment)
-            if unsent := self.committed_units(segment).difference(*sent):
+            if unsent := committed.without(union(sent)):
                 out[fragment] = unsent
         return out
 
@@ -154,7 +175,14 @@ class RoundHistory:
     @cached_property
     def redone(self) -> int:
         """The number of microbatches that were computed in vain, because no round that the run kept includes them."""
-        return sum(len(segment.units) - len(self.committed_units(segment)) for segment in self.segments)
+        return sum(segment.num_units - len(self.committed_units(segment)) for segment in self.segments)
+
+    @cached_property
+    def _segments_by_name(self) -> dict[str, list[Segment]]:
+        out: dict[str, list[Segment]] = {}
+        for segment in self.segments:
+            out.setdefault(segment.incarnation.name, []).append(segment)
+        return out
 
     def cost(self, disruption: Disruption) -> tuple[int | None, dict[int, int] | None]:
         """Return the cost of losing a group: how many microbatches are redone, and how many lost their update.
@@ -164,29 +192,29 @@ class RoundHistory:
         incarnation = disruption.incarnation
         if incarnation is None or disruption.kind == "join":
             return None, None
-        segments = [s for s in self.segments if s.incarnation is incarnation]
+        segments = self._segments_by_name.get(incarnation.name, [])
+        affected = segments[-1] if segments else None
         if disruption.kind == "stop":  # a paused group may continue with its own state
-            segments = [
-                s
-                for s in segments
-                if s.ended >= disruption.t and not any(c.round.t > disruption.ended_at for c in s.contributions)
-            ][:1]
-        if not segments:
+            later = islice(segments, bisect_left(segments, disruption.t, key=lambda s: s.ended), None)
+            affected = next(
+                (s for s in later if not any(c.round.t > disruption.ended_at for c in reversed(s.contributions))), None
+            )
+        if affected is None:
             return 0, {}
-        affected = segments[-1]
         unsent = {fragment: len(units) for fragment, units in self.unsent_units(affected).items()}
-        return len(affected.units) - len(self.committed_units(affected)), unsent
+        return affected.num_units - len(self.committed_units(affected)), unsent
 
 
 def round_history(run: RecordedRun) -> RoundHistory | None:
     """Reconstruct a semi-synchronous run's rounds from its events. Return None for a synchronous run."""
     start = run.reference
-    rounds = sorted((c for incarnation in run.incarnations for c in incarnation.all(Round)), key=lambda c: c.t)
-    if not rounds and not (start and start.trajectory.get("fault_tolerance.semi_sync_method")):
+    first_commits: dict[str, tuple[float, int, Round]] = {}
+    for position, c in enumerate(c for incarnation in run.incarnations for c in incarnation.all(Round)):
+        if c.node_id not in first_commits or c.t < first_commits[c.node_id][0]:
+            first_commits[c.node_id] = c.t, position, c
+    if not first_commits and not (start and start.trajectory.get("fault_tolerance.semi_sync_method")):
         return None
-    nodes: dict[str, Round] = {}
-    for c in rounds:
-        nodes.setdefault(c.node_id, c)
+    nodes = {c.node_id: c for _, _, c in sorted(first_commits.values())}
     final_rounds, is_truncated = _trace_history(nodes)
     kept = {c.node_id for c in final_rounds}
     superseded = sorted((c for c in nodes.values() if c.node_id not in kept), key=lambda c: c.round)
@@ -226,11 +254,14 @@ class _Replay:
     def __init__(self, incarnation: Incarnation, rounds: Mapping[int, list[Round]]) -> None:
         self.life, self.rounds = incarnation, rounds
         self.stretches: list[Segment] = []
+        self.num_units = 0
         self.begin()
 
     def begin(self) -> None:
         """Start tracking a new period of training, as after the group has loaded a state."""
-        self.now = Segment(self.life)
+        self.now = Segment(self.life, first_unit=self.num_units)
+        self.indices, self.tokens = array("q"), array("q")
+        """The work unit index and the number of targets of each of the segment's microbatches."""
         self.committed = 0
         """The number of the segment's microbatches that are committed. The rest belong to the current round."""
         self.sent: dict[int, int] = {}
@@ -243,35 +274,45 @@ class _Replay:
         for r in self.life.records:
             match r:
                 case Unit():
-                    self.now.units.append(r)
+                    self.indices.append(self.now.unit_index(r))
+                    self.tokens.append(r.tokens)
+                    self.num_units += 1
                 case Fragment():
-                    self.captured, self.captured_at = r, len(self.now.units)
+                    self.captured, self.captured_at = r, len(self.indices)
                 case Round():
-                    self.commit(r)
+                    self.commit(self.deduplicate(r))
                 case Start() | Heal() | Checkpoint(action="load") | Plan(drop=True):
-                    self.end(r)
-                case Retry() if not r.held and len(self.now.units) > self.committed:
-                    self.end(r)  # asked to stop, the group left its microbatches to its peers
+                    self.end(r.t)
+                case Retry() if not r.held and len(self.indices) > self.committed:
+                    self.end(r.t)  # asked to stop, the group left its microbatches to its peers
                 case _:
                     pass
-        self.end(self.life.records[-1])
+        self.end(self.life.last_t)
         return self.stretches
+
+    def deduplicate(self, c: Round) -> Round:
+        """Return a commit that shares its large values with the round's first commit, to save memory."""
+        first = next((other for other in self.rounds.get(c.round, ()) if other.node_id == c.node_id), c)
+        return replace(
+            c, **{name: getattr(first, name) for name in _SHARED_FIELDS if getattr(first, name) == getattr(c, name)}
+        )
 
     def commit(self, c: Round) -> None:
         """Record which microbatches the group trained on and sent in the committed round `c`."""
-        units, captured = self.now.units, self.captured
+        captured = self.captured
         if captured and (captured.round, captured.fragment) != (c.round, c.fragment):
             captured = None
         is_counted = captured is not None and captured.finite
-        part = units[self.sent.get(c.fragment, 0) : self.captured_at] if is_counted else []
-        done = tuple(self.now.unit_index(u) for u in units[self.committed :])
-        sent = frozenset(map(self.now.unit_index, part))
-        self.now.contributions.append(Contribution(c, done, sent, sum(u.tokens for u in part) if captured else None))
-        self.sent[c.fragment], self.committed, self.captured = self.captured_at, len(units), None
+        part = slice(self.sent.get(c.fragment, 0), self.captured_at if is_counted else 0)
+        indices = self.indices[self.committed :]
+        done, weight = RangeSet(indices), sum(self.tokens[part]) if captured else None
+        repeats = tuple((Counter(indices) - Counter(done)).elements()) if len(done) < len(indices) else ()
+        self.now.contributions.append(Contribution(c, done, RangeSet(self.indices[part]), weight, repeats))
+        self.sent[c.fragment], self.committed, self.captured = self.captured_at, len(self.indices), None
         if captured and not is_counted:
-            self.end(c)  # the update was not finite, so the group reset to the outer weights
+            self.end(c.t)  # the update was not finite, so the group reset to the outer weights
 
-    def end(self, r: Record) -> None:
+    def end(self, t: float) -> None:
         """Close the current period of training, because the group discarded its weights or exited.
 
         The group's last update still counts if its peers committed the current round with it.
@@ -280,8 +321,8 @@ class _Replay:
             candidates = (c for c in self.rounds.get(self.captured.round, ()) if self.life.name in c.holders)
             if peer_commit := next(candidates, None):
                 self.commit(peer_commit)
-        if self.now.units or self.now.contributions:
-            self.now.ended = r.t
+        if self.indices or self.now.contributions:
+            self.now.ended, self.now.num_units = t, len(self.indices)
             self.stretches.append(self.now)
         self.begin()
 

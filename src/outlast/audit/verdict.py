@@ -12,7 +12,7 @@ from outlast.audit.checks import allowed_differences, digests_by_step, find_viol
 from outlast.audit.incident_causes import Disruption, find_disruptions, incarnation_end_time
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
-from outlast.audit.records import Change, Checkpoint, Commit, Undo, Upgrade
+from outlast.audit.records import Change, Checkpoint, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
@@ -126,9 +126,14 @@ def audit(events: Iterable[Mapping[str, Any]]) -> Audit:
     """Check a run's invariants and measure the cost of its faults.
 
     Args:
-        events: The result of `outlast.events.read_events`.
+        events: The result of `outlast.events.read_events`, or any iterable that has each process's events in order.
+            It is read once, and the events are not retained.
     """
-    recorded = read_run(events)
+    return audit_run(read_run(events))
+
+
+def audit_run(recorded: RecordedRun) -> Audit:
+    """Audit a run whose events have been parsed."""
     if history := round_history(recorded):
         return _audit_rounds(history)
     parts = split_at_changes(recorded)
@@ -143,6 +148,7 @@ def audit(events: Iterable[Mapping[str, Any]]) -> Audit:
     violated = {f.invariant for f in findings}
     disruptions = find_disruptions(run)
     history = tuple(_history(run))
+    redone_units, useful_s = _count_work(run)
     logged = digests_by_step(run)
     reopened = {c.step for incarnation in run.incarnations for c in incarnation.all(Checkpoint) if c.action == "reopen"}
     ended = [d.step for same_step in logged.values() for d in same_step if d.last and d.step not in reopened]
@@ -160,8 +166,8 @@ def audit(events: Iterable[Mapping[str, Any]]) -> Audit:
         digests_equal=all(len({d.sha256 for d in same_step}) == 1 for same_step in logged.values()) if logged else None,
         final_digest=logged[last][-1].sha256 if last in logged else None,
         final_loss=history[-1].loss if history else None,
-        goodput=_goodput(run, disruptions),
-        redone_units=_redone_units(run),
+        goodput=_goodput(useful_s, run, disruptions),
+        redone_units=redone_units,
         checked_units=sum(c.checked for c in run.final_commits.values()),
         twice_committed=tuple(s for s, commits in run.commits.items() if len({c.attempt for c in commits}) > 1),
         broken=tuple(f.text for f in findings),
@@ -182,9 +188,8 @@ def _audit_rounds(history: RoundHistory) -> Audit:
     violated = {f.invariant for f in findings}
     disruptions, logged = find_disruptions(run), rounds.digests(history)
     last = history.final_rounds[-1].step if history.final_rounds else 0
-    counted = [(s, history.committed_units(s)) for s in history.segments]
+    counted = ((s, history.committed_units(s)) for s in history.segments)
     useful = math.fsum(u.seconds for s, counts in counted for u in s.units if s.unit_index(u) in counts)
-    alive = _alive_seconds(run, disruptions)
     return Audit(
         steps=history.steps,
         committed_steps=last,
@@ -197,7 +202,7 @@ def _audit_rounds(history: RoundHistory) -> Audit:
         digests_equal="digests" not in violated,
         final_digest=logged.get(last),
         final_loss=next((c.loss for c in reversed(history.final_rounds) if c.loss is not None), None),
-        goodput=round(useful / alive, 3) if alive > 0 else None,
+        goodput=_goodput(useful, run, disruptions),
         redone_units=history.redone,
         checked_units=0,
         twice_committed=tuple(sorted({c.round for c in history.superseded})),
@@ -278,41 +283,35 @@ def _config_difference(a: Audit, b: Audit) -> Difference | None:
 
 
 def _history(run: RecordedRun) -> Iterator[Step]:
-    hashes: dict[int, dict[int, str]] = {}
-    for incarnation in run.incarnations:
-        for step, units in incarnation.units.items():
-            hashes.setdefault(step, {}).update((u.unit, u.hash) for u in units)
     for c in run.final_commits.values():
-        text = " ".join(f"{unit}:{value}" for unit, value in sorted(hashes.get(c.step, {}).items()))
-        data = hashlib.sha256(text.encode()).hexdigest()[:16]
+        hashes = {u.unit: u.hash for u in run.units.get(c.step, ())}
+        text = " ".join(f"{unit}:{value}" for unit, value in sorted(hashes.items()))
+        data = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
         yield Step(c.step, c.loss, c.lr, c.grad_norm, c.tokens, c.samples, c.skipped, data, run.versions_of(c))
 
 
-def _redone_units(run: RecordedRun) -> int:
-    computed = [
-        (u.step, u.unit) for incarnation in run.incarnations for units in incarnation.units.values() for u in units
-    ]
-    return len(computed) - len({pair for pair in computed if pair[0] in run.final_commits})
+def _count_work(run: RecordedRun) -> tuple[int, float]:
+    """Return the number of microbatches that were computed in vain, and the seconds spent on the committed ones."""
+    redone, useful_s = 0, list[float]()
+    for step, units in run.units.items():
+        redone += len(units)
+        if commit := run.final_commits.get(step):
+            redone -= len({u.unit for u in units})
+            seconds = {(u.life, u.unit): u.seconds for u in units}
+            counted = ((name, unit) for name, listed in commit.holders.items() for unit in listed)
+            useful_s.append(math.fsum(seconds.get(key, 0.0) for key in counted))
+    return redone, math.fsum(useful_s)
 
 
-def _goodput(run: RecordedRun, disruptions: list[Disruption]) -> float | None:
+def _goodput(useful_s: float, run: RecordedRun, disruptions: list[Disruption]) -> float | None:
     """Return the time spent on committed microbatches as a fraction of the time that groups were ready to train."""
-    alive = _alive_seconds(run, disruptions)
-    useful = math.fsum(s for commit in run.final_commits.values() for s in _unit_seconds(run, commit))
-    return round(useful / alive, 3) if alive > 0 else None
-
-
-def _alive_seconds(run: RecordedRun, disruptions: list[Disruption]) -> float:
-    """Return the total seconds for which groups were ready to train."""
-    return math.fsum(
-        max(0.0, incarnation_end_time(incarnation, disruptions) - incarnation.start.t)
-        for incarnation in run.incarnations
-        if incarnation.start is not None
+    by_name: dict[str, list[Disruption]] = {}
+    for disruption in disruptions:
+        if disruption.incarnation is not None:
+            by_name.setdefault(disruption.incarnation.name, []).append(disruption)
+    alive_s = math.fsum(
+        max(0.0, incarnation_end_time(x, by_name.get(x.name, ())) - x.start.t)
+        for x in run.incarnations
+        if x.start is not None
     )
-
-
-def _unit_seconds(run: RecordedRun, commit: Commit) -> Iterator[float]:
-    for name, units in commit.holders.items():
-        incarnation = run.by_name.get(name)
-        seconds = {u.unit: u.seconds for u in incarnation.units.get(commit.step, ())} if incarnation else {}
-        yield from (seconds.get(unit, 0.0) for unit in units)
+    return round(useful_s / alive_s, 3) if alive_s > 0 else None

@@ -1,0 +1,236 @@
+"""Compact in-memory storage for a long run's records.
+
+The kinds that occur in every step are kept in compressed blocks, column by column, at about 25 bytes per microbatch.
+Only the few blocks in use exist as objects, so code that reads records should iterate over them, not collect them.
+"""
+
+import dataclasses
+import pickle
+import zlib
+from bisect import bisect_right
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any, Generic, cast
+
+from outlast.audit.range_set import RangeSet, union
+from outlast.audit.records import Commit, Digest, Fragment, Plan, Quorum, R, Record, Round, Unit, new_record
+
+BLOCK_RECORDS = 256
+_BUCKET_STEPS = 32
+_PACKED_FIELDS = {
+    kind: tuple(f.name for f in dataclasses.fields(kind))
+    for kind in (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
+}
+"""The kinds of records that are compressed, each with its field names."""
+
+
+class _Block(Generic[R]):
+    """Consecutive records of one kind and one process, compressed."""
+
+    __slots__ = ("data", "first_t", "kind", "steps")
+
+    def __init__(self, records: Sequence[R]) -> None:
+        self.kind, self.first_t = type(records[0]), records[0].t
+        columns = {name: list(map(attrgetter(name), records)) for name in _PACKED_FIELDS[self.kind]}
+        self.steps = RangeSet(columns.get("step", ()))
+        self.data = zlib.compress(pickle.dumps(list(columns.values())), 1)
+
+
+class _UnpackedBlock(Generic[R]):
+    """The records of a block, as objects."""
+
+    def __init__(self, block: _Block[R]) -> None:
+        names, rows = _PACKED_FIELDS[block.kind], zip(*pickle.loads(zlib.decompress(block.data)), strict=True)
+        self.records = [new_record(block.kind, zip(names, row, strict=True)) for row in rows]
+
+    @cached_property
+    def by_step(self) -> dict[int, list[R]]:
+        """The records of each step, in order."""
+        out: dict[int, list[R]] = {}
+        for record in cast("list[Any]", self.records):
+            out.setdefault(record.step, []).append(record)
+        return out
+
+
+class BlockCache:
+    """The most recently used blocks of a run, unpacked.
+
+    Attributes:
+        num_groups: The number of replica groups. A pass over the steps reads a few blocks of each group at a time.
+    """
+
+    def __init__(self) -> None:
+        self.num_groups = 0
+        self._blocks: OrderedDict[_Block[Any], _UnpackedBlock[Any]] = OrderedDict()
+
+    def unpack(self, block: _Block[R]) -> _UnpackedBlock[R]:
+        """Return a block's records, decompressing them unless they are cached."""
+        if block in self._blocks:
+            self._blocks.move_to_end(block)
+        else:
+            self._blocks[block] = _UnpackedBlock(block)
+            if len(self._blocks) > 16 + 4 * self.num_groups:
+                self._blocks.popitem(last=False)
+        return self._blocks[block]
+
+
+class PackedRecords(Sequence[R]):
+    """One process's records of one kind, compressed. Appended records become visible after `flush`."""
+
+    def __init__(self, cache: BlockCache) -> None:
+        self.cache = cache
+        self.blocks: list[_Block[R]] = []
+        self._offsets = [0]
+        self._pending: list[R] = []
+
+    def append(self, record: R) -> None:
+        """Add a record at the end."""
+        self._pending.append(record)
+        if len(self._pending) >= BLOCK_RECORDS:
+            self.flush()
+
+    def flush(self) -> None:
+        """Compress the records that are not yet in a block."""
+        if self._pending:
+            self.blocks.append(_Block(self._pending))
+            self._offsets.append(self._offsets[-1] + len(self._pending))
+            self._pending = []
+
+    def count_until(self, t: float) -> int:
+        """Return the number of records that were written at or before time `t`."""
+        number = bisect_right(self.blocks, t, key=attrgetter("first_t")) - 1
+        if number < 0:
+            return 0
+        records = self.cache.unpack(self.blocks[number]).records
+        return self._offsets[number] + bisect_right(records, t, key=attrgetter("t"))
+
+    def iter_from(self, index: int) -> Iterator[R]:
+        """Iterate over the records from an index on, without unpacking the earlier blocks."""
+        number = bisect_right(self._offsets, index) - 1
+        blocks = (self.cache.unpack(self.blocks[i]).records for i in range(number, len(self.blocks)))
+        return islice(chain.from_iterable(blocks), index - self._offsets[number], None)
+
+    def __len__(self) -> int:
+        return self._offsets[-1]
+
+    def __getitem__(self, index: Any) -> Any:
+        index = range(len(self))[index]
+        if isinstance(index, range):
+            return [self[i] for i in index]
+        number = bisect_right(self._offsets, index) - 1
+        return self.cache.unpack(self.blocks[number]).records[index - self._offsets[number]]
+
+    def __iter__(self) -> Iterator[R]:
+        return self.iter_from(0)
+
+
+def iter_from(records: Sequence[R], index: int) -> Iterator[R]:
+    """Iterate over the records from an index on, without reading the earlier ones."""
+    if isinstance(records, PackedRecords):
+        return records.iter_from(index)
+    return map(records.__getitem__, range(index, len(records)))
+
+
+def count_until(records: Sequence[Record], t: float) -> int:
+    """Return how many of the records, which are in time order, were written at or before time `t`."""
+    if isinstance(records, PackedRecords):
+        return records.count_until(t)
+    return bisect_right(records, t, key=attrgetter("t"))
+
+
+class RecordLog:
+    """All records of one process, in the order in which they were written. Call `flush` before reading.
+
+    Attributes:
+        cache: The cache that all logs of the run share.
+        first_t: The time of the first record.
+        last_t: The time of the last record.
+    """
+
+    def __init__(self, cache: BlockCache, records: Iterable[Record] = ()) -> None:
+        self.cache = cache
+        self.first_t = self.last_t = 0.0
+        self._codes: dict[type[Record], int] = {}
+        self._by_code: list[list[Record] | PackedRecords[Record]] = []
+        self._order = bytearray()
+        """The code of each record's kind."""
+        self._by_kind: dict[type[Record], Sequence[Record]] = {}
+        for record in records:
+            self.append(record)
+        self.flush()
+
+    def append(self, record: Record) -> None:
+        """Add a record at the end."""
+        code = self._codes.get(type(record))
+        if code is None:
+            code = self._codes[type(record)] = len(self._by_code)
+            self._by_code.append(PackedRecords(self.cache) if type(record) in _PACKED_FIELDS else [])
+        if not self._order:
+            self.first_t = record.t
+        self.last_t = record.t
+        self._order.append(code)
+        self._by_code[code].append(record)
+
+    def flush(self) -> None:
+        """Compress the records that were appended last, which makes them readable."""
+        self._by_kind.clear()
+        for records in self._by_code:
+            if isinstance(records, PackedRecords):
+                records.flush()
+
+    def of_kind(self, kind: type[R]) -> Sequence[R]:
+        """Return the records of type `kind`, including its subclasses, in order."""
+        if kind not in self._by_kind:
+            found = [self._by_code[code] for stored, code in self._codes.items() if issubclass(stored, kind)]
+            if len(found) > 1:
+                found = [[record for record in self if isinstance(record, kind)]]
+            self._by_kind[kind] = found[0] if found else ()
+        return cast("Sequence[R]", self._by_kind[kind])
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    def __iter__(self) -> Iterator[Record]:
+        iterators = [iter(records) for records in self._by_code]
+        return map(next, map(iterators.__getitem__, self._order))
+
+
+class RecordsByStep(Mapping[int, list[R]]):
+    """A view of several processes' records of one compressed kind, grouped by ascending step.
+
+    Args:
+        logs: The processes' records.
+        kind: The kind of records.
+        by_time: Whether a step's records are in time order. Otherwise they are in the order of `logs`.
+
+    Attributes:
+        steps: The steps that have a record.
+    """
+
+    def __init__(self, logs: Iterable[RecordLog], kind: type[R], *, by_time: bool = False) -> None:
+        self._by_time = by_time
+        self._buckets: dict[int, list[tuple[BlockCache, _Block[R]]]] = {}
+        packed = [records for log in logs if isinstance(records := log.of_kind(kind), PackedRecords)]
+        entries = [(records.cache, block) for records in packed for block in records.blocks]
+        for entry in entries:
+            for bucket in {step // _BUCKET_STEPS for step in entry[1].steps}:
+                self._buckets.setdefault(bucket, []).append(entry)
+        self.steps = union(block.steps for _, block in entries)
+
+    def __getitem__(self, step: int) -> list[R]:
+        out: list[R] = []
+        for cache, block in self._buckets.get(step // _BUCKET_STEPS, ()):
+            if step in block.steps:
+                out += cache.unpack(block).by_step[step]
+        if not out:
+            raise KeyError(step)
+        return sorted(out, key=attrgetter("t")) if self._by_time else out
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.steps)
+
+    def __len__(self) -> int:
+        return len(self.steps)
