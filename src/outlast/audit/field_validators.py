@@ -6,7 +6,7 @@ from typing import Any
 
 from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED, MAX_UNITS
-from outlast.events import from_ranges
+from outlast.events import from_ranges, parse_ranges
 
 
 def count(value: Any) -> int:
@@ -107,7 +107,10 @@ def _few_microbatches(text: str) -> frozenset[int]:
 def work_unit_ranges(value: Any) -> RangeSet:
     """Parse ranges of work unit indices, which count microbatches from the start of the run."""
     try:
-        return RangeSet(from_ranges(string(value), max_count=MAX_LEASED))
+        parts = list(parse_ranges(string(value)))
+        if sum(part.stop - part.start for part in parts) > MAX_LEASED:
+            raise ValueError("too many microbatches")
+        return RangeSet.from_spans((part.start, part.stop) for part in parts)
     except ValueError:
         raise ValueError('expected ranges of microbatch numbers, like "120-155,168"') from None
 

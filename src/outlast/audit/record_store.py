@@ -1,49 +1,61 @@
 """Compact in-memory storage for a long run's records.
 
-The kinds that occur in every step are kept in compressed blocks, column by column, at about 25 bytes per microbatch.
-Only the few blocks in use exist as objects, so code that reads records should iterate over them, not collect them.
+The kinds that occur in every step are kept in blocks of compressed JSON, column by column,
+at about 20 bytes per microbatch. Only the few blocks in use exist as objects, so readers should iterate over
+records rather than collect them.
 """
 
 import dataclasses
-import pickle
+import json
 import zlib
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any, Generic, cast
 
 from outlast.audit.range_set import RangeSet, union
 from outlast.audit.records import Commit, Digest, Fragment, Plan, Quorum, R, Record, Round, Unit, new_record
+from outlast.events import to_ranges
 
 BLOCK_RECORDS = 256
 _BUCKET_STEPS = 32
 _PACKED_FIELDS = {
-    kind: tuple(f.name for f in dataclasses.fields(kind))
+    kind: {f.name: f.metadata["read"] for f in dataclasses.fields(kind) if f.name != "life"}
     for kind in (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
 }
-"""The kinds of records that are compressed, each with its field names."""
+"""The kinds of records that are compressed, each with the names and validators of its fields."""
+
+
+def _encode_set(numbers: frozenset[int] | RangeSet) -> str:
+    return str(numbers) if isinstance(numbers, RangeSet) else to_ranges(numbers)
 
 
 class _Block(Generic[R]):
     """Consecutive records of one kind and one process, compressed."""
 
-    __slots__ = ("data", "first_t", "kind", "steps")
+    __slots__ = ("data", "first_t", "kind", "life", "steps")
 
     def __init__(self, records: Sequence[R]) -> None:
-        self.kind, self.first_t = type(records[0]), records[0].t
+        self.kind, self.life, self.first_t = type(records[0]), records[0].life, records[0].t
         columns = {name: list(map(attrgetter(name), records)) for name in _PACKED_FIELDS[self.kind]}
         self.steps = RangeSet(columns.get("step", ()))
-        self.data = zlib.compress(pickle.dumps(list(columns.values())), 1)
+        text = json.dumps(columns, separators=(",", ":"), default=_encode_set, check_circular=False)
+        self.data = zlib.compress(text.encode(), 3)
 
 
 class _UnpackedBlock(Generic[R]):
     """The records of a block, as objects."""
 
     def __init__(self, block: _Block[R]) -> None:
-        names, rows = _PACKED_FIELDS[block.kind], zip(*pickle.loads(zlib.decompress(block.data)), strict=True)
+        columns: dict[str, Iterable[Any]] = json.loads(zlib.decompress(block.data))
+        for name in columns.keys() & {"samples", "members", "active"}:
+            columns[name] = map(tuple, columns[name])
+        for name in columns.keys() & {"by", "held", "work"}:
+            columns[name] = map(_PACKED_FIELDS[block.kind][name], columns[name])
+        names, rows = ("life", *columns), zip(repeat(block.life), *columns.values())
         self.records = [new_record(block.kind, zip(names, row, strict=True)) for row in rows]
 
     @cached_property

@@ -119,7 +119,7 @@ class Round(Committed):
     fragment: int = _validated(field_validators.count)
     loss: float | None = _validated(field_validators.optional(field_validators.number))
     data: str = _validated(field_validators.string)
-    work: RangeSet = _validated(field_validators.work_unit_ranges)
+    work: RangeSet = _validated(field_validators.work_unit_ranges)  # noqa: RUF009 (a field, not a default)
     by: Mapping[str, RangeSet] = _validated(field_validators.mapping_of(field_validators.work_unit_ranges))
     weights: Mapping[str, int] = _validated(field_validators.mapping_of(field_validators.count))
     outer: str = _validated(field_validators.string)

@@ -5,20 +5,17 @@ import json
 import math
 import sys
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
+from outlast.audit.event_source import event_files, open_run, stream_events
+from outlast.audit.plain_text import printable
 from outlast.audit.semisync_checks import SemiSyncStats
-from outlast.audit.verdict import Audit, Comparison, audit, compare
-from outlast.config import is_folder
-from outlast.config.store_urls import check_store
-from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, DataError, StorageError, UserError
-from outlast.events import read_events
-from outlast.storage.event_sync import download_events
+from outlast.audit.verdict import Audit, Comparison, audit_run, compare
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
 from outlast.utils.cli_args import Parser
 
 MAX_SHOWN = 20
@@ -38,11 +35,11 @@ def audit_command(args: list[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print the report as JSON")
     try:
         options = parser.parse_args(args)
-        audits = [audit(load_run_events(run)) for run in (options.run, options.other) if run is not None]
+        audits = [_audit(run) for run in (options.run, options.other) if run is not None]
     except SystemExit:  # after --help
         return EXIT_OK
     except UserError as e:
-        print(f"outlast: {e}", file=sys.stderr)
+        print(printable(f"outlast: {e}"), file=sys.stderr)
         return e.exit_code
     comparison = compare(*audits) if len(audits) == 2 else None
     if options.json:
@@ -55,30 +52,18 @@ def audit_command(args: list[str]) -> int:
     return EXIT_OK if passed else EXIT_FAILED
 
 
+def _audit(run: str) -> Audit:
+    with open_run(run) as recorded:
+        return audit_run(recorded)
+
+
 def load_run_events(run: str) -> list[dict[str, Any]]:
-    """Return all events of a run, given its directory or checkpoint store URL.
+    """Return all events of a run in time order, given its directory or checkpoint store URL.
 
     Raises:
         UserError: The run has no readable events.
     """
-    run_dir = Path(run)
-    if not is_folder(run):
-        from outlast.checkpoint.download import cached_run_dir  # deferred because it imports numpy
-
-        check_store("RUN", run)
-        run_dir = cached_run_dir(run)
-        download_events(run, run_dir)
-    elif not run_dir.is_dir():
-        raise DataError(f"{run}: no such directory; pass the run directory that `train` or `launch` printed")
-    try:
-        events = read_events(run_dir)
-    except OSError as e:
-        raise StorageError(f"{e.filename}: {e.strerror}; the event files must be readable") from None
-    except TypeError:
-        raise DataError(f"{run_dir / 'events'}: an event has a timestamp `t` that is not a number") from None
-    if not events:
-        raise DataError(f"{run}/events: no events found; check that {run} is a run directory or checkpoint store")
-    return events
+    return sorted(stream_events(run, event_files(run)), key=lambda e: e["t"])
 
 
 # --- JSON ------------------------------------------------------------------------------------------
@@ -156,11 +141,11 @@ def _print_report(audits: list[Audit], names: list[str], comparison: Comparison 
             console.print()
             console.print(incident_table(a))
         for note in a.notes[:MAX_SHOWN]:
-            console.print(f"note: {escape(note)}", soft_wrap=True)
+            console.print(_literal(f"note: {note}"), soft_wrap=True)
         _print_violations(console, a)
     if comparison is not None:
         console.print(
-            escape(_describe_comparison(comparison, audits)),
+            _literal(_describe_comparison(comparison, audits)),
             style="bold" if comparison.same else "bold red",
             soft_wrap=True,
         )
@@ -168,10 +153,15 @@ def _print_report(audits: list[Audit], names: list[str], comparison: Comparison 
 
 def _print_violations(console: Console, a: Audit) -> None:
     for text in a.broken[:MAX_SHOWN]:
-        console.print(f"[bold red]violation:[/] {escape(text)}", soft_wrap=True)
+        console.print(Text.assemble(("violation:", "bold red"), " ", _literal(text)), soft_wrap=True)
     if len(a.broken) > MAX_SHOWN:
         console.print(f"… and {len(a.broken) - MAX_SHOWN} more")
     console.print()
+
+
+def _literal(text: str) -> Text:
+    """Return text that is displayed as it is: markup, emoji codes and terminal escapes have no effect."""
+    return Text(printable(text))
 
 
 def _is_empty(a: Audit) -> bool:
@@ -186,20 +176,20 @@ def _summary(a: Audit, name: str) -> Table:
     violations = f"{len(a.broken)} violation{'s' * (len(a.broken) > 1)}"
     verdict = f"[bold red]{violations}[/]" if a.broken else "[bold green]all checks passed[/]"
     if _is_empty(a):
-        table.add_row("run", escape(name))
+        table.add_row("run", _literal(name))
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
         table.add_row("groups, process starts", f"{a.groups}, {a.lives}")
         return table
     rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
     rows = [
-        ("run", escape(name)),
+        ("run", _literal(name)),
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {a.steps}{rounds}{'' if a.finished else ' (not finished)'}"),
         ("each microbatch used once", _yes_no(a.units_exactly_once)),
         ("each sample used once", _yes_no(a.samples_exactly_once)),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
         ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
-        ("final digest", a.final_digest or "none logged"),
+        ("final digest", _literal(a.final_digest or "none logged")),
         ("final loss", "none" if a.final_loss is None else repr(a.final_loss)),
         ("groups, process starts", f"{a.groups}, {a.lives}"),
         ("goodput", "none" if a.goodput is None else f"{a.goodput:.3f}"),

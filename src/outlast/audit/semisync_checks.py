@@ -9,6 +9,7 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from outlast.audit.checks import Finding, Invariant, check_configs, fingerprint
@@ -18,6 +19,7 @@ from outlast.audit.records import Digest, Round, Unit
 from outlast.audit.run_model import Incarnation, run_changes
 from outlast.audit.semisync_history import Contribution, RoundHistory
 from outlast.audit.trainer_kind import target_name, trainer_kind
+from outlast.config import MAX_LEASED
 from outlast.events import HASH_BITS, to_ranges
 
 AGREED_FIELDS: dict[str, Invariant] = {
@@ -224,17 +226,14 @@ def _check_work_units(history: RoundHistory) -> Iterator[Finding]:
 def _find_repeats(sets: Sequence[RangeSet]) -> Iterator[dict[int, RangeSet]]:
     """Yield, for each set, its members that earlier sets had, keyed by the position of the last set that had them."""
     repeated = overlap(sets)
-    latest: dict[int, RangeSet] = {}
+    latest: dict[int, int] = {}
     for position, numbers in enumerate(sets):
-        found: dict[int, RangeSet] = {}
-        if suspects := numbers.without(numbers.without(repeated)):
-            for earlier, members in list(latest.items()):
-                if common := overlap([members, suspects]):
-                    found[earlier], latest[earlier] = common, members.without(common)
-                    if not latest[earlier]:
-                        del latest[earlier]
-            latest[position] = suspects
-        yield dict(sorted(found.items(), key=lambda item: min(item[1].spans())))
+        found: dict[int, list[int]] = {}
+        for number in islice(numbers.without(numbers.without(repeated)), MAX_LEASED):
+            if number in latest:
+                found.setdefault(latest[number], []).append(number)
+            latest[number] = position
+        yield {earlier: RangeSet(members) for earlier, members in found.items()}
 
 
 class _FirstUnits:

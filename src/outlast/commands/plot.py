@@ -4,22 +4,25 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeGuard
 
+from outlast.audit.event_source import open_run, report_skipped
 from outlast.audit.incident_causes import find_disruptions
 from outlast.audit.incidents import Incident, find_incidents
-from outlast.audit.records import Validation
-from outlast.audit.report import load_run_events
-from outlast.audit.run_model import RecordedRun, read_run
+from outlast.audit.plain_text import printable
+from outlast.audit.records import Commit, Round, Validation
+from outlast.audit.run_model import RecordedRun
 from outlast.audit.semisync_history import round_history
 from outlast.audit.trainer_kind import loss_unit, trainer_kind
-from outlast.config import is_folder
+from outlast.config import MAX_LEASED, is_folder
 from outlast.errors import DataError, StorageError, UserError
 from outlast.utils.cli_args import Parser
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+    from matplotlib.lines import Line2D
+    from matplotlib.text import Text
 
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 """The Okabe-Ito palette, which is colorblind-safe."""
@@ -36,6 +39,9 @@ MARKS = {
 """The marker and legend label for each kind of incident."""
 MAX_GROUP_ROWS = 16
 """The maximum number of groups that get a row each in the timeline. With more, only the group count is drawn."""
+_MAX_POINTS = 500
+"""Beyond this many steps, the raw loss is drawn as a band, because a noisy line takes kilobytes per step to render."""
+_MAX_NAME_CHARS = 80
 
 
 @dataclass(frozen=True)
@@ -64,16 +70,22 @@ class PlotData:
 def plot_data(name: str, run: RecordedRun) -> PlotData:
     """Extract the data to plot from a run's records."""
     history = round_history(run)
-    commits = history.final_rounds if history else tuple(run.final_commits.values())
+    commits: Sequence[Commit | Round] = history.final_rounds if history else tuple(run.final_commits.values())
+    last_step = max((x.start.steps for x in run.incarnations if x.start), default=math.inf)
+    if late := [c for c in commits if c.step > last_step]:
+        first = f"{late[0].life} committed step {late[0].step}, but the run has only {last_step} steps"
+        report_skipped(len(late), first)
+        commits = [c for c in commits if c.step <= last_step]
     members: dict[int, list[int]] = {incarnation.group: [] for incarnation in run.incarnations}
     last = 0
     for commit in commits:
+        steps = list(range(max(last, commit.step - MAX_LEASED) + 1, commit.step + 1))  # a round covers several steps
         for group in {
             run.by_name[incarnation].group
             for incarnation, units in commit.holders.items()
             if units and incarnation in run.by_name
         }:
-            members[group] += range(last + 1, commit.step + 1)  # a round covers several steps
+            members[group] += steps
         last = commit.step
     validations = sorted(
         (v for incarnation in run.incarnations for v in incarnation.all(Validation)), key=lambda v: v.t
@@ -81,13 +93,18 @@ def plot_data(name: str, run: RecordedRun) -> PlotData:
     start = run.reference
     return PlotData(
         name,
-        loss={c.step: c.loss for c in commits if c.loss is not None and math.isfinite(c.loss)},
-        lr={c.step: math.nan if c.lr is None else c.lr for c in commits},
-        validation={v.step: v.loss for v in validations if v.loss is not None},
+        loss={c.step: c.loss for c in commits if _is_drawable(c.loss)},
+        lr={c.step: c.lr if _is_drawable(c.lr) else math.nan for c in commits},
+        validation={v.step: v.loss for v in validations if _is_drawable(v.loss)},
         members=dict(sorted(members.items())),
         incidents=find_incidents(run, find_disruptions(run), history),
         loss_unit=loss_unit(trainer_kind(start.trainer, start.trajectory)) if start else "",
     )
+
+
+def _is_drawable(value: float | None) -> TypeGuard[float]:
+    """Return whether a value is finite, and small enough that sums and axis limits are too."""
+    return value is not None and abs(value) < 1e100
 
 
 def smooth(values: Sequence[float], width: int) -> list[float]:
@@ -109,21 +126,25 @@ def draw(runs: Sequence[PlotData]) -> "Figure":
     heights = [4.2, *(0.5 + 0.2 * min(len(run.members), MAX_GROUP_ROWS) for run in replicated), 0.7]
     figure = Figure(figsize=(9, sum(heights) + 0.8), dpi=160, layout="constrained")
     losses, *strips, rates = figure.subplots(len(heights), sharex=True, squeeze=False, height_ratios=heights)[:, 0]
+    labels: dict[Line2D, str] = {}
     for run, color in zip(runs, _colors(len(runs)), strict=True):
-        _draw_loss(losses, run, color, is_only_run=len(runs) == 1)
+        labels |= _draw_loss(losses, run, color, is_only_run=len(runs) == 1)
         rates.plot(list(run.lr), list(run.lr.values()), color=color, linewidth=1.4)
     points = [y for run in runs for y in (*run.loss.values(), *run.validation.values())]
     losses.set_ylim(*_limits(points))
     unit = runs[0].loss_unit if len({run.loss_unit for run in runs}) == 1 else ""
     losses.set_ylabel(f"loss ({unit})" if unit else "loss")
     if len(runs) > 1 or runs[0].validation:
-        losses.legend(frameon=False, loc="upper right")
+        lines = [line for line in losses.lines if line in labels]
+        legend = losses.legend(lines, [""] * len(lines), frameon=False, loc="upper right")
+        for text, line in zip(legend.get_texts(), lines, strict=True):
+            _set_literal(text, labels[line])  # `legend` would drop a label that starts with an underscore
     if len(runs) == 1:
-        losses.set_title(runs[0].name, loc="left", fontsize=10)
+        _set_literal(losses.set_title("", loc="left", fontsize=10), runs[0].name)
     for strip, run in zip(strips, replicated, strict=True):
         _draw_members(strip, run)
         if len(runs) > 1:
-            strip.set_title(run.name, loc="left", fontsize=9, color=GREY)
+            _set_literal(strip.set_title("", loc="left", fontsize=9, color=GREY), run.name)
     rates.set_ylabel("learning\nrate")
     rates.set_ylim(bottom=0)
     rates.yaxis.set_major_formatter("{x:g}")
@@ -135,6 +156,13 @@ def draw(runs: Sequence[PlotData]) -> "Figure":
         axes.grid(axis="x" if axes in strips else "both", color="#E6E6E6", linewidth=0.6)
         axes.set_axisbelow(True)
     return figure
+
+
+def _set_literal(text: "Text", value: str) -> None:
+    """Show a user's text as it is, not as mathematics or TeX. The middle of a long text is left out."""
+    value, half = printable(value), _MAX_NAME_CHARS // 2
+    shown = value if len(value) <= _MAX_NAME_CHARS else f"{value[:half]}…{value[-half:]}"
+    text.set(text=shown, parse_math=False, usetex=False)
 
 
 def _colors(count: int) -> list[str]:
@@ -149,15 +177,22 @@ def _limits(points: Sequence[float]) -> tuple[float, float]:
     return low - margin, high + margin
 
 
-def _draw_loss(axes: "Axes", run: PlotData, color: str, is_only_run: bool) -> None:
+def _draw_loss(axes: "Axes", run: PlotData, color: str, is_only_run: bool) -> "dict[Line2D, str]":
+    """Draw a run's training and validation losses, and return the lines for the legend with their labels."""
     steps, losses = list(run.loss), list(run.loss.values())
     width = max(1, len(losses) // 50)
     for incident in run.incidents if is_only_run else ():
         axes.axvline(incident.step, color=RED, alpha=0.35, linewidth=0.9, linestyle=":")
-    axes.plot(steps, losses, color=color, alpha=0.25, linewidth=0.8)
-    axes.plot(steps, smooth(losses, width), color=color, linewidth=1.8, label="training" if is_only_run else run.name)
+    if len(losses) <= _MAX_POINTS:
+        axes.plot(steps, losses, color=color, alpha=0.25, linewidth=0.8)
+    else:
+        stride = -(-len(losses) // _MAX_POINTS)
+        bins = [losses[i : i + stride] for i in range(0, len(losses), stride)]
+        axes.fill_between(steps[::stride], [*map(min, bins)], [*map(max, bins)], color=color, alpha=0.25, linewidth=0.4)
+    (line,) = axes.plot(steps, smooth(losses, width), color=color, linewidth=1.8)
+    labels = {line: "training" if is_only_run else run.name}
     if run.validation:
-        axes.plot(
+        (line,) = axes.plot(
             list(run.validation),
             list(run.validation.values()),
             color="black" if is_only_run else color,
@@ -166,8 +201,9 @@ def _draw_loss(axes: "Axes", run: PlotData, color: str, is_only_run: bool) -> No
             markerfacecolor="white",
             linewidth=1,
             linestyle="--",
-            label="validation" if is_only_run else f"{run.name}, validation",
         )
+        labels[line] = "validation" if is_only_run else f"{run.name}, validation"
+    return labels
 
 
 def _draw_members(axes: "Axes", run: PlotData) -> None:
@@ -206,6 +242,13 @@ def _bars(steps: Sequence[int]) -> list[tuple[float, float]]:
     return out
 
 
+def _read_plot_data(run: str) -> PlotData:
+    with open_run(run) as recorded:
+        if recorded.unreadable:
+            report_skipped(len(recorded.unreadable), recorded.unreadable[0])
+        return plot_data(Path(run).absolute().name, recorded)
+
+
 def plot_command(args: Sequence[str]) -> int:
     """Run `outlast plot RUN [RUN …] [--to FILE]` and return the exit code.
 
@@ -218,7 +261,7 @@ def plot_command(args: Sequence[str]) -> int:
     parser.add_argument("runs", metavar="RUN", nargs="+", help="run directory")
     parser.add_argument("--to", metavar="FILE", help="PNG, SVG or PDF file (default: plot.png in the first RUN)")
     options = parser.parse_args(args)
-    plots = [plot_data(Path(run).absolute().name, read_run(load_run_events(run))) for run in options.runs]
+    plots = [_read_plot_data(run) for run in options.runs]
     for run, data in zip(options.runs, plots, strict=True):
         if not data.loss:
             raise DataError(f"{run}: no step has been committed yet, so there is nothing to plot")
@@ -229,5 +272,5 @@ def plot_command(args: Sequence[str]) -> int:
         draw(plots).savefig(path)
     except OSError as e:
         raise StorageError(f"{path} can't be written: {e.strerror}; choose another --to") from None
-    print(path)
+    print(printable(str(path)))
     return 0

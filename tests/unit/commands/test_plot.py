@@ -1,7 +1,9 @@
 """Tests of `outlast plot` on synthetic runs."""
 
 import json
+import math
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -87,3 +89,31 @@ def test_the_command_writes_a_file_or_prints_a_one_line_error(tmp_path: Path, ca
     ]:
         assert cli.main(["plot", *args]) in (1, 2)
         assert re.fullmatch(rf"outlast: [^\n]*{message}[^\n]*\n", capsys.readouterr().err)
+
+
+def test_names_are_drawn_literally(tmp_path: Path):
+    import matplotlib
+
+    data = plot_data("", read_run(killed_run()))
+    names = {r"$\frac{$": r"$\frac{$", "_hidden": "_hidden", "red\x1b[31m": r"red\x1b[31m"}
+    with matplotlib.rc_context({"svg.fonttype": "none"}):
+        draw([replace(data, name=name) for name in names]).savefig(tmp_path / "names.svg")
+    svg = (tmp_path / "names.svg").read_text()
+    assert [svg.count(f">{shown}</text>") for shown in names.values()] == [2, 2, 2], "in the legend and as a title"
+
+
+def test_a_long_run_is_drawn_as_a_band_that_includes_its_spikes():
+    loss = dict.fromkeys(range(1, 2001), 2.0) | {1234: 9.0}
+    (band,) = draw([replace(plot_data("long", read_run(plain_run())), loss=loss)]).axes[0].collections
+    assert band.get_paths()[0].get_extents().ymax == 9.0
+
+
+def test_damaged_events_are_skipped_and_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    events = plain_run()
+    pick(events, "commit", step=2)["step"] = 2**62
+    pick(events, "commit", step=3)["loss"] = "high"
+    pick(events, "commit", step=4).update(loss=1e308, lr=math.inf)
+    events.append(pick(events, "commit", step=5) | {"kind": "validation", "loss": math.nan})
+    assert cli.main(["plot", write_events(tmp_path / "run", events), "--to", str(tmp_path / "plot.svg")]) == 0
+    invalid, late = capsys.readouterr().err.splitlines()
+    assert "skipped 1 damaged event" in invalid and "loss = 'high'" in invalid and "has only 8 steps" in late

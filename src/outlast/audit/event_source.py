@@ -1,0 +1,107 @@
+"""Reads a run's event files for `outlast audit` and `outlast plot`, as a stream and with a progress bar."""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn
+
+from outlast.audit.plain_text import printable
+from outlast.audit.run_model import RecordedRun, read_run
+from outlast.config import is_folder
+from outlast.config.store_urls import check_store
+from outlast.errors import DataError, StorageError
+from outlast.events import iter_line_blocks, parse_event
+from outlast.log import STDERR, logger
+from outlast.storage.event_sync import download_events
+from outlast.utils.formatting import pluralize
+
+
+@contextmanager
+def open_run(run: str) -> Iterator[RecordedRun]:
+    """Context manager that parses a run's events, given its directory or checkpoint store URL.
+
+    If stderr is a terminal, it shows a progress bar until the block ends.
+
+    Raises:
+        UserError: The run has no readable events.
+    """
+    files = event_files(run)
+    columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeElapsedColumn()
+    with Progress(*columns, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()) as bar:
+        with _explain_os_errors():
+            task = bar.add_task("reading events", total=sum(file.stat().st_size for file in files))
+        recorded = read_run(stream_events(run, files, lambda num_bytes: bar.advance(task, num_bytes)))
+        bar.update(task, visible=False)
+        bar.add_task("analyzing", total=None, completed=int(bar.tasks[0].completed))
+        yield recorded
+
+
+def event_files(run: str) -> list[Path]:
+    """Return a run's event files, after downloading them if `run` is a checkpoint store URL."""
+    run_dir = Path(run)
+    if not is_folder(run):
+        from outlast.checkpoint.download import cached_run_dir  # deferred because it imports numpy
+
+        check_store("RUN", run)
+        run_dir = cached_run_dir(run)
+        download_events(run, run_dir)
+    elif not run_dir.is_dir():
+        raise DataError(f"{run}: no such directory; pass the run directory that `train` or `launch` printed")
+    with _explain_os_errors():
+        folder = run_dir / "events"
+        return sorted(file for file in folder.iterdir() if file.name.endswith(".jsonl")) if folder.exists() else []
+
+
+def stream_events(
+    run: str, files: Sequence[Path], on_read: Callable[[int], object] = lambda num_bytes: None
+) -> Iterator[dict[str, Any]]:
+    """Yield the events of one file after another. Lines that are not events are skipped, and reported at the end.
+
+    Args:
+        run: The run's name, for messages.
+        files: The run's event files.
+        on_read: Called with the number of bytes of each read.
+
+    Raises:
+        UserError: A file can't be read, or there is no event.
+    """
+    num_events, num_damaged, first_damaged = 0, 0, ""
+    with _explain_os_errors():
+        for file in files:
+            offset = line_number = 0
+            for lines, end in iter_line_blocks(file):
+                for line in lines:
+                    line_number += 1
+                    try:
+                        event = parse_event(line)
+                    except ValueError as e:
+                        if line.strip():
+                            num_damaged += 1
+                            first_damaged = first_damaged or f"{file}, line {line_number}: the event {e}"
+                    else:
+                        num_events += 1
+                        yield event
+                on_read(end - offset)
+                offset = end
+    if not num_events:
+        raise DataError(f"{run}/events: no events found; check that {run} is a run directory or checkpoint store")
+    report_skipped(num_damaged, first_damaged)
+
+
+def report_skipped(count: int, first: str) -> None:
+    """Log one line about the damaged events that were skipped, if any, with the description of the first."""
+    if count:
+        which = ", the first" if count > 1 else ""
+        logger.warning(printable(f"outlast: skipped {pluralize(count, 'damaged event')}{which}: {first}"), extra=STDERR)
+
+
+@contextmanager
+def _explain_os_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as e:
+        raise StorageError(f"{e.filename}: {e.strerror}; the event files must be readable") from None
