@@ -10,7 +10,7 @@ import json
 import zlib
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, islice, repeat
 from operator import attrgetter
@@ -22,7 +22,7 @@ from outlast.events import to_ranges
 
 BLOCK_RECORDS = 256
 _BUCKET_STEPS = 32
-_PACKED_FIELDS = {
+_PACKED_FIELDS: dict[type[Record], dict[str, Callable[[Any], Any]]] = {
     kind: {f.name: f.metadata["read"] for f in dataclasses.fields(kind) if f.name != "life"}
     for kind in (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
 }
