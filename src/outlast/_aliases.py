@@ -738,7 +738,7 @@ ALIASES = {
     "outlast.page.process": "outlast.dashboard.process",
     "outlast.page.reading": "outlast.dashboard.event_reader",
     "outlast.page.reading:Appended": "outlast.dashboard.event_reader:EventChunkReader",
-    "outlast.page.reading:PIECE": "outlast.dashboard.event_reader:CHUNK_BYTES",
+    "outlast.page.reading:PIECE": "outlast.events:BLOCK_BYTES",
     "outlast.page.reading:kind_of": "outlast.dashboard.event_reader:peek_kind",
     "outlast.page.reading:number_in": "outlast.dashboard.event_reader:peek_int",
     "outlast.page.reading:text_in": "outlast.dashboard.event_reader:peek_string",

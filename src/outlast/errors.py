@@ -1,6 +1,6 @@
 """Errors that a user can cause, and the exit codes shared by all commands.
 
-Imports only the standard library.
+Imports no third-party package.
 """
 
 import json
@@ -8,6 +8,8 @@ import os
 import re
 import sys
 import time
+
+from outlast.plain_text import escape_controls
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -77,19 +79,20 @@ def os_error_message(error: OSError) -> str:
 
 
 def error_line(message: str) -> str:
-    """Return an error message with the prefix `outlast: `.
+    """Return an error message with the prefix `outlast: `, and with its control characters escaped.
 
     `outlast.run: no optimizer` becomes `outlast: no optimizer (in outlast.run)`.
     """
     if match := re.match(r"(outlast[ .]\w+): ", message):
         message = f"{message[match.end() :]} (in {match[1]})"
-    return f"outlast: {message}"
+    return f"outlast: {escape_controls(message)}"
 
 
 def report_exit(why: str, code: int = EXIT_FAILED) -> None:
     """Print the reason for this process's exit on stderr. Under torchrun, also write it to torchrun's error file."""
     print(error_line(why), file=sys.stderr, flush=True)
     if file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
+        why = escape_controls(why)  # torchrun prints it
         text = {"message": why, "extraInfo": {"py_callstack": why, "timestamp": str(int(time.time())), "code": code}}
         try:
             with open(file, "w") as f:  # noqa: PTH123

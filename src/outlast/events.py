@@ -29,8 +29,11 @@ MAX_EVENT_DEPTH = 64
 """The maximum nesting of arrays and objects in an event."""
 MAX_TIME = 1e11
 """Exclusive upper bound on an event's Unix time, in the year 5138."""
+MAX_STEP_GAP = 1_000_000
+"""A commit that is more steps than this ahead of the previous one is taken to be damaged."""
 _FIRST_BLOCK_BYTES = 1 << 12
-_BLOCK_BYTES = 1 << 16
+BLOCK_BYTES = 1 << 16
+"""The number of bytes read from a file at a time."""
 
 OnDamaged = Callable[[Path, str], object]
 """Called for each skipped line with its file, and a text that completes a sentence starting with "the event"."""
@@ -203,7 +206,7 @@ def iter_line_blocks(path: Path, offset: int = 0) -> Iterator[tuple[list[bytes],
         if not lines:
             return
         yield lines, offset
-        block_bytes = _BLOCK_BYTES
+        block_bytes = BLOCK_BYTES
 
 
 def _read_lines(f: IO[bytes], num_bytes: int) -> tuple[list[bytes], int]:
@@ -211,7 +214,7 @@ def _read_lines(f: IO[bytes], num_bytes: int) -> tuple[list[bytes], int]:
     *lines, rest = (f.read(num_bytes - 1) + f.readline(MAX_EVENT_BYTES + 1)).split(b"\n")
     if len(rest) <= MAX_EVENT_BYTES:
         return lines, f.tell() - len(rest)
-    while (skipped := f.readline(_BLOCK_BYTES)) and not skipped.endswith(b"\n"):
+    while (skipped := f.readline(BLOCK_BYTES)) and not skipped.endswith(b"\n"):
         pass
     return [*lines, rest], f.tell()
 
@@ -275,7 +278,10 @@ def _start_time(path: Path) -> float:
 def _last_commit(path: Path, count: str) -> int:
     """Return the last step or round that one process committed, or 0."""
     numbers = (event.get(count, event.get("step")) for event in _of_kind("commit", _reversed_lines(path)))
-    return next((number for number in numbers if type(number) is int and 0 <= number < 2**63), 0)
+    valid = (number for number in numbers if type(number) is int and 0 <= number < 2**63)
+    last = next(valid, 0)
+    previous = next(valid, last) if last > MAX_STEP_GAP else last
+    return last if last <= previous + MAX_STEP_GAP else previous
 
 
 def _reversed_lines(path: Path) -> Iterator[bytes]:
@@ -283,7 +289,7 @@ def _reversed_lines(path: Path) -> Iterator[bytes]:
     with path.open("rb") as f:
         end, tail = f.seek(0, os.SEEK_END), None  # the end of the current line; None if that line is to be dropped
         while end:
-            begin = max(end - _BLOCK_BYTES, 0)
+            begin = max(end - BLOCK_BYTES, 0)
             f.seek(begin)
             *earlier, last = f.read(end - begin).split(b"\n")
             end, tail = begin, None if tail is None or len(tail) > MAX_EVENT_BYTES else last + tail

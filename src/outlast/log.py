@@ -7,6 +7,8 @@ replace the handlers of `logging.getLogger("outlast")` or set its `propagate`.
 import logging
 import sys
 
+from outlast.plain_text import escape_controls
+
 STDERR = {"outlast_stderr": True}
 """Pass as `extra=` to print a record on stderr, for commands whose stdout is their result."""
 
@@ -16,7 +18,7 @@ class _ConsoleHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         is_stderr = record.levelno >= logging.ERROR or getattr(record, "outlast_stderr", False)
-        print(self.format(record), file=sys.stderr if is_stderr else sys.stdout, flush=True)
+        print(escape_controls(self.format(record)), file=sys.stderr if is_stderr else sys.stdout, flush=True)
 
 
 logger = logging.getLogger("outlast")

@@ -75,11 +75,13 @@ def to_line(rollback: Rollback) -> str:
 
 
 def parse(lines: bytes) -> list[Rollback]:
-    """Parse serialized rollbacks, skipping the partial line that a killed process may have left."""
+    """Parse serialized rollbacks, skipping damaged lines, such as the partial one of a killed process."""
     out: list[Rollback] = []
     for line in lines.splitlines():
-        with contextlib.suppress(ValueError, TypeError):
-            out.append(Rollback(**json.loads(line)))
+        with contextlib.suppress(ValueError, TypeError, RecursionError):
+            rollback = Rollback(**json.loads(line))
+            if type(rollback.machine) is str and type(rollback.step) is int and type(rollback.t) in (int, float):
+                out.append(rollback)
     return out
 
 

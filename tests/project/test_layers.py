@@ -13,12 +13,13 @@ import outlast
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
+    ("plain_text",),
     ("errors", "log", "tasks", "rollback_log"),
     ("utils",),
     ("events",),
     ("__init__",),
     ("config",),
-    ("storage", "parallel", "callbacks", "backends"),
+    ("event_checks", "storage", "parallel", "callbacks", "backends"),
     ("numerics",),
     ("data",),
     ("models", "checkpoint"),

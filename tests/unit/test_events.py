@@ -53,7 +53,7 @@ def test_a_damaged_line_is_skipped_and_reported(file: Path, line: bytes) -> None
 @pytest.mark.parametrize("seed", range(20))
 def test_readers_agree_for_any_line_lengths_and_writes(file: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
-    for name, value in {"MAX_EVENT_BYTES": 100, "_FIRST_BLOCK_BYTES": 1, "_BLOCK_BYTES": rng.randint(1, 300)}.items():
+    for name, value in {"MAX_EVENT_BYTES": 100, "_FIRST_BLOCK_BYTES": 1, "BLOCK_BYTES": rng.randint(1, 300)}.items():
         monkeypatch.setattr(events, name, value)
     written = [commit(step, rng.choice([0, 54, 55, 56, 57, 58, 400])) for step in range(1, 30)]
     expected = [event for event in written if len(encode(event)) <= 100]
@@ -65,6 +65,12 @@ def test_readers_agree_for_any_line_lengths_and_writes(file: Path, monkeypatch: 
         followed += tail.stream()
     assert followed == list(iter_events(file)) == expected
     assert last_commit(file.parents[1]) == expected[-1]["step"]
+
+
+@pytest.mark.parametrize("step", [4_000_000_000, -1, "3", None])
+def test_the_last_commit_is_not_a_damaged_one(file: Path, step: Any) -> None:
+    file.write_bytes(encode(commit(2_000_000)) + b"\n" + encode(commit(3) | {"step": step}) + b"\n")
+    assert last_commit(file.parents[1]) == 2_000_000
 
 
 def test_mutated_lines_never_raise() -> None:

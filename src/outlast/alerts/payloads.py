@@ -11,7 +11,11 @@ Payload = Mapping[str, Any]
 DISCORD_MAX_CHARS = 2000
 _DISCORD_SUPPRESS_EMBEDS = 1 << 2
 _ZERO_WIDTH_SPACE = "\u200b"
-_MENTION_START = re.compile(r"(?<![a-z0-9])@(?=\w)|@(?=everyone|here)|<(?=[!@#]|users/|at[\s>])", re.IGNORECASE)
+_MARKUP_START = re.compile(
+    r"(?<![a-z0-9])@(?=[\w*])|@(?=everyone|here)|<(?=[!@#]|users/|at[\s>])"  # mentions
+    r"|\](?=[(\[:])|<(?=[a-z]+:\S|(?:a|img|font)\s)",  # links and images, which can hide their address
+    re.IGNORECASE,
+)
 
 
 def webhook_request(url: str, alert: Payload) -> tuple[str, Payload]:
@@ -30,13 +34,13 @@ def apprise_text(url: str, text: str) -> str:
 
     apprise itself escapes markup for Slack and Teams, but not for Discord.
     """
-    text = _break_mentions(text)
+    text = _break_markup(text)
     return _code_block(text) if url.lower().startswith("discord://") else text
 
 
-def _break_mentions(text: str) -> str:
-    """Insert an invisible character into chat mentions such as `@all` and `<!channel>`, so that they notify no one."""
-    return _MENTION_START.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", text)
+def _break_markup(text: str) -> str:
+    """Insert an invisible character into mentions (`@all`, `<!channel>`) and links (`[a](b)`), which disables them."""
+    return _MARKUP_START.sub(rf"\g<0>{_ZERO_WIDTH_SPACE}", text)
 
 
 def _code_block(text: str) -> str:
@@ -46,11 +50,11 @@ def _code_block(text: str) -> str:
 
 
 def _generic(alert: Payload) -> Payload:
-    """Build the webhook body for an unrecognized service: all of the alert's fields, with mentions disabled.
+    """Build the webhook body for an unrecognized service: all of the alert's fields, with mentions and links disabled.
 
     The service may be a chat server, such as Mattermost, that shows `text`.
     """
-    return {**alert, "text": _break_mentions(alert["text"])}
+    return {**alert, "text": _break_markup(alert["text"])}
 
 
 def _slack(alert: Payload) -> Payload:

@@ -18,7 +18,10 @@ from typing import Any
 from outlast.alerts.deduplication import AlertMarkers
 from outlast.alerts.delivery import Outbox
 from outlast.alerts.rules import Alert, AlertRules
+from outlast.event_checks import DamageReporter, EventChecker
 from outlast.events import EventTail
+from outlast.log import STDERR, logger
+from outlast.plain_text import single_line
 
 SHUTDOWN_TIMEOUT_S = 15
 """The time limit for the final alerts after the launcher exits cleanly."""
@@ -28,6 +31,8 @@ POLL_INTERVAL_S = 1.0
 """The interval at which the event files are polled."""
 MAX_CLOCK_SKEW_S = 60.0
 """The tolerated difference between the clocks of different hosts."""
+MAX_TEXT_CHARS = 3000
+"""The length at which an alert's description is cut, so that services and commands accept it."""
 
 
 def main() -> None:
@@ -36,7 +41,8 @@ def main() -> None:
     settings = json.loads(stdin.readline())
     run_dir, began, outbox = Path(settings["run_dir"]), settings["began"], Outbox(settings["to"])
     rules = AlertRules(settings["no_step_s"], settings["save_every"], began)
-    tail, markers = EventTail(run_dir), AlertMarkers(run_dir)
+    on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console
+    tail, markers = EventTail(run_dir, on_damaged=on_damaged, check=EventChecker().check), AlertMarkers(run_dir)
     for file in (run_dir / "events").glob("*.jsonl"):
         if file.stat().st_mtime < began - MAX_CLOCK_SKEW_S:  # written by an earlier launch
             tail.mark_finished(file.stem)
@@ -48,7 +54,7 @@ def main() -> None:
         if ended:
             signal.alarm(SHUTDOWN_TIMEOUT_S if shutdown_message else ORPHAN_TIMEOUT_S)
         messages: list[Alert] = []
-        for event in tail.read():
+        for event in tail.stream():
             if event["t"] >= began:
                 messages += rules.on_event(event)
             else:
@@ -64,9 +70,10 @@ def main() -> None:
 
 def as_json(run_dir: Path, message: Alert) -> dict[str, Any]:
     """Return an alert's JSON payload for webhooks and commands. Chat services display its `text`."""
-    host = socket.gethostname()
-    fields = {"cause": message.cause, "needs_you": message.needs_you, "run": run_dir.name, "run_dir": str(run_dir)}
-    return {"text": f"{run_dir.name}: {message.text} ({host}:{run_dir})", **fields, "host": host}
+    host, name, path, text = map(single_line, (socket.gethostname(), run_dir.name, str(run_dir), message.text))
+    text = text if len(text) <= MAX_TEXT_CHARS else f"{text[:MAX_TEXT_CHARS]}…"
+    fields = {"cause": message.cause, "needs_you": message.needs_you, "run": name, "run_dir": path}
+    return {"text": f"{name}: {text} ({host}:{path})", **fields, "host": host}
 
 
 if __name__ == "__main__":

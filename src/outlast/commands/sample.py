@@ -14,6 +14,7 @@ from outlast.data.chat_prompt import build_chat_prompt
 from outlast.data.corpus import Corpus, open_corpus
 from outlast.data.token_writer import log_note
 from outlast.errors import ConfigError, UserError
+from outlast.events import first_event
 from outlast.models import Adapted, Llama, from_seed, make_model
 from outlast.storage import checkpoint_files
 from outlast.storage.run_config import CONFIG, trained_config_file, with_moved_inputs
@@ -154,9 +155,8 @@ def _is_store(directory: Path) -> bool:
 def _is_custom_loop_run(run_dir: Path) -> bool:
     """Return whether a run used `outlast.run`, according to the first start event found."""
     for file in sorted((run_dir / "events").glob("g*.jsonl")):
-        with file.open(encoding="utf-8", errors="replace") as lines:
-            if start := next((line for line in lines if '"kind":"start"' in line), ""):
-                return '"trainer":"a script"' in start
+        if start := first_event(file, "start"):
+            return start.get("trainer") == "a script"
     return False
 
 

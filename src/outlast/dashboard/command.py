@@ -35,6 +35,7 @@ class StatusLine:
             f"groups {alive}/{len(status['groups'])}" if status["groups"] else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
             status["why"],
+            status["damaged"],
         ]
         return "  ".join(p for p in parts if p)
 

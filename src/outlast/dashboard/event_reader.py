@@ -1,15 +1,15 @@
 """Reads new event lines in chunks and extracts single fields without parsing JSON.
 
-A long run's event files can be larger than memory, so the dashboard can't use `events.EventTail`, which parses and
-sorts everything that is new.
+Most of a run's events don't matter to the dashboard, so it can't afford `events.EventTail`, which parses all of them.
 """
 
+import contextlib
+import math
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
-CHUNK_BYTES = 1 << 22
-"""The number of bytes read from a file at a time."""
+from outlast.events import MAX_TIME, iter_line_blocks
 
 
 class EventChunkReader:
@@ -25,27 +25,20 @@ class EventChunkReader:
         Yields:
             The file's name without its extension, complete lines in order, and the fraction of all bytes read so far.
         """
-        try:
-            sizes = {e.name: e.stat().st_size for e in os.scandir(self.events_dir) if e.name.endswith(".jsonl")}
-        except FileNotFoundError:
-            return
+        sizes: dict[str, int] = {}
+        with contextlib.suppress(OSError):  # the run hasn't started, or is being deleted
+            entries = os.scandir(self.events_dir)
+            sizes = {e.name: e.stat().st_size for e in entries if e.name.endswith(".jsonl") and e.is_file()}
         total = max(sum(sizes.values()), 1)
         done = sum(min(self._offsets.get(name, 0), size) for name, size in sizes.items())
         for name, size in sorted(sizes.items()):
             if self._offsets.get(name, 0) >= size:
                 continue
-            with (self.events_dir / name).open("rb") as f:
-                f.seek(self._offsets.get(name, 0))
-                while data := f.read(CHUNK_BYTES):
-                    if not data.endswith(b"\n"):
-                        data += f.readline()
-                    complete = data[: data.rfind(b"\n") + 1]  # leave a partly written line for the next call
-                    self._offsets[name] = self._offsets.get(name, 0) + len(complete)
-                    done += len(complete)
-                    if complete:
-                        yield name.removesuffix(".jsonl"), complete.splitlines(), min(done / total, 1.0)
-                    if len(complete) < len(data):
-                        break
+            with contextlib.suppress(OSError):  # the next call tries again
+                for lines, offset in iter_line_blocks(self.events_dir / name, self._offsets.get(name, 0)):
+                    done += offset - self._offsets.get(name, 0)
+                    self._offsets[name] = offset
+                    yield name.removesuffix(".jsonl"), lines, min(done / total, 1.0)
 
 
 def peek_kind(line: bytes) -> bytes:
@@ -58,18 +51,20 @@ def peek_time(line: bytes) -> float:
     """Return the timestamp of an event's JSON line without parsing it, or NaN if it has none."""
     offset = line.find(b'"t":') + 4
     try:
-        return float(line[offset : line.find(b",", offset)])
+        t = float(line[offset : line.find(b",", offset)])
     except ValueError:
-        return float("nan")
+        return math.nan
+    return t if 0 <= t < MAX_TIME else math.nan
 
 
 def peek_int(line: bytes, name: bytes) -> int:
-    """Return the first integer field called `name` in an event line, or -1 if there is none."""
+    """Return the first field called `name` in an event line, or -1 unless it is a non-negative 64-bit integer."""
     offset = line.find(b'"%b":' % name)
     try:
-        return int(line[offset + len(name) + 3 : line.find(b",", offset)]) if offset >= 0 else -1
+        value = int(line[offset + len(name) + 3 : line.find(b",", offset)]) if offset >= 0 else -1
     except ValueError:
         return -1
+    return value if 0 <= value < 2**63 else -1
 
 
 def peek_string(line: bytes, name: bytes) -> bytes:

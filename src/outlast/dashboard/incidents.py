@@ -1,22 +1,27 @@
 """Computes incident costs as `outlast audit` does, but reads only the events around each incident."""
 
-import mmap
+import contextlib
+import itertools
+import math
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from outlast.audit.incident_causes import find_disruptions
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.run_model import read_run
 from outlast.audit.semisync_history import round_history
-from outlast.dashboard.event_reader import peek_time
-from outlast.events import parse_events
+from outlast.dashboard.event_reader import peek_kind, peek_time
+from outlast.event_checks import EventChecker
+from outlast.events import iter_line_blocks, parse_event
 
 SETTLED_S = 30.0
 """The time after which an incident's cost is considered final."""
 NEAR_S = 1.0
 """Events that are at most this many seconds apart, and concern the same group, belong to the same incident."""
+_MAX_LINES_BEFORE_START = 5000
 
 
 @dataclass(frozen=True)
@@ -35,8 +40,8 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
         begin: A time a few steps before the first incident.
         end: The time at which the last incident is over, or the current time.
     """
-    lines = [line for file in sorted((run_dir / "events").glob("*.jsonl")) for line in _lines(file, begin, end)]
-    events = sorted(parse_events(lines), key=lambda e: e["t"])
+    files = sorted((run_dir / "events").glob("*.jsonl"))
+    events = sorted((event for file in files for event in _events(file, begin, end)), key=lambda e: e["t"])
     run = read_run(events)
     if not run.records:
         return []
@@ -44,31 +49,36 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
     return [TimedIncident(began + i.at_s, i) for i in find_incidents(run, find_disruptions(run), round_history(run))]
 
 
+def _events(file: Path, begin: float, end: float) -> Iterator[dict[str, Any]]:
+    """Yield the intact events among `_lines`. The dashboard's model reports the others."""
+    checker = EventChecker()
+    with contextlib.suppress(OSError):
+        for line in _lines(file, begin, end):
+            with contextlib.suppress(ValueError):
+                checker.check(event := parse_event(line))
+                yield event
+
+
 def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:
     """Yield an event file's lines between two Unix times, preceded by the file's `start` event."""
     stat = file.stat()
-    if not stat.st_size or stat.st_mtime < begin:
+    if stat.st_mtime < begin or _time_after(file, 0) >= end:
         return
-    with file.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as text:
-        times = _LineTimes(text)
-        first = bisect_left(times, begin)
-        last = bisect_left(times, end, lo=first)
-        start = text.find(b'"kind":"start"', 0, 1 << 20)
-        if 0 <= start < first < last:
-            yield text[text.rfind(b"\n", 0, start) + 1 : text.find(b"\n", start)]
-        yield from text[first:last].splitlines()
+    offset = bisect_left(range(stat.st_size), begin, key=lambda offset: _time_after(file, offset))
+    if offset and _time_after(file, offset) < end:
+        head = itertools.islice(_lines_after(file, 0), _MAX_LINES_BEFORE_START)
+        start = next((line for line in head if peek_kind(line) == b"start"), b"")
+        if peek_time(start) < begin:
+            yield start
+    yield from itertools.takewhile(lambda line: not peek_time(line) >= end, _lines_after(file, offset))  # NaN passes
 
 
-class _LineTimes:
-    """Maps a byte offset to the timestamp of the line that contains it, so that `bisect` can search a file."""
+def _lines_after(file: Path, offset: int) -> Iterator[bytes]:
+    """Yield the lines that start at or after a byte offset."""
+    lines = (line for block, _ in iter_line_blocks(file, max(offset - 1, 0)) for line in block)
+    return itertools.islice(lines, 1 if offset else 0, None)
 
-    def __init__(self, text: mmap.mmap) -> None:
-        self._text = text
 
-    def __len__(self) -> int:
-        return len(self._text)
-
-    def __getitem__(self, offset: int) -> float:
-        begin = self._text.rfind(b"\n", 0, offset) + 1
-        t = peek_time(self._text[begin : begin + 64])
-        return t if t == t else float("inf")  # a partly written line
+def _time_after(file: Path, offset: int) -> float:
+    """Return the first timestamp in the lines that start at or after a byte offset, or infinity."""
+    return next((t for t in map(peek_time, _lines_after(file, offset)) if not math.isnan(t)), math.inf)

@@ -4,21 +4,21 @@ import math
 import threading
 import time
 from collections.abc import Mapping
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from outlast.audit.trainer_kind import TrainerKind, trainer_kind
 from outlast.dashboard.event_reader import EventChunkReader, peek_int, peek_kind, peek_string, peek_time
-from outlast.dashboard.step_series import StepSeries
+from outlast.dashboard.step_series import MAX_STEPS, StepSeries
 from outlast.dashboard.timeline import GroupTimeline, IncarnationSpan
 from outlast.errors import EXIT_OK, EXIT_STOPPED
-from outlast.events import from_ranges, parse_events
+from outlast.event_checks import EventChecker, count_microbatches, describe_damage, group_number
+from outlast.events import parse_event
 from outlast.storage.store_outage import is_store_failure
 
 POLL_INTERVAL_S = 0.5
 """The interval at which the event files are polled."""
-_TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot", b"evaluation", b""))
+_TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot", b"evaluation"))
 """Event kinds of which only the timestamp is used. They make up most of a run's events."""
 _NEWEST_ONLY = frozenset((b"quorum", b"plan", b"retry"))
 """Event kinds of which only the newest is used."""
@@ -55,6 +55,10 @@ class RunState:
         """The newest event of each kind in `_NEWEST_ONLY`."""
         self.rounds: list[Event] = []
         """The most recent commits of a semi-synchronous run."""
+        self.num_damaged = 0
+        """The number of events that were skipped as damaged."""
+        self.first_damage = ""
+        self._checker = EventChecker()
 
     def add_lines(self, source: str, lines: list[bytes]) -> None:
         """Update the run's state with new lines from one process's event file."""
@@ -65,11 +69,10 @@ class RunState:
                 self._add_commit(source, line)
             elif kind in _NEWEST_ONLY:
                 last[kind] = line
-            elif kind not in _TIMESTAMP_ONLY:
-                for event in parse_events([line]):
-                    self._add_event(source, event)
-        for event in parse_events(last.values()):
-            if event["t"] >= self.newest.get(event["kind"], {"t": 0.0})["t"]:
+            elif kind not in _TIMESTAMP_ONLY and (event := self._parse(source, line)):
+                self._add_event(source, event, line)
+        for line in last.values():
+            if (event := self._parse(source, line)) and event["t"] >= self.newest.get(event["kind"], {"t": 0.0})["t"]:
                 self.newest[event["kind"]] = event
         last_event_at = next((t for line in reversed(lines) if (t := peek_time(line)) == t), 0.0)
         self.last_event_at = max(self.last_event_at, last_event_at)
@@ -77,6 +80,20 @@ class RunState:
             incarnation := self._add_incarnation(source, lines[0])
         ):
             incarnation.last_event_at = max(incarnation.last_event_at, last_event_at)
+
+    def _parse(self, source: str, line: bytes) -> Event | None:
+        """Return the event in a line. If it is damaged, record that and return None."""
+        try:
+            event = parse_event(line)
+            self._checker.check(event)
+            if event["kind"] == "commit" and event["step"] > MAX_STEPS:
+                raise ValueError(f"commits step {event['step']}; the dashboard shows at most {MAX_STEPS:,} steps")
+        except ValueError as e:
+            if line.strip():
+                self.num_damaged += 1
+                self.first_damage = self.first_damage or describe_damage(Path(f"{source}.jsonl"), str(e))
+            return None
+        return event
 
     def _add_incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
         group, began = peek_int(line, b"group"), peek_time(line)
@@ -92,25 +109,24 @@ class RunState:
         known = self.steps.is_known(step, attempt, t)
         if known and incarnation and incarnation.training_since < math.inf and b'"round"' not in line:
             return
-        for event in parse_events([line]):
-            by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
-            units = dict(_parse_contribution(name or f"g{event['group']}", held) for name, held in by.items() if held)
-            if not known:
-                self.steps.put(step, attempt, t, event, units)
-            if incarnation and incarnation.group in units:
-                incarnation.training_since = min(incarnation.training_since, t)
-            if "round" in event:
-                self.rounds = [*self.rounds[-63:], event]
+        if not (event := self._parse(source, line)) or event["kind"] != "commit":
+            return
+        by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
+        units = {_group_of(name, event): count_microbatches(held) for name, held in by.items() if held}
+        if not known:
+            self.steps.put(event["step"], attempt, event["t"], event, units)
+        if incarnation and incarnation.group in units:
+            incarnation.training_since = min(incarnation.training_since, event["t"])
+        if "round" in event:
+            self.rounds = [*self.rounds[-63:], event]
 
-    def _add_event(self, source: str, event: Event) -> None:
+    def _add_event(self, source: str, event: Event, line: bytes) -> None:
         match event["kind"]:
             case "start":
                 self.total_steps = event["steps"]
                 self.trainer_kind = trainer_kind(event.get("trainer", ""), event.get("trajectory", {}))
-                if incarnation := self.timeline.incarnations.get(source) or self._add_incarnation(
-                    source, _header_line(event)
-                ):
-                    incarnation.pid = event["pid"]
+                if incarnation := self.timeline.incarnations.get(source) or self._add_incarnation(source, line):
+                    incarnation.pid = event.get("pid", 0)
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
             case "validation" if event["loss"] is not None:
@@ -137,8 +153,9 @@ class RunState:
                 self.timeline.deaths.setdefault(event["group"], []).append((t, event["pid"]))
                 if event["code"] not in (EXIT_OK, EXIT_STOPPED):
                     self.disruptions.append((t, event["group"]))
-            case "chaos" if event["target"][:1] == "g" and event["action"] in ("stop", "continue"):
-                number = int(event["target"][1:].partition(".")[0])
+            case "chaos" if (
+                event["action"] in ("stop", "continue") and (number := group_number(event["target"])) is not None
+            ):
                 self.timeline.pauses.setdefault(number, []).append((t, event["action"] == "stop"))
                 if event["action"] == "stop":
                     self.disruptions.append((t, number))
@@ -156,17 +173,9 @@ class RunState:
         return None if not ends or None in ends else max(filter(None, ends), key=lambda e: e["t"])
 
 
-@lru_cache(4096)
-def _parse_contribution(name: str, held: str) -> tuple[int, int]:
-    """Parse a group's entry in a commit event into its group number and microbatch count.
-
-    The result is cached, because most steps repeat the same assignment.
-    """
-    return int(name[1:].partition(":")[0]), len(from_ranges(held))
-
-
-def _header_line(event: Event) -> bytes:
-    return b'{"t":%f,"group":%d,"life":"%s",' % (event["t"], event.get("group", -1), str(event.get("life")).encode())
+def _group_of(name: str, commit: Event) -> int:
+    number = group_number(name)
+    return commit["group"] if number is None else number
 
 
 class RunFollower:

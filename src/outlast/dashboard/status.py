@@ -60,6 +60,7 @@ def run_status(run: RunState, now: float) -> dict[str, Any]:
         "groups": group_states(run.timeline, now) if running else {},
         "save": _checkpoint_status(run.checkpoint_events),
         "rounds": _round_status(run.rounds, run.last_event_at),
+        "damaged": run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
         "heard": run.last_event_at,
         "now": now,
     }

@@ -9,6 +9,9 @@ import numpy as np
 Column = np.ndarray[Any, np.dtype[Any]]
 
 NO_TIME = math.inf
+MAX_STEPS = 50_000_000
+"""The highest step that is shown, because the columns have a row for every step up to the highest."""
+_MAX_FLOAT32 = float(np.finfo(np.float32).max)
 _METRICS = ("loss", "lr", "grad_norm", "tokens", "seconds")
 _COLUMNS = {"t": (np.float64, NO_TIME), "attempt": (np.int64, 0)} | dict.fromkeys(_METRICS, (np.float32, math.nan))
 
@@ -27,7 +30,7 @@ class StepSeries:
 
     def is_known(self, step: int, attempt: int, t: float) -> bool:
         """Return whether a commit event can be skipped: another group reported it, or its step was redone later."""
-        if step > self.last:
+        if not 0 <= step <= self.last:
             return False
         times = self._columns["t"]
         if self._columns["attempt"][step] == attempt:
@@ -37,10 +40,10 @@ class StepSeries:
         return t < times[step] < NO_TIME
 
     def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], units: Mapping[int, int]) -> None:
-        """Store a committed step's metrics. Those that are missing or None are stored as NaN."""
+        """Store a committed step's metrics. Those that are missing, None or out of range are stored as NaN."""
         size = len(self._columns["t"])
         if step >= size:
-            extra = max(step + 1, 2 * size) - size
+            extra = max(step + 1, min(2 * size, MAX_STEPS + 1)) - size
             self._columns = {
                 name: np.concatenate([column, np.full(extra, _COLUMNS[name][1], column.dtype)])
                 for name, column in self._columns.items()
@@ -51,7 +54,7 @@ class StepSeries:
         self._columns["t"][step], self._columns["attempt"][step] = t, attempt
         for name in _METRICS:
             value = metrics.get(name)
-            self._columns[name][step] = math.nan if value is None else value
+            self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
         for group, count in units.items():
             if group not in self._units:
                 self._units[group] = np.zeros(len(self._columns["t"]), np.uint16)

@@ -9,6 +9,8 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from outlast.event_checks import group_number
+from outlast.plain_text import single_line
 from outlast.utils.formatting import format_duration
 
 PLAIN_INTERVAL_S = 10.0
@@ -96,7 +98,7 @@ class Progress:
                 self.training.add(group)
         elif kind == "quorum" and event["t"] >= self._members_t:
             self._members_t = event["t"]
-            self.members = {int(name.split(":")[0][1:]) for name in event["members"]}
+            self.members = {number for number in map(group_number, event["members"]) if number is not None}
         elif kind == "undo":
             self.step, self.previous_launch_step = (
                 min(self.step, event["step"]),
@@ -223,7 +225,7 @@ class Screen:
     def print_line(self, text: str) -> None:
         """Print one line of output to the console."""
         if self._live:
-            self._live.console.print(text, markup=False, soft_wrap=True)
+            self._live.console.print(text, markup=False, emoji=False, soft_wrap=True)
         else:
             print(text, flush=True)
 
@@ -244,6 +246,7 @@ class Screen:
             self._mark, self._changed_at = mark, now
         if bar and now - self._changed_at > IDLE_S:
             line, mark = f"{line}  {bar}", f"{mark} {bar}"
+        line = single_line(line)  # it quotes errors
         if self._live:
             if line != self._shown:
                 self._shown = line

@@ -14,6 +14,7 @@ from outlast.launch.options import MAX_GROUPS, LaunchOptions, read_join_options,
 from outlast.launch.replica_pool import ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
 from outlast.launch.run_directory import ControlSocket, control_sockets
+from outlast.plain_text import single_line
 from outlast.storage import checkpoint_files
 from outlast.storage.run_lock import LockHolder, find_lock_holders
 
@@ -204,7 +205,7 @@ def leave_command(args: Sequence[str]) -> int:
     for sockets, numbers in _route(options.run_dir, options.numbers):
         response = _request_any(options.run_dir, sockets, {"leave": numbers, "force": options.force}, None)
         for name, reason in response["left"].items():
-            print(f"outlast leave: {name} has left: {reason}")
+            print(f"outlast leave: {name} has left: {single_line(reason)}")
     return EXIT_OK
 
 

@@ -11,8 +11,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from outlast.event_checks import DamageReporter, EventChecker
 from outlast.events import EventLog, EventTail
 from outlast.launch.console import Progress, Screen
+from outlast.plain_text import escape_controls
 from outlast.utils.signals import handle_stop_signals, in_main_thread
 
 READ_INTERVAL_S = 0.1
@@ -40,7 +42,7 @@ class EventLoop:
         self._selector = selectors.DefaultSelector()
         self._restore = self._install_signal_handlers()
         self.events = EventLog(run_dir, f"launch.{secrets.token_hex(4)}")  # process ids repeat across hosts
-        self.tail = EventTail(run_dir, past=False)
+        self.tail = EventTail(run_dir, past=False, on_damaged=DamageReporter(self.log), check=EventChecker().check)
         """Reads the groups' events. The launcher's own reach `progress` through `emit`."""
 
     def watch(self, fd: int, action: Callable[[], None]) -> None:
@@ -61,8 +63,8 @@ class EventLoop:
             self.read_events()
 
     def log(self, text: str) -> None:
-        """Print a launcher message."""
-        self.screen.print_line(f"outlast launch: {text}")
+        """Print a launcher message, which may quote a user's text."""
+        self.screen.print_line(f"outlast launch: {escape_controls(text)}")
 
     def emit(self, kind: str, **fields: Any) -> None:
         """Write a launcher event to the run's event log, and update the tracked progress with it."""
@@ -71,7 +73,7 @@ class EventLoop:
     def read_events(self) -> None:
         """Read the run's new events, and update the tracked progress with them."""
         self._read_at = time.monotonic()
-        for event in self.tail.read():
+        for event in self.tail.stream():
             if event["kind"] not in PER_LAUNCHER_EVENTS:
                 self.progress.add(event)
 

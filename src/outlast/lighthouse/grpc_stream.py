@@ -85,7 +85,7 @@ class Call:
     """A gRPC call that lasts until it is answered or the caller disconnects.
 
     Attributes:
-        headers: The request headers, including metadata. Cleared once the request has been dispatched.
+        headers: The path and the metadata that the server uses. Cleared once the request has been dispatched.
         peer: The caller's address.
         connection: The connection that carries the call.
         lost: Called if the caller disconnects before the call is answered.

@@ -10,7 +10,7 @@ import ssl
 import struct
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import hpack
@@ -43,6 +43,12 @@ MAX_REQUEST = 4 << 20
 """Maximum bytes per request, as in torchft's lighthouse."""
 MAX_UNFINISHED = 64 << 20
 """Maximum total bytes of partially received requests."""
+MAX_OPEN = 16 << 20
+"""Maximum total bytes of incomplete frames and headers, and of calls that the handler hasn't accepted.
+
+Above it, the connections that hold the most are dropped. A member holds next to nothing, because its requests follow
+their headers at once. The handler limits the calls that it keeps open.
+"""
 MAX_UNSENT = 256 << 20
 """Maximum total bytes of unsent responses. Above it, the connections that have waited longest are dropped."""
 CALL_BYTES = 2 << 10
@@ -50,6 +56,8 @@ CALL_BYTES = 2 << 10
 MAX_CALLS = 1000
 """Maximum concurrent calls per connection."""
 MAX_HEADERS = 16 << 10
+MAX_HEADER_CHARS = 128
+"""The length at which the header values that a call keeps are cut, so that they fit in `CALL_BYTES`."""
 BACKLOG = 4096
 """The listen backlog. Large because all members reconnect at once after a restart."""
 ACCEPT_BATCH = 20
@@ -84,6 +92,9 @@ class Connection(asyncio.Protocol):
         self._received = 0  # bytes received since the last window update
         self._first_window = INITIAL_WINDOW
         self.calls: dict[int, Call] = {}
+        self._unaccepted: set[int] = set()  # calls whose request is incomplete, or whose rejection is unsent
+        self.open_bytes = 0
+        """This connection's share of `MAX_OPEN`."""
         self.window = INITIAL_WINDOW
         self.is_full = False
         self.peer = ""
@@ -138,6 +149,18 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse frames from the byte stream, buffering an incomplete one."""
         self.received_at, self.ping_pending = time.monotonic(), False
+        self._parse_frames(data)
+        self._count_open_bytes()
+        self.server.limit_open_bytes()
+
+    def _count_open_bytes(self) -> None:
+        num_bytes = CALL_BYTES * len(self._unaccepted) + len(self._buffer) + len(self._block[2] if self._block else b"")
+        self.server.open_bytes += num_bytes - self.open_bytes
+        self.open_bytes = num_bytes
+
+    # Frames ----------------------------------------------------------------------------------------
+
+    def _parse_frames(self, data: bytes) -> None:
         data = self._buffer + data if self._buffer else data
         offset = 0
         if not self._has_preface:
@@ -160,9 +183,7 @@ class Connection(asyncio.Protocol):
                 self._handle_frame(kind, flags, stream & MAX_WINDOW, data[offset - size : offset])
         except (_ProtocolError, hpack.HPACKError, struct.error, IndexError) as e:
             self.close(e.args[0] if isinstance(e, _ProtocolError) else 9 if isinstance(e, hpack.HPACKError) else 6)
-        self._buffer = data[offset:]
-
-    # Frames ----------------------------------------------------------------------------------------
+        self._buffer = b"" if self._transport.is_closing() else data[offset:]
 
     def _handle_frame(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         if self._block and (kind != CONTINUATION or stream != self._block[0]):
@@ -214,7 +235,8 @@ class Connection(asyncio.Protocol):
             return
         self._block = None
         # Decode even if the call is rejected: later headers refer to the same HPACK table.
-        headers = {str(name): str(value) for name, value in self._headers.decode(block)}
+        decoded, kept = self._headers.decode(block), self.server.header_names
+        headers = {str(name): str(value)[:MAX_HEADER_CHARS] for name, value in decoded if name in kept}
         if stream <= self._last_stream:  # trailers, or headers of a finished call
             if flags & END_STREAM:
                 self._dispatch(stream)
@@ -226,6 +248,7 @@ class Connection(asyncio.Protocol):
             self._reply(frame(RESET, 0, stream, struct.pack(">L", 7)))
             return
         self.calls[stream] = Call(self, stream, headers, self._first_window)
+        self._unaccepted.add(stream)
         if flags & END_STREAM:
             self._dispatch(stream)
 
@@ -263,12 +286,17 @@ class Connection(asyncio.Protocol):
             return
         self.server.handler(call, data[5:])
         call.headers.clear()  # free the memory, because the call may stay open for long
+        if call.unsent or not call.is_waiting():  # from here on, `MAX_UNSENT` or the handler accounts for it
+            self._unaccepted.discard(stream)
 
     # Calls -----------------------------------------------------------------------------------------
 
     def finish_call(self, stream: int) -> Call | None:
         """Remove a finished call, release its buffers and return it."""
         call = self.calls.pop(stream, None)
+        if stream in self._unaccepted:
+            self._unaccepted.remove(stream)
+            self._count_open_bytes()
         if call and call.body is not None:
             self.server.unfinished -= len(call.body)
         while call and call.unsent:
@@ -283,6 +311,8 @@ class Connection(asyncio.Protocol):
     def _drop_all_calls(self) -> None:
         for number in list(self.calls):
             self._drop_call(number)
+        self._buffer, self._block = b"", None
+        self._count_open_bytes()
 
     def _pump(self) -> None:
         for call in list(self.calls.values()):
@@ -331,10 +361,16 @@ class GrpcServer:
     Args:
         handler: Called with each call and its request.
         max_connections: Further connections are closed immediately.
+        metadata: The names of the headers that the handler reads, besides the path. Others are discarded.
     """
 
-    def __init__(self, handler: Callable[[Call, bytes], None], max_connections: int) -> None:
+    def __init__(
+        self, handler: Callable[[Call, bytes], None], max_connections: int, metadata: Collection[str] = ()
+    ) -> None:
         self.handler, self.max_connections = handler, max_connections
+        self.header_names = frozenset((":path", *metadata))
+        self.open_bytes = 0
+        """Bytes that count towards `MAX_OPEN`."""
         self.connections: set[Connection] = set()
         self.unfinished = 0
         """Bytes of partially received requests."""
@@ -382,6 +418,15 @@ class GrpcServer:
             self.unsent -= len(message)
         if not call.unsent:
             del self._backlogged[call]
+
+    def limit_open_bytes(self) -> None:
+        """Drop the connections that hold the most unaccepted calls and incomplete headers, if all exceed `MAX_OPEN`."""
+        if self.open_bytes <= MAX_OPEN:
+            return
+        for connection in sorted(self.connections, key=lambda c: (-c.open_bytes, c.received_at)):
+            connection.abort()
+            if self.open_bytes <= MAX_OPEN * 3 // 4:  # leave headroom, so that sorting is rare
+                break
 
     def _shed_load(self) -> None:
         while self.unsent > MAX_UNSENT:

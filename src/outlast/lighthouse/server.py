@@ -123,7 +123,8 @@ class LighthouseServer:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         if soft != hard:  # each member has a few connections
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        self.net = http2.GrpcServer(self._dispatch, min(MAX_CONNECTIONS, hard - 100 if hard > 0 else MAX_CONNECTIONS))
+        max_connections = min(MAX_CONNECTIONS, hard - 100 if hard > 0 else MAX_CONNECTIONS)
+        self.net = http2.GrpcServer(self._dispatch, max_connections, metadata=(messages.JOB,))
         self._handlers: dict[str, Callable[[Call, bytes], None]] = {
             messages.QUORUM: self._quorum,
             messages.HEARTBEAT: self._heartbeat,

@@ -324,8 +324,24 @@ def test_other_services_get_no_working_mentions(hook: WebhookServer) -> None:
     assert not send(hook.url, ALERT)
     assert not send(hook.url.replace("http://", "json://"), ALERT)
     for text in (hook.received[0]["text"], hook.received[1]["message"]):
-        assert not [word for word in ("<!channel", "<@U1", "@everyone", "@here", "@all", "<at>") if word in text]
+        assert not [word for word in ("<!channel", "<@U1", "@everyone", "@here", "@all", "<at>", "](") if word in text]
         assert text.replace("\u200b", "") == MARKUP and text.endswith("az://box@account")
+
+
+@pytest.mark.parametrize(
+    "markup", ["@**all**", "![](http://a)", "[a][b]", "<https://a|b>", '<a href="a">', "<img src=a>"]
+)
+def test_other_services_get_no_disguised_links(markup: str) -> None:
+    text = payloads.webhook_request("https://chat.example/hooks/x", {"text": markup})[1]["text"]
+    assert text != markup == text.replace("\u200b", "")
+
+
+def test_an_alert_is_one_line_of_limited_length_without_controls() -> None:
+    message = as_json(
+        Path("/runs/a\x1b[2J"), Alert("failed", "bad\nrow \x1b]0;x\x07\x00\ud800" + "x" * 10**6, True, "k")
+    )
+    assert message["text"].startswith(r"a\x1b[2J: bad row \x1b]0;x\x07\x00\ud800x") and len(message["text"]) < 4000
+    assert all(str(value).isprintable() for value in message.values())
 
 
 def test_a_launch_sends_alerts_and_never_writes_the_url_to_disk(hook: WebhookServer, tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fake_run import FakeRounds, FakeRun, with_trainer, write_run
+from fake_run import FakeRounds, FakeRun, pick, with_trainer, write_run
 from werkzeug.test import Client
 
 from outlast.audit import audit
@@ -44,7 +44,7 @@ def run_with_kill() -> FakeRun:
 def load_state(run_dir: Path, order: int = 1) -> RunState:
     """Load a run's event files in name order, or in reverse if `order` is -1."""
     state = RunState()
-    for source, lines, _ in [*EventChunkReader(run_dir).read()][::order]:
+    for source, lines, _ in sorted(EventChunkReader(run_dir).read(), key=lambda block: block[0], reverse=order < 0):
         state.add_lines(source, lines)
     return state
 
@@ -118,7 +118,7 @@ def test_events_are_followed_as_they_are_written(tmp_path: Path) -> None:
 
     follow()
     write_run(tmp_path, events[40:])
-    half = json.dumps({"v": 1, "t": 1e3, "kind": "died", "group": 0, "pid": 1, "code": -9}, separators=(",", ":"))
+    half = json.dumps(pick(events, "died") | {"t": 1e3, "group": 0, "pid": 1}, separators=(",", ":"))
     with file.open("a") as f:
         f.write(half[:30])
         f.flush()

@@ -30,7 +30,7 @@ def test_event_loop_ignores_events_of_past_incarnations(tmp_path: Path) -> None:
     loop.emit("join", groups=[4])
     assert loop.progress.groups == {4}
     for life in ("a", "b"):
-        log = EventLog(tmp_path, f"g4.{life}")
+        log = EventLog(tmp_path, f"g4.{life}", group=4, life=life, seconds=1.0)
         log.emit("heal", step=2)
         assert [e["kind"] for e in loop.tail.read()] == ["heal"]
         loop.tail.mark_finished(f"g4.{life}")

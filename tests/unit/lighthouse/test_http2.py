@@ -11,6 +11,10 @@ from lighthouse_helpers import request
 from outlast.lighthouse import http2
 from outlast.lighthouse.grpc_stream import Call
 from outlast.lighthouse.http2_frames import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
     PREFACE,
     RESET,
     SETTINGS,
@@ -98,5 +102,41 @@ def test_a_client_that_never_reads_is_disconnected() -> None:
         await peers.until(lambda: bool(peers.server.connections))
         await peers.until(lambda: peers.server.check() or not peers.server.connections)
         stays[1].close()
+
+    asyncio.run(scenario())
+
+
+PADDING = header(b"x-trace", b"a" * 12_000)
+UNFINISHED = {
+    "calls": b"".join(frame(HEADERS, END_HEADERS, stream, PADDING) for stream in range(1, 12, 2)),
+    "headers": frame(HEADERS, 0, 1, PADDING),
+    "frame": frame(HEADERS, END_HEADERS, 1, PADDING)[:-1],
+}
+
+
+@pytest.mark.parametrize("kind", UNFINISHED)
+def test_unfinished_calls_have_a_budget_that_spares_members(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    monkeypatch.setattr(http2, "MAX_OPEN", 64 << 10)
+    accepted = list[Call]()
+
+    async def scenario() -> None:
+        peers = RawClients(lambda call, data: accepted.append(call))
+        server = peers.server
+        polls = await peers.connect(b"".join(request("", b"", stream) for stream in range(1, 600, 2)))
+        slow = await peers.connect(frame(HEADERS, END_HEADERS, 1, header(b":path", b"/" * 1000)))
+        await peers.until(lambda: len(accepted) == 300 and server.open_bytes == http2.CALL_BYTES)
+        members, flood = set(server.connections), [await peers.connect(UNFINISHED[kind]) for _ in range(30)]
+        closed = [asyncio.ensure_future(reader.read()) for reader, _ in flood]
+        await peers.until(lambda: sum(future.done() for future in closed) >= 25)
+        assert server.open_bytes <= http2.MAX_OPEN and members <= server.connections
+        kept = [value for c in server.connections for call in c.calls.values() for value in call.headers.values()]
+        assert kept == ["/" * http2.MAX_HEADER_CHARS]
+        slow[1].write(frame(DATA, END_STREAM, 1, message(b"")))
+        await peers.until(lambda: len(accepted) == 301)
+        for _, writer in (polls, slow, *flood):
+            writer.close()
+        await peers.until(lambda: not server.connections)
+        await asyncio.gather(*closed, return_exceptions=True)
+        assert server.open_bytes == 0
 
     asyncio.run(scenario())

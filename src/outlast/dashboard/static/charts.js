@@ -7,6 +7,8 @@ const OVERLAY_COLORS = ["#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "
 export const overlayColor = (number) => OVERLAY_COLORS[number % OVERLAY_COLORS.length];
 const css = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 const faint = (color, share) => `${color}${Math.round(255 * share).toString(16).padStart(2, "0")}`;
+// Plotly renders HTML tags and entities in legends and tooltips.
+const asText = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
 const touch = matchMedia("(pointer: coarse)");
 
 function layout(overrides) {
@@ -57,13 +59,13 @@ function curve(view, color, name) {
 
 export function curves(view, others) {
   const { part, curves: { loss, smooth, validation }, incidents } = view;
-  const all = others.map(({ view: other, name, color }) => curve(other, color, name)).flat();
+  const all = others.map(({ view: other, name, color }) => curve(other, color, asText(name))).flat();
   const values = [view, ...others.map((o) => o.view)].flatMap((v) => [...v.curves.loss[1], ...v.curves.validation[1]]);
   const shapes = incidents.map((i) => ({ type: "line", x0: i.step, x1: i.step, yref: "paper", y0: 0, y1: 1, layer: "below",
     line: { color: faint(css("trouble"), 0.45), width: 1, dash: "dot" } }));
   const range = limits(values);
   const floor = range ? range[0] + 0.012 * (range[1] - range[0]) : 0;
-  const marks = { x: incidents.map((i) => i.step), y: incidents.map(() => floor), text: incidents.map(incident), mode: "markers", showlegend: false,
+  const marks = { x: incidents.map((i) => i.step), y: incidents.map(() => floor), text: incidents.map((i) => asText(incident(i))), mode: "markers", showlegend: false,
     marker: { symbol: "triangle-up", size: 8, color: css("trouble") }, hovertemplate: "%{text}<extra></extra>", cliponaxis: false };
   const summary = smooth.length ? `Loss, ${smooth[0].toFixed(3)} at step ${loss[0][0]} to ${smooth.at(-1).toFixed(3)} at step ${loss[0].at(-1)}` : "Loss: no steps yet";
   showGradNorm([view, ...others.map((o) => o.view)].some((v) => v.curves.grad_norm[0].length));
@@ -77,7 +79,7 @@ export function curves(view, others) {
     const series = view.curves[id]; // steps, raw values, smoothed values
     const line = ([x, , y], color, label) => ({ x, y, mode: "lines", name: label, line: { color, width: 1.8 }, hovertemplate: `%{y:${format}}` });
     const raw = { x: series[0], y: series[1], mode: "lines", hoverinfo: "skip", line: { color: faint(css("accent"), 0.3), width: 1 } };
-    const overlays = others.map((o) => line(o.view.curves[id], o.color, o.name));
+    const overlays = others.map((o) => line(o.view.curves[id], o.color, asText(o.name)));
     const max = Math.max(...series[1], ...others.flatMap((o) => o.view.curves[id][2]), 0);
     draw(id, [...overlays, raw, line(series, css("accent"), name)], { xaxis: stepsAxis(part), yaxis: { range: [0, 1.08 * max || 1], tickformat: format, nticks: 5 } },
       series[1].length ? `${name}: latest ${short(series[1].at(-1))}, maximum ${short(max)}` : `${name}: no steps yet`);

@@ -68,6 +68,8 @@ export function now(view) {
   const trouble = ["waiting", "failed", "silent"].includes(n.state);
   $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
   $("why").textContent = (trouble && n.state === "waiting" ? "Training is stalled: " : "") + n.why;
+  $("damaged").hidden = !n.damaged;
+  $("damaged").textContent = n.damaged && `The dashboard ${n.damaged}`;
   $("loss-unit").textContent = n.loss_unit;
   $("speed-unit").textContent = `${n.target_name}s per second`;
 
