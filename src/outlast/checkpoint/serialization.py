@@ -10,7 +10,7 @@ import dataclasses
 import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from pathlib import Path, PurePath
 from typing import Any
@@ -20,10 +20,10 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Replicate
 
+from outlast.checkpoint.encoding_cache import BLOCK, SCALARS, EncodingCache
 from outlast.errors import DataError, UserError
 from outlast.parallel.parallelize import local
 
-_SCALARS = frozenset({type(None), bool, int, float, str})
 _BUILTINS: dict[str, Any] = {
     kind.__name__: kind
     for kind in (
@@ -122,7 +122,13 @@ class _Typed(dict[str, Any]):
 _NO_REFERENCES = References()
 
 
-def flatten(value: Any, name: str, tensors: dict[str, Tensor], references: References = _NO_REFERENCES) -> Any:
+def flatten(
+    value: Any,
+    name: str,
+    tensors: dict[str, Tensor],
+    references: References = _NO_REFERENCES,
+    cache: EncodingCache | None = None,
+) -> Any:
     """Split a nested value into JSON and named tensors, from which `unflatten` rebuilds it.
 
     Args:
@@ -130,12 +136,13 @@ def flatten(value: Any, name: str, tensors: dict[str, Tensor], references: Refer
         name: The value's name. Its tensors are named by their path below it.
         tensors: Receives the tensors. They are dense, may be non-contiguous, and share memory with the originals.
         references: Objects that are stored by name.
+        cache: Saves encoding the unchanged parts of long collections again. Results then share those parts.
 
     Raises:
         UserError: A part of the value can't be stored.
     """
     try:
-        return _Encoder(tensors, references).encode(value, name)
+        return _Encoder(tensors, references, cache).encode(value, name)
     except RecursionError:
         raise UserError(f"{name} contains itself, so it can't be saved: expected values without cycles") from None
 
@@ -168,12 +175,12 @@ def dtype_named(name: str) -> torch.dtype:
 
 
 class _Encoder:
-    def __init__(self, tensors: dict[str, Tensor], references: References) -> None:
-        self._tensors, self._references = tensors, references
+    def __init__(self, tensors: dict[str, Tensor], references: References, cache: EncodingCache | None) -> None:
+        self._tensors, self._references, self._cache = tensors, references, cache
 
     def encode(self, value: Any, name: str) -> Any:
         kind = type(value)
-        if kind in _SCALARS:
+        if kind in SCALARS:
             return value
         if isinstance(value, Tensor):
             node = self._tensor(value, name)
@@ -190,15 +197,30 @@ class _Encoder:
         return self._other(value, name)
 
     def _elements(self, values: Any, name: str) -> list[Any]:
-        return [v if type(v) in _SCALARS else self.encode(v, f"{name}.{i}") for i, v in enumerate(values)]
+        if self._cache and len(values) >= BLOCK:
+            return self._cached(values, name, self._encode_elements)
+        return self._encode_elements(values, name, 0)
 
     def _items(self, values: Mapping[Any, Any], name: str) -> list[Any]:
+        if self._cache and len(values) >= BLOCK:
+            return self._cached(values, name, self._encode_items)
+        return self._encode_items(values, name, 0)
+
+    def _cached(self, values: Any, name: str, encode: Callable[[Any, str, int], list[Any]]) -> list[Any]:
+        assert self._cache
+        ids = self._references.parameter_names
+        return self._cache.encode(name, values, lambda block, start: encode(block, name, start), ids)
+
+    def _encode_elements(self, values: Iterable[Any], name: str, start: int) -> list[Any]:
+        return [v if type(v) in SCALARS else self.encode(v, f"{name}.{i}") for i, v in enumerate(values, start)]
+
+    def _encode_items(self, values: Mapping[Any, Any], name: str, start: int) -> list[Any]:
         items = []
         for key, value in values.items():
             label = key
             if type(key) is not str:
-                key, label = self._key(key, name, len(items))
-            items.append([key, value if type(value) in _SCALARS else self.encode(value, f"{name}.{label}")])
+                key, label = self._key(key, name, start + len(items))
+            items.append([key, value if type(value) in SCALARS else self.encode(value, f"{name}.{label}")])
         return items
 
     def _key(self, key: Any, name: str, position: int) -> tuple[Any, Any]:
@@ -206,7 +228,7 @@ class _Encoder:
         parameters = self._references.parameter_names
         if type(key) is int and key in parameters:
             return {"id": parameters[key]}, parameters[key]
-        if type(key) in _SCALARS:
+        if type(key) in SCALARS:
             return key, key
         if id(key) in parameters:
             return {"reference": parameters[id(key)]}, parameters[id(key)]

@@ -1,7 +1,7 @@
 """A trainer's counters, log history and best weights, as stateful objects for `outlast.run`."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -10,6 +10,7 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
+from outlast.state.stateful_objects import SummarizedState
 
 
 class TrainerCounters:
@@ -57,30 +58,49 @@ class TrainerCounters:
         return [c for c in callbacks if isinstance(c, ExportableState) and not isinstance(c, TrainerControl)]
 
 
-class LogHistory:
-    """The trainer's log history. It contains timings, so it differs between groups."""
+class LogHistory(SummarizedState):
+    """The trainer's log history. It contains timings, so it differs between groups.
+
+    It is serialized from the trainer's own list when a checkpoint or a peer needs it, so edits to old entries are kept.
+    """
 
     _outlast_label = "History"
-    compared = False
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._text, self._length = trainer, "[]", 0
+        self._trainer, self._entries = trainer, list[Any]()
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the history as JSON text. This is called after every step, so the text is cached."""
+    def summary(self) -> dict[str, Any]:
+        """Return the history's length, and the current step's entries as JSON text."""
         state = self._trainer.state
-        if len(state.log_history) != self._length:
-            self._text, self._length = json.dumps(state.log_history, default=_as_json), len(state.log_history)
-        return {"log_history": self._text, "best_model_checkpoint": state.best_model_checkpoint}
+        self._entries = entries = state.log_history
+        return {
+            "length": len(entries),
+            "step": state.global_step,
+            "recent": json.dumps(entries[_first_of_step(entries, state.global_step) :], default=_as_json),
+            "best_model_checkpoint": state.best_model_checkpoint,
+        }
+
+    def expand(self, summary: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the history as JSON text, without the entries that were logged after the summary."""
+        text = json.dumps(self._entries[: summary["length"]], default=_as_json)
+        return {"log_history": text, "best_model_checkpoint": summary["best_model_checkpoint"]}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Restore the history."""
+        """Restore the history, or replace the entries of a replayed step with those in a peer's summary."""
         state = self._trainer.state
-        state.log_history, state.best_model_checkpoint = (
-            json.loads(values["log_history"]),
-            values["best_model_checkpoint"],
-        )
-        self._length = -1
+        state.best_model_checkpoint = values["best_model_checkpoint"]
+        if "log_history" in values:
+            state.log_history = json.loads(values["log_history"])
+        else:
+            state.log_history[_first_of_step(state.log_history, values["step"]) :] = json.loads(values["recent"])
+
+
+def _first_of_step(entries: Sequence[Any], step: int) -> int:
+    """Return the position from which all entries belong to the given step."""
+    start = len(entries)
+    while start and isinstance(entry := entries[start - 1], dict) and entry.get("step") == step:
+        start -= 1
+    return start
 
 
 def _as_json(value: Any) -> Any:

@@ -56,7 +56,8 @@ def export_state(
         "device": objects.ranks.device.type,
         "tensors": specs,
     }
-    return {spec["name"]: tensors[spec["name"]] for spec in specs}, {"plain": capture.plain, "layout": layout}
+    metadata = {"plain": objects.expanded(capture), "layout": layout}
+    return {spec["name"]: tensors[spec["name"]] for spec in specs}, metadata
 
 
 def restore_state(objects: StatefulObjects, stored: StoredState, skipped: Collection[str] = ()) -> CapturedState:

@@ -1,5 +1,6 @@
 """The stateful objects of a script: its model, its optimizers and whatever else was passed to `outlast.run`."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +14,8 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
-from outlast.checkpoint.serialization import References, flatten, memory_of
+from outlast.checkpoint.encoding_cache import EncodingCache
+from outlast.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.errors import UserError
 from outlast.numerics.tensor_hash import digest_input
 from outlast.parallel import Ranks
@@ -29,7 +31,8 @@ class CapturedState:
     """The training state at one moment. Its tensors share memory with those that `state_dict()` returned.
 
     Attributes:
-        plain: The encoded `state_dict()` of each object but the model, by the object's key.
+        plain: The encoded `state_dict()` of each object but the model, by the object's key. For a
+            `SummarizedState` it is the summary; see `StatefulObjects.expanded`.
         structure: JSON that is equal on all groups. `registered`: the encoded parameters and persistent buffers.
             `extra`: the rest of the model's `state_dict()`. `trained`, `frozen`: names of parameters. `groups`: see
             `ParameterInventory`.
@@ -49,6 +52,28 @@ class CapturedState:
     in_eval_mode: list[str]
     constant_parameters: dict[str, Tensor]
     constant_buffers: dict[str, Tensor]
+
+
+class SummarizedState(ABC):
+    """Base class for a stateful object that is too large to capture after every step, such as a log.
+
+    A step captures only its summary, which is also what a group that replays the step receives. Checkpoints and heals
+    hold the complete state.
+    """
+
+    compared = False
+
+    @abstractmethod
+    def summary(self) -> dict[str, Any]:
+        """Return plain values of bounded size, which `load_state_dict` accepts as well as a complete state."""
+
+    @abstractmethod
+    def expand(self, summary: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the complete state, in plain values, as of the last call to `summary`, given that call's result."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the complete current state."""
+        return self.expand(self.summary())
 
 
 class StatefulObjects:
@@ -89,6 +114,7 @@ class StatefulObjects:
         self.trained_names = set[str]()
         """The names of the trained parameters. Loading a state replaces them."""
         self.references = References({"model": self.model, **self.named})
+        self._encodings = EncodingCache()
         initial = self.capture()
         self.references.close()
         constants = initial.constant_parameters | initial.constant_buffers
@@ -210,15 +236,17 @@ class StatefulObjects:
         self.references.set_parameters(parameters)
         constant = {name: p for name, p in parameters.items() if name in self._frozen_names and name not in trained}
         registered, tensors = parameters | persistent, dict[str, Tensor]()
+        self._encodings.begin_capture()
+        context = self.references, self._encodings
         structure = {
             "registered": {name: flatten(t, name, tensors) for name, t in registered.items() if name not in constant},
-            "extra": flatten(extra_state(self.model.state_dict(), registered), "model", tensors, self.references),
+            "extra": flatten(extra_state(self.model.state_dict(), registered), "model", tensors, *context),
             "trained": list(trained),
             "frozen": [name for name, p in parameters.items() if not p.requires_grad],
             "groups": inventory.groups,
         }
         num_registered = len(tensors)
-        plain = {key: flatten(o.state_dict(), key, tensors, self.references) for key, o in self.named.items()}
+        plain = {key: flatten(_step_state(o), key, tensors, *context) for key, o in self.named.items()}
         shared = tensors
         if uncompared := tuple(key + end for key in plain.keys() - self.compared(plain).keys() for end in ".'"):
             numbered = enumerate(tensors.items())
@@ -233,6 +261,13 @@ class StatefulObjects:
     def plain(self) -> dict[str, Any]:
         """Return the JSON-encoded `state_dict()` of every object except the model, by checkpoint key."""
         return {key: flatten(o.state_dict(), key, {}, self.references) for key, o in self.named.items()}
+
+    def expanded(self, capture: CapturedState) -> dict[str, Any]:
+        """Return the newest capture's `plain` with each summary replaced by the complete state."""
+        summarized = {key: o for key, o in self.named.items() if isinstance(o, SummarizedState)}
+        return capture.plain | {
+            key: flatten(o.expand(unflatten(capture.plain[key], {})), key, {}) for key, o in summarized.items()
+        }
 
     def compared(self, plain: Mapping[str, Any]) -> dict[str, Any]:
         """Filter encoded state dicts to those that must be equal on all replica groups.
@@ -266,6 +301,10 @@ class UserValues(dict[str, Any]):
         """Replace the contents of `run.state` with the stored values."""
         self.clear()
         self.update(values)
+
+
+def _step_state(stateful: Any) -> Any:
+    return stateful.summary() if isinstance(stateful, SummarizedState) else stateful.state_dict()
 
 
 def extra_state(state: Mapping[str, Any], registered: Mapping[str, Tensor], prefix: str = "model") -> dict[str, Any]:

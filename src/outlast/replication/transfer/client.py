@@ -14,6 +14,7 @@ import secrets
 import socket
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -28,6 +29,7 @@ from outlast.checkpoint.serialization import dtype_named
 from outlast.replication.transfer.server import CHUNK, token_proof
 
 _MAX_MANIFEST = 64 << 20
+"""Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""
 _PAUSE_S = 0.02
 _STREAMS = 2
 """Connections per sending peer, so that one chunk arrives while another is hashed."""
@@ -151,12 +153,24 @@ def fetch(
         TransferError: No donor that knows the token delivered the complete payload.
     """
     download = _Download(name, io_s, io_s if waits else 0.0, stall_s, progress)
-    threads = [
-        threading.Thread(target=download.read, args=(donor,), name=f"fetch from {donor.name}", daemon=True)
-        for donor in donors
-        for _ in range(_STREAMS)
-    ]
-    return download.run(threads)
+    fetched = download.run(donors)
+    if download.metadata_name is None:
+        return fetched
+    text = _Download(download.metadata_name, io_s, 0.0, stall_s, progress).run(download.donors_of_metadata(donors))
+    bytes_by_donor = Counter(fetched.donors) + Counter(text.donors)
+    return FetchedPayload(_parse_metadata(text), fetched.tensors, fetched.num_bytes + text.num_bytes, bytes_by_donor)
+
+
+def _parse_metadata(text: FetchedPayload) -> dict[str, Any]:
+    """Return the metadata that was downloaded as a payload of its own.
+
+    Raises:
+        TransferError: It isn't a JSON object.
+    """
+    with suppress(ValueError, KeyError, TypeError, RecursionError):
+        if isinstance(metadata := json.loads(str(text.tensors["json"].numpy().data, "utf-8")), dict):
+            return metadata
+    raise TransferError("the peer sent malformed metadata with its state: expected a JSON object")
 
 
 class _Download:
@@ -185,8 +199,25 @@ class _Download:
         self._done = False
         self._progress_at = time.monotonic()
 
-    def run(self, threads: Sequence[threading.Thread]) -> FetchedPayload:
-        """Run the download threads until all chunks have arrived or every peer has failed."""
+    @property
+    def metadata_name(self) -> str | None:
+        """After `run`, the name of the payload that holds the metadata, or None if the manifest held it."""
+        assert self._manifest is not None
+        return self._manifest.get("metadata")
+
+    def donors_of_metadata(self, donors: Sequence[Donor]) -> list[Donor]:
+        """Return the donors that haven't failed, and whose manifest, if it has arrived, names the same metadata."""
+        with self._changed:
+            others = {name for name, each in self._manifests.items() if each.get("metadata") != self.metadata_name}
+            return [donor for donor in donors if donor.name not in others and donor.name not in self._errors]
+
+    def run(self, donors: Sequence[Donor]) -> FetchedPayload:
+        """Download from the donors, in threads, until all chunks have arrived or every donor has failed."""
+        threads = [
+            threading.Thread(target=self.read, args=(donor,), name=f"fetch from {donor.name}", daemon=True)
+            for donor in donors
+            for _ in range(_STREAMS)
+        ]
         for thread in threads:
             thread.start()
         with self._changed:
@@ -215,7 +246,7 @@ class _Download:
             else:
                 tensors[t["name"]] = torch.empty(t["shape"], dtype=dtype)
             offset += t["bytes"]
-        return FetchedPayload(self._manifest["facts"], tensors, offset, self._bytes_by_donor)
+        return FetchedPayload(self._manifest.get("facts") or {}, tensors, offset, self._bytes_by_donor)
 
     def _check_complete(self) -> None:
         """End the download if all chunks have arrived, so that a peer that fails or disagrees later has no effect."""
@@ -246,7 +277,15 @@ class _Download:
                 self._read(connection, donor)
             finally:
                 connection.close()
-        except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError, TransferError) as e:
+        except (
+            OSError,
+            http.client.HTTPException,
+            ValueError,
+            KeyError,
+            TypeError,
+            RecursionError,
+            TransferError,
+        ) as e:
             with self._changed:
                 if not self._done:
                     self._errors.setdefault(donor.name, str(e) if isinstance(e, TransferError) else _describe(e))
@@ -299,7 +338,9 @@ class _Download:
             )
         tensors, hashes = manifest["tensors"], [str(h) for h in manifest["hashes"]]
         size = _checked_size(tensors)
-        if not isinstance(manifest["facts"], dict):
+        if not (
+            isinstance(manifest["metadata"], str) if "metadata" in manifest else isinstance(manifest["facts"], dict)
+        ):
             raise TransferError("the peer sent a malformed state manifest, which has no metadata")
         if len(hashes) != -(-size // CHUNK):
             raise TransferError("the peer sent a malformed state manifest, whose chunk count doesn't match its size")
@@ -329,7 +370,10 @@ class _Download:
                 raise TransferError("the peer doesn't have the requested state")
             time.sleep(_PAUSE_S)
         if len(body) > _MAX_MANIFEST:
-            raise TransferError(f"the peer's state manifest is too large: the limit is {_MAX_MANIFEST >> 20} MiB")
+            raise TransferError(
+                f"the peer's state manifest is too large: the limit is {_MAX_MANIFEST >> 20} MiB, or about 500,000 "
+                "tensors; combine small tensors into fewer large ones"
+            )
         proof = response.headers.get("X-Proof", "").encode()
         if not hmac.compare_digest(proof, token_proof(token, nonce.encode(), body).encode()):
             raise TransferError(

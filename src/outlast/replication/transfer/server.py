@@ -3,6 +3,8 @@
 A payload consists of a manifest and numbered chunks. Client and donor prove to each other that they know the job's
 token without sending it. Nothing is unpickled, and the manifest has the hash of every chunk. `client.py` is the other
 side.
+
+Metadata that is larger than a chunk is served as a payload of its own, whose name is in the manifest.
 """
 
 import hashlib
@@ -13,6 +15,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -26,6 +29,8 @@ from outlast.parallel.parallelize import local
 from outlast.utils.sockets import family_of
 
 CHUNK = 8 << 20
+_METADATA = "/metadata/"
+"""Separates a payload's name from a hash in the name of its large metadata."""
 _MAX_CLIENTS = 32
 _WRITE = 1 << 20
 
@@ -39,7 +44,7 @@ class Payload:
         tensors: The layout of the body; see `layout`.
         hashes: The hashes of the body's chunks.
         body: The tensors' bytes, concatenated.
-        metadata: Small JSON values.
+        metadata: JSON values. They are serialized when a client first asks for them.
     """
 
     name: str
@@ -50,9 +55,23 @@ class Payload:
 
     @property
     def manifest(self) -> bytes:
-        """The payload's name, tensor layout, chunk hashes and metadata, as JSON."""
-        fields = {"name": self.name, "tensors": self.tensors, "hashes": self.hashes, "facts": self.metadata}
-        return json.dumps(fields).encode()
+        """The payload's name, tensor layout, chunk hashes and metadata (or the name of large metadata), as JSON."""
+        large = self.large_metadata
+        metadata = {"facts": None, "metadata": large.name} if large else {"facts": self.metadata}
+        return json.dumps({"name": self.name, "tensors": self.tensors, "hashes": self.hashes, **metadata}).encode()
+
+    @cached_property
+    def large_metadata(self) -> "Payload | None":
+        """The payload whose body is this one's metadata as JSON, or None if the metadata fits in the manifest.
+
+        Its name has its hash, because donors of the same state may differ in metadata that groups don't compare.
+        """
+        text = json.dumps(self.metadata).encode()
+        if len(text) <= CHUNK:
+            return None
+        entry = {"name": "json", "dtype": "torch.uint8", "shape": [len(text)], "bytes": len(text)}
+        name, body = f"{self.name}{_METADATA}{xxhash.xxh3_128_hexdigest(text)}", memoryview(text)
+        return Payload(name, [entry], _chunk_hashes(body), body, {})
 
 
 def allocate_buffer(size: int) -> "np.ndarray[Any, np.dtype[np.uint8]]":
@@ -73,7 +92,7 @@ def pack(
     Args:
         name: The name under which clients request it.
         tensors: This rank's shards, which must not change during the copy.
-        metadata: Small JSON values.
+        metadata: JSON values.
         buffer: Memory for the copy. A new buffer is allocated if this is None or has the wrong size.
     """
     entries = layout(tensors)
@@ -84,8 +103,11 @@ def pack(
         if part := tensor_bytes(t):
             np.copyto(body[offset : offset + len(part)], np.frombuffer(part, np.uint8))
             offset += len(part)
-    hashes = [xxhash.xxh3_128_hexdigest(body.data[i : i + CHUNK]) for i in range(0, len(body), CHUNK)]
-    return Payload(name, entries, hashes, body.data, metadata)
+    return Payload(name, entries, _chunk_hashes(body.data), body.data, metadata)
+
+
+def _chunk_hashes(body: memoryview) -> list[str]:
+    return [xxhash.xxh3_128_hexdigest(body[i : i + CHUNK]) for i in range(0, len(body), CHUNK)]
 
 
 def layout(tensors: Mapping[str, Tensor]) -> list[dict[str, Any]]:
@@ -167,9 +189,16 @@ class PayloadServer:
             with self._counting:
                 self._downloads -= 1
 
+    def _find(self, name: str) -> Payload | None:
+        owner, is_metadata, _ = name.partition(_METADATA)
+        payload = self.payloads.get(owner)
+        if payload and is_metadata:
+            return large if (large := payload.large_metadata) and large.name == name else None
+        return payload
+
     def _send(self, request: BaseHTTPRequestHandler, nonce: str, path: str) -> None:
         name, _, part = path[1:].rpartition("/")
-        payload = self.payloads.get(name)  # the reference stays valid if the payload is dropped meanwhile
+        payload = self._find(name)  # the reference stays valid if the payload is dropped meanwhile
         if payload is None:
             if name == self.preparing:
                 request.send_error(503, "the payload is being prepared")

@@ -102,7 +102,7 @@ class SnapshotCache:
             name: The name under which clients request the snapshot.
             step: The number of committed steps.
             state: Name -> tensor. Empty if another rank serves the state.
-            metadata: Small JSON values that accompany the tensors.
+            metadata: JSON values that accompany the tensors.
             members: The names of the lagging members.
             on_done: Called from another thread with the copy's `bytes` and `seconds`, and with `failed` after an error.
         """
