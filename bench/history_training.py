@@ -7,7 +7,7 @@ At scale 10, prints one JSON line with:
     log_step_*     a transformers step with `logging_steps=1`, early in a run and after 100,000 log entries
     list_step_*    a custom loop's step, early in a run and with a list of 100,000 floats in `run.state`
     heal_*         a killed group's heal after 500,000 log entries, beside writing and reading the log as JSON
-    tensors_*      a step of a model with 2,000 tensors of 4 or 16 elements: AdamW, 4 microbatches
+    tensors_*      a step of a model with 2,000 tensors of 4 elements and almost no arithmetic: SGD, 4 microbatches
 
 Steps are in ms of CPU time, on one thread. Each figure has the plain program beside it. `bench/history.py` calls
 `measure`.
@@ -115,7 +115,7 @@ def time_list_steps(directory: str, scale: int) -> dict[str, float]:
     return {"list_step_early_ms": median_ms(times[:STEPS]), "list_step_late_ms": median_ms(times[STEPS:])}
 
 
-def time_tensor_steps(directory: str, scale: int, steps: int = 10) -> dict[str, float]:
+def time_tensor_steps(directory: str, scale: int, steps: int = 20) -> dict[str, float]:
     """Time steps of a model with many tiny tensors. Plain steps alternate with outlast's, on a second model."""
     import torch
 
@@ -123,14 +123,11 @@ def time_tensor_steps(directory: str, scale: int, steps: int = 10) -> dict[str, 
 
     def build() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(0)
-        model = torch.nn.ModuleList(torch.nn.Linear(4, 4) for _ in range(TENSORS * scale // 2))
-        return model, torch.optim.AdamW(model.parameters())
+        model = torch.nn.ParameterList(torch.randn(4) for _ in range(TENSORS * scale))
+        return model, torch.optim.SGD(model.parameters(), 1e-3)
 
     def loss(model: Any, number: int) -> torch.Tensor:
-        x = torch.full((2, 4), number % 7 / 7)
-        for layer in model:
-            x = x + 0.01 * layer(x)
-        return x.square().mean()
+        return (torch.stack([*model.parameters()]) @ torch.full((4, 2), number % 7 / 7) - 1).square().mean()
 
     def plain_step(number: int) -> float:
         start = time.process_time()

@@ -106,14 +106,13 @@ class GradientManager:
 
     def begin_step(self) -> None:
         """Rebuild the accumulator if the trained parameters have changed, and set aside their existing gradients."""
-        trained, self._aliases = self._objects.trained_parameters(), set()
+        (trained, self._untrained), self._aliases = self._objects.split_parameters(), set()
         if _signature(trained) != self._signature:
             self._loaded_ranges = self.state_dict()
             self._build(trained)
         if self._loaded_ranges is not None:
             self.accumulator.ranges.load_state_dict(self._loaded_ranges)
             self._loaded_ranges = None
-        self._untrained = {name: p for name, p in self._objects.parameters().items() if name not in trained}
         for p in self._untrained.values():
             p.grad = None
         self._prior_grads = {name: (p, p.grad) for name, p in trained.items() if p.grad is not None}
@@ -184,7 +183,7 @@ class GradientManager:
 
     def assigned(self) -> list[Tensor]:
         """Return the `p.grad` of each trained parameter, except flat buffers that only alias other gradients."""
-        return [p.grad for p in self.params if p.grad is not None and id(p) not in self._aliases]
+        return [grad for p in self.params if (grad := p.grad) is not None and id(p) not in self._aliases]
 
 
 def _signature(params: dict[str, Tensor]) -> list[tuple[object, ...]]:

@@ -108,9 +108,11 @@ def slice_digest(
     h = xxhash.xxh3_128()
     sizes = {name: t.numel() * t.element_size() if unsharded else local(t).nbytes for name, t in state.items()}
     lo, offset = step % max(1, -(-sum(sizes.values()) // _SLICE)) * _SLICE, 0
-    for name, t in sorted(state.items()):
-        size = sizes[name]
-        if offset < lo + _SLICE and offset + size > lo:
+    for name in sorted(state):
+        t, size = state[name], sizes[name]
+        if offset >= lo + _SLICE:
+            break
+        if offset + size > lo:
             part = full_tensor(t.detach()) if unsharded else t
             if offset < lo or offset + size > lo + _SLICE:
                 part = flat_bytes(local(part.detach()))[max(0, lo - offset) : lo + _SLICE - offset]

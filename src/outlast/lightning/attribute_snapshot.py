@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torchmetrics import Metric, MetricCollection
 
-from outlast.lightning.value_encoding import Encoded, UnsupportedValue, encode, join
+from outlast.lightning.value_encoding import Encoded, UnsupportedValue, concatenate, encode, join
 from outlast.lightning.weight_changes import tensor_signature
 
 Path = tuple[Any, ...]
@@ -88,12 +88,29 @@ class Node:
     signature: Any = None
     is_activation: bool = False
     _encoded: Encoded | None = None
+    _span: tuple[int, int, Encoded] | None = None
+    """The start, end and encoding of the longest range of a sequence's items that has been encoded so far."""
+
+    def extended(self, value: Any, items: list[Any], added: list["Node"]) -> "Node":
+        """Return the node of a sequence that begins with this node's unchanged items."""
+        is_activation = self.is_activation or any(child.is_activation for child in added)
+        return Node(value, Kind.SEQUENCE, self.content + added, items, is_activation, _span=self._span)
+
+    def encoded_items(self, start: int) -> list[Encoded]:
+        """Return the parts that `join` needs for a sequence's items from `start`, reusing those already combined."""
+        span, end = self._span, len(self.content)
+        known, first_new = ([span[2]], span[1]) if span and span[0] == start else ([], start)
+        parts = known + [child.encoded() for child in self.content[first_new:]]
+        if end - start > (span[1] - span[0] if span else _SAMPLES):
+            self._span = start, end, concatenate(parts)
+            return [self._span[2]]
+        return parts
 
     def encoded(self) -> Encoded:
         """Return this node's value serialized as JSON text and tensors, or raise `UnsupportedValue`."""
         if self._encoded is None:
             if self.kind is Kind.SEQUENCE and not hasattr(self.value, "_fields"):
-                self._encoded = encode(self.value, [child.encoded() for child in self.content])
+                self._encoded = encode(self.value, self.encoded_items(0))
             elif self.kind is Kind.MAPPING:
                 self._encoded = encode(
                     self.value, [e for k, c in self.content.items() for e in (encode(k), c.encoded())]
@@ -232,9 +249,7 @@ class _Scanner:
             if all(self.scan(items[i], known[i], depth, False) is known[i] for i in _sample(len(known))):
                 if old.value is value and len(known) == len(items):
                     return old
-                added = [self.scan(item, None, depth, False) for item in items[len(known) :]]
-                is_activation = old.is_activation or any(child.is_activation for child in added)
-                return Node(value, Kind.SEQUENCE, known + added, items, is_activation)
+                return old.extended(value, items, [self.scan(item, None, depth, False) for item in items[len(known) :]])
             self._seen -= set(map(id, items))
         children = [self.scan(item, known[i] if i < len(known) else None, depth, False) for i, item in enumerate(items)]
         return Node(value, Kind.SEQUENCE, children, items, any(child.is_activation for child in children))
@@ -289,9 +304,7 @@ class Change(NamedTuple):
             if new is None:
                 value = encode(None)
             elif self.action == "append":
-                value = join(
-                    ["list"], [child.encoded() for child in new.content[len(self.old.content) if self.old else 0 :]]
-                )
+                value = join(["list"], new.encoded_items(len(self.old.content) if self.old else 0))
             elif self.action == "set" and new.kind is Kind.STATEFUL:
                 return None
             elif self.action == "fill" and new.kind is Kind.ARRAY:

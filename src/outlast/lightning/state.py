@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.checkpoint.encoding_cache import SCALARS
+
 _PATIENCE = "configured patience"
 
 
@@ -129,6 +131,10 @@ class KeptGradients(DeferredState):
 
 def _pack(value: Any) -> Any:
     """Replace the scalar tensors in a callback's state, such as scores, by dicts of their value and dtype."""
+    if type(value) in SCALARS:
+        return value
+    if type(value) is list and SCALARS.issuperset(map(type, value)):  # a long history needs no call per element
+        return value.copy()
     if isinstance(value, Tensor) and not value.dim() and not value.is_complex():
         return {"values": value.item(), "dtype": str(value.dtype).removeprefix("torch.")}
     if isinstance(value, Mapping):

@@ -61,9 +61,14 @@ def encode(value: Any, items: Iterable[Encoded] | None = None, copy: bool = True
 
 def join(head: Sequence[Any], items: Iterable[Encoded]) -> Encoded:
     """Combine encoded items into a collection whose type `head` names, such as `["list"]`."""
+    text, tensors = concatenate(items)
+    return Encoded(f"{json.dumps(head)[:-1]},[{text}]]", tensors)
+
+
+def concatenate(items: Iterable[Encoded]) -> Encoded:
+    """Combine consecutive items of a collection. Unless there are none, the result can stand for them in `join`."""
     items = [*items]
-    text = f"{json.dumps(head)[:-1]},[{','.join([item.text for item in items])}]]"
-    return Encoded(text, [tensor for item in items for tensor in item.tensors])
+    return Encoded(",".join([item.text for item in items]), [tensor for item in items for tensor in item.tensors])
 
 
 def _encode_tensor(tensor: Tensor, copy: bool) -> Encoded:

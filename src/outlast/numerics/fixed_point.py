@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import cache
 from types import ModuleType
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -79,9 +80,32 @@ def add_all(
         peaks[[i for i, _ in present]] = torch.stack(extremes).view(-1, 2).abs_().amax(1).to(peaks.dtype)
 
 
-def mean(total: Tensor, out: Tensor, factor: float) -> None:
-    """Write the fixed-point sums, multiplied by `factor` in float64, to the floating-point tensor `out`."""
-    if total.is_cpu:  # same result, without the cost of dispatching a custom operator
+def add_bucket(
+    total: Tensor, grad: Tensor, sizes: Sequence[int], peaks: Tensor, factor: float, bits: Sequence[int], first: bool
+) -> None:
+    """Add the concatenated gradients of small CPU parameters, bitwise as `add_all` does, in a few operator calls.
+
+    `sizes` has each parameter's number of elements, which must be positive. See `add_all` for the other arguments.
+    """
+    if not (_fits_float32(factor, min(bits)) and _fits_float32(factor, max(bits))):
+        add_all(total.split([*sizes]), grad.split([*sizes]), peaks, factor, bits, first)
+        return
+    grad, counts = grad.to(torch.promote_types(grad.dtype, torch.float32)), np.array(sizes)
+    magnitudes = grad.abs().numpy()
+    peaks.copy_(torch.from_numpy(np.maximum.reduceat(magnitudes, counts.cumsum() - counts)))
+    scales = np.ldexp(float(factor), bits).astype(magnitudes.dtype).repeat(counts)
+    rounded = torch.from_numpy(scales).mul_(grad).round_()
+    total.copy_(rounded) if first else total.add_(rounded.long())
+
+
+def mean(total: Tensor, out: Tensor, factor: float | Tensor) -> None:
+    """Write the fixed-point sums, multiplied by `factor` in float64, to the floating-point tensor `out`.
+
+    For a bucket of small parameters, `factor` is a float64 tensor with one value per element.
+    """
+    if isinstance(factor, Tensor):
+        out.copy_(total.double().mul_(factor))
+    elif total.is_cpu:  # same result, without the cost of dispatching a custom operator
         mean_eager(total, out, factor)
     else:
         torch.ops.outlast.mean_of_grid.default(total, out, factor)

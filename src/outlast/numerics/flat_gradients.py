@@ -1,11 +1,17 @@
 """Conversion of gradients to flat real tensors, and back to the form that autograd produces."""
 
 from collections.abc import Sequence
+from functools import cache
 
 import torch
 from torch import Tensor
+from torch._utils import _flatten_dense_tensors
 
 from outlast.parallel.parallelize import from_local_like, local
+
+SMALL = 2048
+"""The most elements of a CPU tensor for which the fixed cost of an operator outweighs a copy into a batch."""
+_BUCKET = 1 << 17
 
 
 def flat_size(param: Tensor) -> int:
@@ -26,6 +32,38 @@ def flatten_gradient(grad: Tensor) -> Tensor:
     if part.is_complex():
         part = torch.view_as_real(part.resolve_conj())
     return part.reshape(-1)
+
+
+def buckets(params: Sequence[Tensor]) -> list[slice]:
+    """Split parameters into consecutive buckets: small, real CPU parameters of one dtype together, all others alone."""
+    result, previous, num_elements = list[slice](), None, 0
+    for i, p in enumerate(params):
+        size = flat_size(p)
+        kind = p.dtype if p.is_cpu and not p.is_complex() and 0 < size <= SMALL else None
+        if kind and kind == previous and num_elements + size <= _BUCKET:
+            result[-1], num_elements = slice(result[-1].start, i + 1), num_elements + size
+        else:
+            result.append(slice(i, i + 1))
+            previous, num_elements = kind, size
+    return result
+
+
+def flatten_bucket(grads: Sequence[Tensor | None], sizes: Sequence[int]) -> Tensor | None:
+    """Return the concatenated flat gradients of a bucket, with zeros for missing ones, or None if all are missing."""
+    if all(grad is None for grad in grads):
+        return None
+    if len(grads) == 1 and grads[0] is not None:
+        return flatten_gradient(grads[0])
+    parts = [
+        _zeros(size) if g is None else g if type(g) is Tensor and g.layout is torch.strided else flatten_gradient(g)
+        for g, size in zip(grads, sizes, strict=True)
+    ]
+    return _flatten_dense_tensors(parts)
+
+
+@cache
+def _zeros(size: int) -> Tensor:
+    return torch.zeros(size, dtype=torch.float32, device="cpu")
 
 
 def sparse_indices(grad: Tensor) -> Tensor:
@@ -56,5 +94,5 @@ def gradient_of(param: Tensor, mean: Tensor, indices: Sequence[Tensor] = ()) -> 
         return grad.to(param.device) if param.layout != torch.sparse_csr else grad.to(param.device).to_sparse_csr()
     dtype = getattr(param, "grad_dtype", None) or param.dtype
     if mean.stride() == param.stride():
-        return mean.to(param.device, dtype)
+        return mean if mean.dtype is dtype and mean.is_cpu and param.is_cpu else mean.to(param.device, dtype)
     return torch.empty_like(param, dtype=dtype, requires_grad=False).copy_(mean)

@@ -1,5 +1,6 @@
 """Tensor hashing on the tensor's device: a GPU reads its memory about 100 times faster than it copies to the host."""
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -9,6 +10,7 @@ from outlast.parallel.parallelize import local
 MULTIPLIERS = (-0x40A7B892E31B1A47, -0x6B2FB644ECCEEE15, -0x61C8864680B583EB)
 """Multipliers of splitmix64 (Steele, Lea and Flood 2014), as signed integers."""
 _CHUNK = 1 << 24
+_NUMPY_DTYPES = frozenset({torch.float64, torch.float32, torch.float16, torch.int64, torch.int32})
 
 torch.library.define("outlast::mix_words", "(Tensor words) -> Tensor")
 
@@ -20,6 +22,8 @@ def flat_bytes(t: Tensor) -> Tensor:
 
 def tensor_bytes(t: Tensor) -> memoryview:
     """Return the bytes of this rank's shard of a tensor, without a copy if it is contiguous and on the CPU."""
+    if _is_array(t) and t.is_contiguous():  # same result, with fewer operator calls
+        return t.numpy().ravel().view(np.uint8).data
     part = local(t.detach())
     if part.is_cuda:  # copying to pinned memory is about ten times faster
         part = torch.empty_like(part, device="cpu", pin_memory=True).copy_(part)
@@ -32,8 +36,12 @@ def digest_input(t: Tensor) -> memoryview:
     These are the raw bytes of a CPU tensor, and a 128-bit hash of a GPU tensor. Digests are therefore comparable only
     between devices of the same type, as training results are.
     """
-    part = local(t.detach())
-    return tensor_bytes(part if part.device.type == "cpu" else device_hash(part))
+    return tensor_bytes(t if t.is_cpu else device_hash(local(t.detach())))
+
+
+def _is_array(t: Tensor) -> bool:
+    """Return whether NumPy can view a tensor as it is."""
+    return type(t) is Tensor and t.is_cpu and t.dtype in _NUMPY_DTYPES and not (t.requires_grad or t.is_neg())
 
 
 def device_hash(t: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, groupby
+from itertools import accumulate
 from typing import Any, Protocol
 
 import numpy as np
@@ -25,9 +25,10 @@ from outlast.events import HASH_BITS
 from outlast.numerics import fixed_point
 from outlast.numerics.fixed_point_ranges import Exponents, GradientRanges, peak_exponents
 from outlast.numerics.flat_gradients import (
+    buckets,
     flat_dtype,
     flat_size,
-    flatten_gradient,
+    flatten_bucket,
     gradient_of,
     shaped_like,
     sparse_indices,
@@ -87,10 +88,10 @@ IN_FLIGHT = 2
 _SPARSE = "outlast.sparse"
 """The key under which a microbatch sends the indices of its sparse gradients, along with its `unit.values`."""
 
-Segment = tuple[int, int, float]
-"""A start and an end in the flat sums, and the factor that turns that range into means."""
+Segment = tuple[int, int, float | Tensor]
+"""A start and an end in the flat sums, and the factor (or one per element) that turns that range into means."""
 Flats = Sequence[Tensor | None]
-"""One microbatch's flat gradient for each parameter."""
+"""One microbatch's flat gradient for each bucket of parameters."""
 
 
 @dataclass(frozen=True)
@@ -163,6 +164,8 @@ class GradientAccumulator:
         """The flat mean gradient from the last all-reduce (`settle`), which `hand_out` assigns to the parameters."""
         self._flat = torch.zeros(self.size, dtype=self.dtype, device=self.device)
         self._parts = self.split(self._flat)
+        self._buckets = self._make_buckets()
+        self._bucket_sums = self._flat.split([sum(self._sizes[bucket]) for bucket in self._buckets])
         self.piece = PIECE_BYTES.get(self.device.type, _ACCELERATOR_PIECE_BYTES) // self.dtype.itemsize
         """Elements per chunk of the all-reduce."""
         self.means = [shaped_like(part, p) for part, p in zip(self.split(self.grad), self.params, strict=True)]
@@ -185,6 +188,10 @@ class GradientAccumulator:
     def dtype(self) -> torch.dtype:
         """The dtype in which gradients are summed."""
         raise NotImplementedError
+
+    def _make_buckets(self) -> list[slice]:
+        """Return the consecutive ranges of parameters whose gradients are added in one piece."""
+        return [slice(i, i + 1) for i in range(len(self.params))]
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return one task per microbatch index, because every rank of the group takes part in every microbatch."""
@@ -252,13 +259,13 @@ class GradientAccumulator:
             The number of targets over all ranks, and the sum of their sample hashes modulo 2**`HASH_BITS`.
         """
         grads = [p.grad if factor else None for p in self.params]
-        layouts = [ABSENT if g is None else DENSE if g.layout == torch.strided else SPARSE for g in grads]
+        layouts = [ABSENT if g is None else DENSE if g.layout is torch.strided else SPARSE for g in grads]
         sparse = {i: sparse_indices(g) for i, g in enumerate(grads) if g is not None and layouts[i] == SPARSE}
         encoded = side_values.encode({**(values or {}), **({_SPARSE: sparse} if sparse and not self._shared else {})})
-        flats = [None if g is None else flatten_gradient(g).to(self.device) for g in grads]
+        flats = self._flatten(grads)
         if self.retains:
             self._retained.append(([None if g is None else g.clone() for g in flats], factor))
-        self.flag(unit, self.accumulate(flats, factor))
+        self.flag(unit, self._add_flats(flats, factor))
         self.drop()
         if self._shared:
             layouts = [DENSE if layout else ABSENT for layout in layouts]
@@ -273,10 +280,17 @@ class GradientAccumulator:
         """Whether several ranks share each microbatch, in which case they hold dense gradient shards."""
         return self.ranks.size > 1
 
-    def accumulate(self, flats: Flats, factor: float) -> Tensor:
-        """Add flat gradients times `factor` to the sums, and return a device bool that is true if one isn't finite."""
+    def accumulate(self, grads: Sequence[Tensor | None], factor: float) -> Tensor:
+        """Add each parameter's gradient times `factor`, and return a device bool that is true if one isn't finite."""
+        return self._add_flats(self._flatten(grads), factor)
+
+    def _flatten(self, grads: Sequence[Tensor | None]) -> Flats:
+        flats = (flatten_bucket(grads[bucket], self._sizes[bucket]) for bucket in self._buckets)
+        return [None if flat is None else flat.to(self.device) for flat in flats]
+
+    def _add_flats(self, flats: Flats, factor: float) -> Tensor:
         if self._empty:
-            for into, flat in zip(self._parts, flats, strict=True):
+            for into, flat in zip(self._bucket_sums, flats, strict=True):
                 if flat is None:
                     into.zero_()
         is_bad = self._take(flats, factor)
@@ -334,7 +348,7 @@ class GradientAccumulator:
             return True
         self._empty = True
         for flats, factor in self._retained:
-            self.accumulate(flats, factor)
+            self._add_flats(flats, factor)
         return False
 
     def settle(self, exchange: Exchange | None = None, seal: int = 0, units: int | None = None) -> Totals:
@@ -490,10 +504,12 @@ class GradientAccumulator:
 
     def _finish(self, total: Tensor, start: int, segments: Sequence[Segment]) -> None:
         """Convert a slice of the gradient sums, beginning at element `start`, to means, and write them to `grad`."""
-        for lo, hi, factor in segments:
-            lo, hi = max(lo, start), min(hi, start + len(total))
+        end = start + len(total)
+        for first, last, factor in segments:
+            lo, hi = max(first, start), min(last, end)
             if lo < hi:
-                self._mean(total[lo - start : hi - start], self.grad[lo:hi], factor)
+                part = factor[lo - first : hi - first] if isinstance(factor, Tensor) else factor
+                self._mean(total[lo - start : hi - start], self.grad[lo:hi], part)
 
     def _take(self, flats: Flats, factor: float) -> Tensor:
         """Add one microbatch's flat gradients to the sums, or overwrite the sums if they are empty.
@@ -502,7 +518,7 @@ class GradientAccumulator:
         """
         raise NotImplementedError
 
-    def _mean(self, total: Tensor, grad: Tensor, factor: float) -> None:
+    def _mean(self, total: Tensor, grad: Tensor, factor: float | Tensor) -> None:
         raise NotImplementedError
 
 
@@ -519,24 +535,38 @@ class ExactAccumulator(GradientAccumulator):
         """The dtype in which gradients are summed."""
         return torch.int64
 
+    def _make_buckets(self) -> list[slice]:
+        return buckets(self.params) if self.device.type == "cpu" else super()._make_buckets()
+
     def _take(self, flats: Flats, factor: float) -> Tensor:
-        peaks = self.grad.new_zeros(len(flats))
+        peaks = self.grad.new_zeros(len(self.params))
         bits = (self.ranges.precision - self.ranges.limits).tolist()
-        fixed_point.add_all(self._parts, flats, peaks, factor, bits, self._empty)
+        alone: list[Tensor | None] = [None] * len(self.params)
+        for bucket, total, flat in zip(self._buckets, self._bucket_sums, flats, strict=True):
+            if len(sizes := self._sizes[bucket]) == 1:
+                alone[bucket.start] = flat
+            elif flat is not None:
+                fixed_point.add_bucket(total, flat, sizes, peaks[bucket], factor, bits[bucket], self._empty)
+        fixed_point.add_all(self._parts, alone, peaks, factor, bits, self._empty)
         peaks = peaks.mul_(abs(factor)).double()
         torch.maximum(self._peaks, peaks, out=self._peaks)
         return ~peaks.isfinite().all()
 
     def _segments(self, limits: Exponents, factor: float) -> list[Segment]:
-        ends = zip(limits.tolist(), accumulate(self._sizes), strict=True)
-        segments, lo = list[Segment](), 0
-        for limit, run in groupby(ends, key=lambda pair: pair[0]):
-            hi = [*run][-1][1]
-            segments.append((lo, hi, math.ldexp(factor, limit - self.ranges.precision)))
-            lo = hi
+        factors, segments = np.ldexp(factor, limits - self.ranges.precision), list[Segment]()
+        starts = [0, *accumulate(self._sizes)]
+        for bucket in self._buckets:
+            lo, hi, values = starts[bucket.start], starts[bucket.stop], factors[bucket]
+            if len(values) > 1 and (values != values[0]).any():
+                segments.append((lo, hi, torch.from_numpy(values.repeat(self._sizes[bucket]))))
+                continue
+            value = float(values[0])
+            if segments and isinstance(previous := segments[-1][2], float) and previous == value:
+                lo = segments.pop()[0]
+            segments.append((lo, hi, value))
         return segments
 
-    def _mean(self, total: Tensor, grad: Tensor, factor: float) -> None:
+    def _mean(self, total: Tensor, grad: Tensor, factor: float | Tensor) -> None:
         fixed_point.mean(total, grad, factor)
 
 
@@ -560,7 +590,7 @@ class FloatAccumulator(GradientAccumulator):
                 into.copy_(flat).mul_(factor)
         return self._device_stats.new_zeros((), dtype=torch.bool)
 
-    def _mean(self, total: Tensor, grad: Tensor, factor: float) -> None:
+    def _mean(self, total: Tensor, grad: Tensor, factor: float | Tensor) -> None:
         torch.mul(total, factor, out=grad)
 
 

@@ -1,6 +1,7 @@
 """The built-in trainer's optimizer, learning rate schedule and gradient clipping."""
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,6 +11,7 @@ from torch.distributed.tensor import DTensor
 
 from outlast.config import Config, LRScheduler, Optimizer
 from outlast.errors import ConfigError
+from outlast.numerics.flat_gradients import SMALL
 from outlast.optim.muon import MuonAdamW
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import blocks, local, local_row_range
@@ -137,11 +139,21 @@ def _fsum(values: Tensor) -> float:
 
 def norm_by_rows(grads: Sequence[Tensor], ranks: Ranks) -> float:
     """Return the global L2 norm of gradients. It doesn't depend on their sharding, since no row spans two ranks."""
-    grads = [g if g.layout == torch.strided else g.to_sparse_coo().coalesce().values() for g in grads]
+    grads = _stack_small([g if g.layout is torch.strided else g.to_sparse_coo().coalesce().values() for g in grads])
     total = _sum_of_squared_rows(grads, ranks, torch.float32)
     if not _SMALLEST_SQUARE < total < math.inf:
         total = _sum_of_squared_rows(grads, ranks, torch.float64)
     return total**0.5
+
+
+def _stack_small(grads: Sequence[Tensor]) -> list[Tensor]:
+    """Concatenate the rows of small CPU tensors of one shape and dtype. The norm doesn't depend on the rows' order."""
+    alike, others = defaultdict[Any, list[Tensor]](list), list[Tensor]()
+    for g in grads:
+        is_small = type(g) is Tensor and g.is_cpu and g.numel() <= SMALL
+        (alike[g.shape, g.dtype] if is_small else others).append(g)
+    stacked = [g[0] if len(g) == 1 else torch.cat(g) if shape else torch.stack(g) for (shape, _), g in alike.items()]
+    return others + stacked
 
 
 def _sum_of_squared_rows(grads: Sequence[Tensor], ranks: Ranks, min_dtype: torch.dtype) -> float:

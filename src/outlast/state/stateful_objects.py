@@ -168,9 +168,15 @@ class StatefulObjects:
         Call it at the start of a step's microbatches. A parameter is included from the first call that sees it require
         a gradient, and stays included. The copies in an `AveragedModel` aren't, unless an optimizer has them.
         """
+        return self.split_parameters()[0]
+
+    def split_parameters(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return the result of `trained_parameters`, and all other parameters."""
         if self._watches_buffers:
             self.constants.before_forward(buffers(submodules(self.named_modules))[1])
-        return self._trained(self._resharded_inventory())
+        inventory = self._resharded_inventory()
+        trained = self._trained(inventory)
+        return trained, {name: p for name, p in inventory.parameters.items() if name not in trained}
 
     def microbatches_done(self) -> None:
         """Record which non-persistent buffers the step's forward passes changed, so that they count as caches."""
@@ -323,7 +329,7 @@ def is_same_memory(value: Any, t: Tensor | None) -> bool:
 
 def _identity(t: Tensor) -> tuple[Any, ...]:
     if t.layout == torch.strided:
-        return memory_of(t.detach() if t.requires_grad else t)
+        return memory_of(t.detach() if t.requires_grad and type(t) is not nn.Parameter else t)
     return memory_of((t._values() if t.is_sparse else t.detach().values()).detach())
 
 
@@ -345,7 +351,8 @@ def numeric_leaves(plain: Any, name: str = "") -> Iterator[tuple[str, str]]:
             yield name, repr(plain)
         case {"dict": items} | {"attributes": items}:
             for key, value in items:
-                yield from numeric_leaves(value, f"{name}.{key}")
+                if type(value) is not dict or "tensor" not in value:  # most of an optimizer's state
+                    yield from numeric_leaves(value, f"{name}.{key}")
         case {"tuple": items} | [*items]:
             for i, value in enumerate(items):
                 yield from numeric_leaves(value, f"{name}.{i}")

@@ -1,6 +1,6 @@
 """The parameters and buffers of a script's modules and optimizers, by their names in the state."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -42,7 +42,7 @@ class ParameterInventory:
             return names[id(p)]
 
         for prefix, module in modules.items():
-            for name, p in module.named_parameters(prefix):
+            for name, p in _named_parameters(module, prefix):
                 add(name, p)
         for name, p in standalone.items():
             add(name, p)
@@ -54,6 +54,14 @@ class ParameterInventory:
                 groups[key].append([names.get(id(p)) or add(f"{key}.params.{i}", p) for i, p in numbered])
                 position += len(group["params"])
         return cls(parameters, groups)
+
+
+def _named_parameters(root: nn.Module, prefix: str) -> Iterable[tuple[str, Tensor]]:
+    """Return `root.named_parameters(prefix)`, but faster because tied parameters may be repeated."""
+    if getattr(root.named_parameters, "__func__", None) is not nn.Module.named_parameters:
+        return root.named_parameters(prefix)
+    members = ((path, module._parameters) for path, module in root.named_modules(prefix=prefix))
+    return ((f"{path}.{name}", p) for path, each in members for name, p in each.items() if p is not None)
 
 
 def submodules(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
