@@ -1,8 +1,10 @@
 """`survive(Trainer)` computes and logs what the plain Trainer does, and restarts are bitwise identical."""
 
+import json
 import multiprocessing
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -31,6 +33,7 @@ from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 import outlast
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
+from outlast.hf.state import LogHistory
 
 QUICK = ("tokens", "custom step", "hooks", "optimizer modes")
 NAMES = [name if name in QUICK else pytest.param(name, marks=pytest.mark.full) for name in PROGRAMS]
@@ -169,6 +172,24 @@ def test_a_layerwise_optimizer_trains_unchecked_in_one_process_but_does_not_resu
     assert exit_code(survive(layerwise("stopped", terminate(1)), check=False)) == EXIT_STOPPED
     assert exit_code(survive(layerwise("stopped"), check=False)) == EXIT_REFUSED
     assert "can't resume from step 1" in capfd.readouterr().err
+
+
+def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them() -> None:
+    def history(source: str) -> tuple[list[Any], LogHistory]:
+        entries = [{"step": step, "source": source} for step in (*range(1000), 999)]
+        state = SimpleNamespace(log_history=entries, global_step=999, best_model_checkpoint=source)
+        return entries, LogHistory(SimpleNamespace(state=state))
+
+    (entries, donor), (replayed, replayer) = history("donor"), history("replayer")
+    entries[0]["edited"] = True
+    summary, committed = donor.summary(), json.dumps(entries)
+    entries.append({"step": 1000})
+    assert len(json.dumps(summary)) < 300
+    assert donor.expand(summary) == {"log_history": committed, "best_model_checkpoint": "donor"}
+    replayer.load_state_dict(summary)
+    assert [entry["source"] for entry in replayed] == ["replayer"] * 999 + ["donor"] * 2
+    replayer.load_state_dict(donor.state_dict())
+    assert replayer.state_dict() == donor.state_dict()
 
 
 def test_no_thread_or_worker_outlives_train(tmp_path: Path) -> None:

@@ -175,7 +175,7 @@ def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) ->
         # A donor whose manifest is a pickle, or belongs to another model or commit.
         older = genuine.manifest.replace(b"state/7", b"state/6")
         assert older != genuine.manifest
-        parts = dict(vars(genuine))
+        parts = {field.name: getattr(genuine, field.name) for field in dataclasses.fields(genuine)}
         for manifest in (trap, b"", b"[]", b"{}", b'{"tensors": [], "hashes": []}', genuine.manifest[:-1], older):
             server.payloads[NAME] = Forged(**parts, forged=manifest)
             with pytest.raises(TransferError):
@@ -246,9 +246,31 @@ def test_other_donors_take_over_from_a_corrupt_or_slow_one() -> None:
         assert is_state(fetched, 1) or is_state(fetched, 3)
 
 
+def test_large_metadata_arrives_in_verified_chunks_with_its_own_donors_tensors() -> None:
+    with donor() as one, donor(seed=3) as other:
+        logs = {seed: {"log": str(seed) * (CHUNK + seed), "seed": seed} for seed in (1, 3)}
+        for server, seed in ((one, 1), (other, 3)):
+            server.payloads[NAME] = dataclasses.replace(server.payloads[NAME], metadata=logs[seed])
+            assert len(server.payloads[NAME].manifest) < 1000
+        fetched = fetch_from(one.address, other.address)
+        assert fetched.metadata in logs.values() and is_state(fetched, fetched.metadata["seed"])
+        assert sum(fetched.donors.values()) >= fetched.num_bytes > 4 * CHUNK
+
+        payload = one.payloads[NAME]
+        large = payload.large_metadata
+        assert large
+        vars(payload)["large_metadata"] = dataclasses.replace(large, body=memoryview(bytes(len(large.body))))
+        with pytest.raises(TransferError, match="is corrupt"):
+            fetch_from(one.address)
+        for text in (b"[]", b"{", b"\xff", b"[" * 100_000):
+            vars(payload)["large_metadata"] = pack(large.name, {"json": torch.tensor([*text], dtype=torch.uint8)}, {})
+            with pytest.raises(TransferError, match="malformed metadata"):
+                fetch_from(one.address)
+
+
 def test_a_complete_download_stays_complete() -> None:
     """Even if a connection to its donor then fails, and another donor offers a different state."""
-    download = _Download(NAME, 30.0, 60.0, lambda: None)
+    download = _Download(NAME, 30.0, 30.0, 60.0, lambda: None)
     with donor() as one, donor(seed=3) as other, socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
         unreachable = f"127.0.0.1:{refusing.getsockname()[1]}"
