@@ -200,7 +200,7 @@ def test_a_missed_update_is_applied_only_to_the_state_it_belongs_to() -> None:
     assert isinstance(driver.heal(missed(Replay, 1)), AwaitQuorum)
     assert not any(isinstance(effect, effects.ApplyUpdate) for effect in driver.effect)
     event = next(effect for effect in driver.effect if isinstance(effect, effects.Emit))
-    assert "a different state" in str(event.fields["cause"])
+    assert "doesn't continue this group's history" in str(event.fields["cause"])
 
 
 def test_a_failed_heal_restarts_from_a_newer_checkpoint() -> None:
