@@ -31,7 +31,7 @@ LOG_ENTRIES, HEAL_ENTRIES, TENSORS = 10_000, 50_000, 200
 STEPS = 40
 """The number of steps that are timed at each length of a history."""
 MICROBATCHES = 4
-HEAL_TIMEOUT_S = 180
+HEAL_TIMEOUT_S = 400
 ENV = {**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 
 

@@ -12,6 +12,9 @@ from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
 from outlast.state.stateful_objects import SummarizedState
 
+_BLOCK = 1000
+"""Log entries per call of `json.dumps`, which holds the GIL and so keeps this process from answering its peers."""
+
 
 class TrainerCounters:
     """Checkpoints the trainer's counters (step, epoch, tokens, loss) and callback states, equal on all groups."""
@@ -82,7 +85,9 @@ class LogHistory(SummarizedState):
 
     def expand(self, summary: Mapping[str, Any]) -> dict[str, Any]:
         """Return the history as JSON text, without the entries that were logged after the summary."""
-        text = json.dumps(self._entries[: summary["length"]], default=_as_json)
+        entries = self._entries[: summary["length"]]
+        blocks = (entries[start : start + _BLOCK] for start in range(0, len(entries), _BLOCK))
+        text = f"[{', '.join(json.dumps(block, default=_as_json)[1:-1] for block in blocks)}]"
         return {"log_history": text, "best_model_checkpoint": summary["best_model_checkpoint"]}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:

@@ -74,6 +74,7 @@ class Recovery:
             emit = partial(engine.events.emit, "snapshot", step=engine.step, joiners=list(request.behind))
             tensors, metadata = {}, {}
             if not self._ranks.first(self._cache.has(name)):
+                self._cache.announce(name)
                 with self._heartbeat.phase(self._timeouts.phase):
                     tensors, metadata = engine.export_state()
                     if request.unsharded and self._ranks.size > 1:

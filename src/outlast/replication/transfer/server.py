@@ -137,6 +137,8 @@ class PayloadServer:
         """The available payloads, by name."""
         self.preparing = ""
         """The name of the payload that is being prepared. Requests for it get a 503, and are retried."""
+        self.announced = ""
+        """The name of a payload whose state is being exported, before it is prepared. Requests for it get a 503 too."""
         self.last_request_at = time.monotonic()
         """When an authenticated request last started or finished."""
         self._busy = threading.BoundedSemaphore(_MAX_CLIENTS)
@@ -200,7 +202,7 @@ class PayloadServer:
         name, _, part = path[1:].rpartition("/")
         payload = self._find(name)  # the reference stays valid if the payload is dropped meanwhile
         if payload is None:
-            if name == self.preparing:
+            if name in (self.preparing, self.announced):
                 request.send_error(503, "the payload is being prepared")
             elif self._closing:  # otherwise the client's retries would keep this server open
                 request.send_error(410, "this group has finished and serves no new payloads")

@@ -85,6 +85,10 @@ class SnapshotCache:
         """Return whether a payload is available or being prepared."""
         return name in self._server.payloads or name == self._server.preparing
 
+    def announce(self, name: str) -> None:
+        """Make clients wait for a snapshot until `offer` is called, because exporting a long history takes time."""
+        self._server.announced = name
+
     def offer(
         self,
         name: str,
@@ -109,6 +113,7 @@ class SnapshotCache:
         self._behind |= {_group(name) for name in members}
         self._server.last_request_at = time.monotonic()
         if self.has(name) or not state:
+            self._server.announced = ""
             return
         self.wait_for_copy()
         while len(self._states) >= MAX_STATES:
@@ -117,7 +122,7 @@ class SnapshotCache:
         self._first_step = step + 1 if self._first_step is None else self._first_step
         shards = {key: local(t.detach()) for key, t in state.items()}
         self._limit_bytes = sum(t.nbytes for t in shards.values())
-        self._server.preparing = name
+        self._server.preparing, self._server.announced = name, ""
         stream, buffer = next((side_stream(t.device) for t in shards.values() if t.is_cuda), None), None
         if self._buffer_owner not in self._server.payloads:
             buffer, self._buffer_owner = self._buffer, name
@@ -126,7 +131,9 @@ class SnapshotCache:
             started, failed = time.perf_counter(), {}
             try:
                 with on_stream(stream):
-                    self._server.payloads[name] = pack(name, shards, metadata, buffer)
+                    payload = pack(name, shards, metadata, buffer)
+                _ = payload.large_metadata  # serialized here, so that no request times out on it
+                self._server.payloads[name] = payload
             except (MemoryError, RuntimeError) as e:  # the lagging group uses another donor, or retries
                 failed = {"failed": first_line(e)}
             self._server.preparing = ""
