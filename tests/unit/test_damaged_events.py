@@ -162,5 +162,5 @@ Object.assign(globalThis, {
   document: { documentElement: {}, getElementById: () => ({ setAttribute() {} }) },
   Plotly: { react: (node, traces) => traces.forEach((trace) => console.log(trace.name)) },
 });
-(await import("./charts.js")).curves(view, [{ name: "<b>other&lt;", color: "#ff0000", view }]);
+(await import("./figures.js")).curves(view, [{ name: "<b>other&lt;", color: "#ff0000", view }]);
 """

@@ -1,5 +1,5 @@
 // Polls the server, renders the responses, and handles zooming and run comparison.
-import { overlayColor, curves, groups, legend } from "./charts.js";
+import { overlayColor, curves, groups, legend } from "./figures.js";
 import { incidents, make, now, texts } from "./status_panels.js";
 
 const POLL_INTERVAL_MS = 1000;

@@ -68,23 +68,25 @@ export function curves(view, others) {
   const marks = { x: incidents.map((i) => i.step), y: incidents.map(() => floor), text: incidents.map((i) => asText(incident(i))), mode: "markers", showlegend: false,
     marker: { symbol: "triangle-up", size: 8, color: css("trouble") }, hovertemplate: "%{text}<extra></extra>", cliponaxis: false };
   const summary = smooth.length ? `Loss, ${smooth[0].toFixed(3)} at step ${loss[0][0]} to ${smooth.at(-1).toFixed(3)} at step ${loss[0].at(-1)}` : "Loss: no steps yet";
-  showGradNorm([view, ...others.map((o) => o.view)].some((v) => v.curves.grad_norm[0].length));
+  showGradNorm([view, ...others.map((o) => o.view)].some((v) => curveOf(v, "grad_norm")[0].length));
   draw("loss", [...all, ...curve(view, css("accent")), marks], {
     xaxis: stepsAxis(part), yaxis: { range }, shapes, showlegend: true,
     legend: { orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "top", bgcolor: "transparent", font: { color: css("soft") } },
   }, summary + (validation[1].length ? `; validation ${validation[1].at(-1).toFixed(3)}` : ""));
 
-  const small = [["grad_norm", "gradient norm", ".3~g"], ["speed", `${view.now.target_name}s per second`, ",.3~s"], ["lr", "learning rate", ".2~g"]];
+  const small = [["grad_norm", "gradient norm", ".3~g"], ["speed", `${view.now?.target_name ?? "target"}s per second`, ",.3~s"], ["lr", "learning rate", ".2~g"]];
   for (const [id, name, format] of small) {
-    const series = view.curves[id]; // steps, raw values, smoothed values
+    const series = curveOf(view, id); // steps, raw values, smoothed values
     const line = ([x, , y], color, label) => ({ x, y, mode: "lines", name: label, line: { color, width: 1.8 }, hovertemplate: `%{y:${format}}` });
     const raw = { x: series[0], y: series[1], mode: "lines", hoverinfo: "skip", line: { color: faint(css("accent"), 0.3), width: 1 } };
-    const overlays = others.map((o) => line(o.view.curves[id], o.color, asText(o.name)));
-    const max = Math.max(...series[1], ...others.flatMap((o) => o.view.curves[id][2]), 0);
+    const overlays = others.map((o) => line(curveOf(o.view, id), o.color, asText(o.name)));
+    const max = Math.max(...series[1], ...others.flatMap((o) => curveOf(o.view, id)[2]), 0);
     draw(id, [...overlays, raw, line(series, css("accent"), name)], { xaxis: stepsAxis(part), yaxis: { range: [0, 1.08 * max || 1], tickformat: format, nticks: 5 } },
       series[1].length ? `${name}: latest ${short(series[1].at(-1))}, maximum ${short(max)}` : `${name}: no steps yet`);
   }
 }
+
+const curveOf = (view, id) => view.curves[id] ?? [[], [], []];
 
 // Some runs, such as semi-synchronous ones, report no gradient norm.
 function showGradNorm(visible) {
