@@ -14,6 +14,7 @@ from typing import Any
 
 from outlast.config import Config
 from outlast.storage import checkpoint_files
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.user_program import LAUNCHED_AT
 
@@ -39,7 +40,7 @@ def reopen(config: Config, metadata: Mapping[str, Any], explicit: bool, log: Cal
         return False
     end = {"step": step, "ended_at": metadata.get("ended_at", 0.0)}
     with suppress(OSError, ValueError):
-        if json.loads((run_dir / REOPENED).read_text()) == end:
+        if bounded_json.load(run_dir / REOPENED) == end:
             return True
     if steps <= metadata["trajectory"]["steps"]:
         if not explicit:

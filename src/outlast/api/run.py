@@ -50,6 +50,11 @@ from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv, SchedulerTask
 from outlast.utils.signals import install_graceful_stop
 
+MAX_MICROBATCHES = 1_000_000
+"""Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""
+MAX_EVALUATION_MICROBATCHES = 10_000_000
+"""Maximum microbatches of one evaluation, which keeps 24 bytes for each."""
+
 
 class Ended(SystemExit):
     """Raised to skip the rest of the script when this group was asked to stop or its peers have finished the run."""
@@ -132,6 +137,11 @@ class Run:
             print(validation.loss)
             ```
         """
+        if units > MAX_EVALUATION_MICROBATCHES:
+            raise ConfigError(
+                f"run.evaluation({units}): expected at most {MAX_EVALUATION_MICROBATCHES:,} microbatches; use "
+                "larger ones"
+            )
         is_shared = self._open_step is not None and self._open_step.settled and not self._is_checking_data
         return Evaluation(self._loop, units, partial(self._driver.seed, EVALUATION, self.step), is_shared)
 
@@ -362,6 +372,11 @@ def run(
         microbatches = _either("microbatches", microbatches, "units", units, default=1)
         if steps < 1 or microbatches < 1:
             raise ConfigError(f"outlast.run(steps={steps}, microbatches={microbatches}): expected at least 1 of each")
+        if microbatches > MAX_MICROBATCHES:
+            raise ConfigError(
+                f"outlast.run(microbatches={microbatches}): expected at most {MAX_MICROBATCHES:,}; pass the number of "
+                "microbatches in one step, not in the whole run"
+            )
         config, incarnation = _process_config(str(run_dir))
         flag = config.checkpoint.interval
         interval = _either("checkpoint_every", checkpoint_every, "save_every", save_every, default=flag)

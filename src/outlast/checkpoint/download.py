@@ -49,8 +49,8 @@ def download_checkpoint(address: str, step: int | None) -> tuple[Path, int]:
         for found in stored if step is None else {step}.intersection(stored):
             path = checkpoint_files.checkpoint_path(run_dir, found)
             if store.matches_local(path, found) or not store.fetch(run_dir, found, check_metadata):
-                if step is None and found != stored[0]:
-                    log_note(f"warning: using step {found}, because {store.checkpoint_url(stored[0])} is damaged")
+                if step is None and found != (newest := max([stored[0], *store.unreadable])):
+                    log_note(f"warning: using step {found}, because {store.checkpoint_url(newest)} is damaged")
                 shutil.copyfile(path / "config.toml", run_dir / "config.toml")
                 return run_dir, found
     except UserError:

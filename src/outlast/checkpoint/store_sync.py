@@ -330,6 +330,9 @@ class StoreSync:
         newest = max(local, default=0)
         if newest == max(stored, default=0):  # the copy on disk may be damaged although its sizes are right
             newest = checkpoint_files.newest_step(self.run_dir) or 0
+        for step, problem in [*self.store.unreadable.items()]:
+            if step > max([newest, *stored]):
+                self._report_damaged(step, problem)
         return sorted((step for step in stored if step > newest), reverse=True)
 
     def _download_first(self, steps: Sequence[int], validate: Validator) -> None:
@@ -340,8 +343,11 @@ class StoreSync:
                 self._emit_event("fetch", step, path=url, seconds=seconds_since(started))
                 self._log(f"downloaded the checkpoint of step {step} from {self.store.address}")
                 return
-            self._log(f"skipping the damaged checkpoint of step {step}: {'; '.join(found)}")
-            self._emit_event("skip", step, path=url, why="; ".join(found))
+            self._report_damaged(step, "; ".join(found))
+
+    def _report_damaged(self, step: int, problem: str) -> None:
+        self._log(f"skipping the damaged checkpoint of step {step}: {problem}")
+        self._emit_event("skip", step, path=self.store.checkpoint_url(step), why=problem)
 
 
 @contextmanager

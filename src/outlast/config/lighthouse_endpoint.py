@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from outlast.config.fault_tolerance import FaultTolerance
 from outlast.errors import ConfigError
-from outlast.utils.text_io import NotTextError, read_utf8
+from outlast.utils.bounded_json import read_user_text
 
 
 def lighthouse_address(f: FaultTolerance) -> str:
@@ -34,8 +34,8 @@ def lighthouse_ca() -> bytes | None:
     if not (file := os.environ.get("OUTLAST_LIGHTHOUSE_CA")):
         return None
     try:
-        certificates = read_utf8(Path(file))
-    except (OSError, NotTextError) as e:
+        certificates = read_user_text(Path(file)).encode()
+    except (OSError, ValueError) as e:
         reason = getattr(e, "strerror", None) or e
         raise ConfigError(f"OUTLAST_LIGHTHOUSE_CA = {file}: {reason}; expected a PEM file") from None
     if b"BEGIN CERTIFICATE" not in certificates:

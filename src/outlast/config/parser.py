@@ -17,13 +17,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from outlast.config import bounded_toml
 from outlast.config.bundled_files import config_name, missing_config_hint, resolve_config_file
 from outlast.config.custom_sections import union_members
 from outlast.config.default_lr import with_default_lr
 from outlast.config.sections import DEFAULT_TRAINER, Config
 from outlast.config.validation import check_config
 from outlast.errors import ConfigError
-from outlast.utils.text_io import NotTextError, read_text
+from outlast.utils.bounded_json import LimitError
+from outlast.utils.text_io import NotTextError
 
 C = TypeVar("C", bound=Config)
 
@@ -183,13 +185,13 @@ def _toml_args(file: str | Path | None, cls: type) -> list[str]:
     if file is None:
         return []
     try:
-        text = read_text(Path(file))
+        tables = bounded_toml.load(Path(file))
     except OSError as e:
         raise ConfigError(f"config file {file}: {e.strerror}; {missing_config_hint(file)}") from None
     except NotTextError as e:
         raise ConfigError(f"config file {file}: {e}") from None
-    try:
-        tables = tomllib.loads(text)
+    except LimitError as e:
+        raise ConfigError(f"config file {file}: {e}; check that this is the intended file") from None
     except tomllib.TOMLDecodeError as e:
         raise ConfigError(f"config file {file}: not valid TOML: {e}") from None
     known = _flat_fields(cls)
@@ -276,8 +278,8 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
 
 def _parse_list(value: str) -> list[str]:
     """Parse a list-valued flag, which is either comma-separated or a TOML array."""
-    with contextlib.suppress(tomllib.TOMLDecodeError):
-        given = tomllib.loads(f"given = {value}")["given"]
+    with contextlib.suppress(ValueError):
+        given = bounded_toml.loads(f"given = {value}")["given"]
         if isinstance(given, list) and all(isinstance(v, str) for v in given):
             return given
     return [text for v in value.split(",") if (text := v.strip())]
@@ -340,7 +342,7 @@ def last_value(args: Sequence[str], name: str) -> str | None:
 def value_in_file(file: str | Path | None, section: str, key: str) -> Any:
     """Return a setting's value in a TOML file, or None. Errors are ignored here; `load_config` reports them."""
     try:
-        return tomllib.loads(read_text(Path(file)))[section][key] if file is not None else None
+        return bounded_toml.load(Path(file))[section][key] if file is not None else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
 

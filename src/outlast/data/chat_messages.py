@@ -1,12 +1,15 @@
 """Normalization of dataset chat formats to the `{"role": …, "content": TEXT, …}` messages of chat templates."""
 
-import json
 from collections.abc import Sequence
 from typing import Any
 
 from outlast.errors import DataError
+from outlast.utils import bounded_json
 
 Message = dict[str, Any]
+
+MAX_MESSAGES = 10_000
+"""Maximum messages in a chat. It is rendered again for each answer, which takes quadratic time."""
 
 _ROLE_ALIASES = {
     "human": "user",
@@ -47,8 +50,10 @@ def normalize_messages(value: Sequence[Message], where: str) -> list[Message]:
         where: Source location, for error messages.
 
     Raises:
-        DataError: A message has non-text content or an unknown role.
+        DataError: A message has non-text content or an unknown role, or there are too many messages.
     """
+    if len(value) > MAX_MESSAGES:
+        raise DataError(f"{where}: found {len(value):,} messages, expected at most {MAX_MESSAGES:,}; split the chat")
     return [_normalize_message(message, f"{where}: message {number}") for number, message in enumerate(value, 1)]
 
 
@@ -136,11 +141,24 @@ def normalize_tools(value: Any, where: str) -> list[Any]:
     return [tool if "function" in tool else {"type": "function", "function": tool} for tool in schemas]
 
 
+def parse_json_string(text: str, where: str) -> Any:
+    """Parse JSON that a row stores as a string.
+
+    Raises:
+        DataError: The JSON exceeds a limit.
+        ValueError: The text isn't JSON.
+    """
+    try:
+        return bounded_json.loads(text, max_bytes=len(text), max_values=bounded_json.MAX_VALUES)
+    except bounded_json.LimitError as e:
+        raise DataError(f"{where}: in the JSON string {text[:40]!r}, {e}; fix or remove this row") from None
+
+
 def _parse_json(value: Any, where: str) -> Any:
     if not isinstance(value, str):
         return value
     try:
-        return json.loads(value)
+        return parse_json_string(value, where)
     except ValueError:
         raise DataError(
             f"{where}: {value!r:.60} isn't JSON; expected tool definitions or tool arguments in JSON format"

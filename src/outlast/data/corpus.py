@@ -3,7 +3,6 @@
 import datetime
 import functools
 import hashlib
-import json
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -25,6 +24,7 @@ from outlast.data.tokenizer.special_tokens import CHAT_FILES
 from outlast.data.tokenizer.train import train_on_sources
 from outlast.data.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, Vocabulary, read_tokenizer
 from outlast.errors import ConfigError, DataError
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import staging_dir
 from outlast.utils.cli_args import Parser
 
@@ -150,7 +150,7 @@ class Corpus:
         file = self.path / CHAT_FILES[0]
         if file.is_file():
             try:
-                eos_token = json.loads(file.read_text(encoding="utf-8")).get("eos_token")
+                eos_token = bounded_json.load(file).get("eos_token")
             except (ValueError, AttributeError) as e:
                 raise DataError(
                     f"corpus {self.path}: {file.name} can't be read ({e}); prepare the corpus again"

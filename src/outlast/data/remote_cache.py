@@ -13,6 +13,7 @@ from outlast.data.token_store import Manifest
 from outlast.data.token_writer import log_note
 from outlast.errors import DataError, StorageError
 from outlast.storage.remote_fs import RemoteFS, describe_error
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import staging_dir
 
 
@@ -43,7 +44,7 @@ def local_corpus_dir(path: str) -> Path:
     remote, corpora_dir = RemoteFS(path), cache_dir().absolute() / "corpora"
     name = hashlib.sha256(remote.address.encode()).hexdigest()[:12]
     try:
-        manifest = remote.read(token_store.MANIFEST)
+        manifest = _read_manifest(remote)
     except FileNotFoundError:
         raise DataError(f"corpus {path}: not found; create it with `outlast prepare --out {path} SOURCES`") from None
     except Exception as e:  # Each storage driver has different exception types.
@@ -56,6 +57,21 @@ def local_corpus_dir(path: str) -> Path:
     if not corpus_dir.exists():
         _fetch(remote, corpus_dir)
     return corpus_dir
+
+
+def _read_manifest(remote: RemoteFS) -> bytes:
+    """Return a remote corpus's manifest, truncated if it is too large to be valid."""
+    return remote.read_head(token_store.MANIFEST, bounded_json.MAX_BYTES + 1)
+
+
+def _verify(staging: Path, address: str) -> None:
+    """Verify every block of a downloaded corpus. The `DataError` names its URL instead of the temporary directory."""
+    try:
+        manifest = token_store.read_manifest(staging)
+        token_store.open_tokens(staging, manifest, len(manifest.blocks))
+    except DataError as e:
+        problem = str(e).removeprefix(f"corpus {staging}: ").replace(str(staging), address)
+        raise DataError(f"corpus {address} is incomplete or corrupt: {problem}") from None
 
 
 def _fetch(remote: RemoteFS, corpus_dir: Path) -> None:
@@ -73,11 +89,10 @@ def _fetch(remote: RemoteFS, corpus_dir: Path) -> None:
                 for name in remote.files():
                     if "/" not in name:
                         remote.get(name, staging / name)
-                manifest = token_store.read_manifest(staging)
-                token_store.open_tokens(staging, manifest, len(manifest.blocks))  # Verify every block, once.
+                _verify(staging, remote.address)
                 token_store.install(staging, corpus_dir)
-    except DataError as e:
-        raise DataError(f"corpus {remote.address} is incomplete or corrupt: {e}") from None
+    except DataError:
+        raise
     except Exception as e:  # Each storage driver has different exception types.
         raise StorageError(
             f"corpus {remote.address} can't be downloaded to {corpus_dir}: {describe_error(e)}; check the network and "
@@ -103,7 +118,7 @@ def prepare_remote(address: str, make: Callable[[Path], Manifest]) -> Manifest:
             directory = Path(scratch) / "corpus"
             manifest = make(directory)
             if token_store.MANIFEST in remote.files():
-                if remote.read(token_store.MANIFEST) == (directory / token_store.MANIFEST).read_bytes():
+                if _read_manifest(remote) == (directory / token_store.MANIFEST).read_bytes():
                     return manifest
                 raise DataError(f"corpus {address}: a different corpus already exists; remove it or choose another URL")
             for file in sorted(directory.iterdir(), key=lambda file: file.name == token_store.MANIFEST):

@@ -18,6 +18,7 @@ import numpy as np
 import xxhash
 
 from outlast.errors import DataError, StorageError, UserError
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import move, remove
 
 VERSION = 1
@@ -213,7 +214,7 @@ def read_manifest(path: Path) -> Manifest:
             )
         raise DataError(f"corpus {path}: no such directory; create it with `outlast prepare --out {path} SOURCES`")
     try:
-        raw = json.loads(file.read_bytes())
+        raw = bounded_json.load(file)
     except FileNotFoundError:
         if (path / TOKENS).exists():
             raise DataError(f"corpus {path}: it has no {MANIFEST}; {_rebuild_hint(path)}") from None
@@ -225,7 +226,7 @@ def read_manifest(path: Path) -> Manifest:
         raise DataError(
             f"corpus {path}: {MANIFEST} can't be read: {e.strerror}; check the file's permissions"
         ) from None
-    except (ValueError, RecursionError) as e:
+    except ValueError as e:
         reason = " ".join(str(e).split())
         raise DataError(f"corpus {path}: {MANIFEST} isn't valid JSON ({reason}); {_rebuild_hint(path)}") from None
     manifest = _parse_manifest(path, raw)
@@ -240,7 +241,7 @@ def read_manifest(path: Path) -> Manifest:
 
 def is_legacy_store(path: Path) -> bool:
     """Return whether a corpus was prepared by an older outlast, whose manifests lack the `start_of_text` key."""
-    return "start_of_text" not in json.loads((path / MANIFEST).read_bytes())
+    return "start_of_text" not in bounded_json.load(path / MANIFEST)
 
 
 def open_tokens(path: Path, manifest: Manifest, max_blocks: int = CHECKED_BLOCKS) -> np.ndarray:
@@ -280,8 +281,8 @@ def _parse_manifest(path: Path, raw: Any) -> Manifest:
     version = raw.get("format_version") if isinstance(raw, dict) else None
     if version is not None and version != VERSION:
         raise DataError(
-            f"corpus {path}: format version {version!r}, but this outlast reads version {VERSION}; update outlast or "
-            f"{_rebuild_hint(path)}"
+            f"corpus {path}: format version {version!r:.20}, but this outlast reads version {VERSION}; update outlast "
+            f"or {_rebuild_hint(path)}"
         )
     fields = dataclasses.fields(Manifest)
     needed = [f.name for f in fields if f.default is f.default_factory is MISSING]

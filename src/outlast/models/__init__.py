@@ -17,6 +17,7 @@ from outlast.models.hf import Transformers, build_transformers
 from outlast.models.hf_weights import CONFIG_FILE, HFWeights, has_weights
 from outlast.models.llama import FLAVORS, IGNORE, Llama, LlamaArgs
 from outlast.models.lora import Adapted
+from outlast.models.memory_check import MAX_DIM, MAX_LAYERS
 from outlast.models.state_dict_adapter import PretrainedWeights
 from outlast.storage.hf_hub import local_path
 
@@ -75,6 +76,11 @@ def _validate_args(args: LlamaArgs, names: tuple[str, ...], vocab_size: int) -> 
         if getattr(args, name) < 0:
             raise ConfigError(
                 f"model.{name} = {getattr(args, name)}: expected a positive number, or 0 for the flavor's default"
+            )
+    for name, limit in (("n_layers", MAX_LAYERS), ("dim", MAX_DIM)):
+        if getattr(args, name) > limit:
+            raise ConfigError(
+                f"model.{name} = {getattr(args, name)}: expected at most {limit:,}; choose a smaller model"
             )
     if args.dim % args.n_heads:
         raise ConfigError(

@@ -3,6 +3,7 @@
 `transformers` is imported on demand. Remote code that ships with a model is never run.
 """
 
+import copy
 import inspect
 import json
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from outlast import config
 from outlast.config.validation import check_model
 from outlast.errors import ConfigError
 from outlast.models.hf_weights import CONFIG_FILE, HFWeights, has_weights
+from outlast.models.memory_check import MAX_LAYERS, check_fits
 from outlast.storage.hf_hub import local_path
 
 if TYPE_CHECKING:
@@ -152,6 +154,7 @@ def build_transformers(model: config.Model, vocab_size: int, seq_len: int) -> Tr
                 f"the model's vocab_size = {text_config.vocab_size} is less than the corpus vocabulary size "
                 f"{vocab_size}; prepare the corpus with the model's tokenizer"
             )
+        _check_weights_fit(hf_config, is_pretrained=weights is not None)
         causal = _from_weights(path) if weights else _from_config(hf_config)
         if not _is_causal(causal):
             raise ValueError(
@@ -172,6 +175,21 @@ def build_transformers(model: config.Model, vocab_size: int, seq_len: int) -> Tr
 
 
 _LOAD_OPTIONS: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
+
+
+def _check_weights_fit(hf_config: "PreTrainedConfig", is_pretrained: bool) -> None:
+    """Raise `ConfigError` if host memory can't hold a model's float32 weights, which every rank builds unsharded."""
+    num_layers = getattr(hf_config.get_text_config(), "num_hidden_layers", 0)
+    if num_layers > MAX_LAYERS:
+        raise ConfigError(f"num_hidden_layers = {num_layers}: expected at most {MAX_LAYERS:,}; choose a smaller model")
+    if is_pretrained and hf_config.dtype in (None, torch.float32):
+        return  # Weights that need no conversion may stay memory-mapped.
+    try:
+        with torch.random.fork_rng(devices=[]), torch.device("meta"):
+            count = sum(p.numel() for p in _from_config(copy.deepcopy(hf_config)).parameters())
+    except Exception:  # Not every architecture can be built on the meta device.
+        return
+    check_fits(4 * count, f"a model of {count:,} parameters", "choose a smaller model")
 
 
 def _from_config(hf_config: "PreTrainedConfig") -> "PreTrainedModel":

@@ -3,7 +3,6 @@
 Nothing in the directory is executed: weights that exist only as pickles are rejected.
 """
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from outlast.errors import DataError
-from outlast.utils.text_io import read_text
+from outlast.utils import bounded_json
 
 CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE = "config.json", "model.safetensors.index.json", "model.safetensors"
 _PICKLE_EXTENSIONS = (".bin", ".pt", ".pth")
@@ -57,7 +56,7 @@ class HFWeights:
     def _shard_names(self) -> list[str]:
         if (self.path / INDEX_FILE).is_file():
             weight_map = read_json(self.path / INDEX_FILE).get("weight_map")
-            if not isinstance(weight_map, dict):
+            if not isinstance(weight_map, dict) or not all(isinstance(name, str) for name in weight_map.values()):
                 raise DataError(f"{self.path / INDEX_FILE}: weight_map is missing; download it again")
             return sorted({Path(name).name for name in weight_map.values()})
         if (self.path / WEIGHTS_FILE).is_file():
@@ -106,7 +105,7 @@ def read_json(file: Path) -> dict[str, Any]:
         DataError: The file is missing or contains something else.
     """
     try:
-        value = json.loads(read_text(file))
+        value = bounded_json.load_user_file(file)
     except OSError as e:
         raise DataError(f"{file}: {e.strerror}; expected a Hugging Face model directory") from None
     except ValueError as e:

@@ -17,6 +17,7 @@ from outlast.config.hub_ids import is_hub_id
 from outlast.config.validation import check_peft
 from outlast.errors import ConfigError
 from outlast.models.hf import Transformers
+from outlast.models.memory_check import check_fits
 
 if TYPE_CHECKING:
     from peft import PeftModel
@@ -85,6 +86,8 @@ def _inject_adapter(causal: "PreTrainedModel", lora: config.LoRA) -> "PeftModel"
     for name in () if all_linear else lora.modules:
         if not any(f".{layer}".endswith(f".{name}") for layer in layers):
             raise ConfigError(f"lora.modules: {type(causal).__name__} has no untied linear layer {name!r}; {hint}")
+    narrowest = min((sum(causal.get_parameter(f"{name}.weight").shape) for name in layers), default=0)
+    check_fits(4 * lora.rank * narrowest, f"an adapter with lora.rank = {lora.rank}", "lower it, for example to 8")
     adapter_config = LoraConfig(
         r=lora.rank,
         lora_alpha=lora.alpha,

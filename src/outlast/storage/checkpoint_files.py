@@ -26,11 +26,14 @@ from outlast.storage.run_identity import (
     display_name,
     numerics_version,
 )
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import install_dir, refresh, remove, staging_dir, sweep, sync, unique_suffix, write_atomic
 
 FORMAT = 2
 MANIFEST = "manifest.json"
 DONE = "done.json"
+MAX_METADATA_DEPTH = 1000
+"""Maximum nesting of `state.json`, which is more than Python can write. Its size is limited only by the manifest."""
 
 
 def checkpoints_dir(run_dir: str | Path) -> Path:
@@ -66,22 +69,59 @@ def read_metadata(run_dir: str | Path, step: int) -> dict[str, Any] | None:
     """Return a checkpoint's metadata, or None if it is missing or differs from what was written."""
     directory = checkpoint_path(run_dir, step)
     try:
-        return parse_metadata((directory / "state.json").read_bytes(), json.loads((directory / MANIFEST).read_bytes()))
-    except (OSError, ValueError, KeyError, TypeError):
+        return read_metadata_in(directory)
+    except (OSError, ValueError):
         return None
+
+
+def read_metadata_in(directory: Path) -> dict[str, Any]:
+    """Return the verified metadata of a checkpoint directory at any path.
+
+    Raises:
+        OSError: A file can't be read.
+        ValueError: The manifest or the metadata is damaged.
+    """
+    manifest = read_manifest(directory)
+    data = bounded_json.read_bytes(directory / "state.json", manifest["files"]["state.json"]["bytes"])
+    return parse_metadata(data, manifest)
+
+
+def read_manifest(directory: Path) -> dict[str, Any]:
+    """Return a checkpoint's manifest. Raise `OSError` if it can't be read, and `ValueError` if it is damaged."""
+    return check_manifest(bounded_json.load(directory / MANIFEST))
+
+
+def check_manifest(manifest: Any) -> dict[str, Any]:
+    """Return a parsed manifest if it lists the size and hash of `state.json` and of each other file that it names.
+
+    Raises:
+        ValueError: It doesn't.
+    """
+    files = manifest.get("files") if isinstance(manifest, dict) else None
+    if not isinstance(files, dict) or "state.json" not in files:
+        raise ValueError("found no entry for state.json, expected a list of the checkpoint's files")
+    for name, entry in files.items():
+        match entry:
+            case {"bytes": int(), "sha256": str()} if name.isprintable():
+                continue
+        raise ValueError(f"found {name!r:.60}: {entry!r:.60}, expected a file's name, size and SHA-256")
+    return manifest
 
 
 def parse_metadata(data: bytes, manifest: Mapping[str, Any]) -> dict[str, Any]:
     """Verify the bytes of a checkpoint's `state.json` against its manifest, and return the parsed metadata.
 
     Raises:
-        ValueError: The bytes don't have the hash that the manifest lists.
+        ValueError: The bytes don't have the hash that the manifest lists, or aren't a JSON object.
     """
     if hashlib.sha256(data).hexdigest() != manifest["files"]["state.json"]["sha256"]:
         raise ValueError(
             "state.json differs from what was written: its SHA-256 doesn't match the checkpoint's manifest"
         )
-    return json.loads(data)
+    metadata = bounded_json.loads(data, max_bytes=len(data), max_depth=MAX_METADATA_DEPTH)
+    if not isinstance(metadata, dict):
+        raise ValueError(f"state.json holds a {type(metadata).__name__}, expected a JSON object")
+    return metadata
 
 
 def newest_unverified_step(run_dir: str | Path) -> int:
@@ -110,7 +150,7 @@ def find_corruption_in(directory: Path, step: int, part: tuple[int, int] | None 
     `part` selects the files to hash, as in `find_corruption`.
     """
     try:
-        manifest = json.loads((directory / MANIFEST).read_text())
+        manifest = bounded_json.load(directory / MANIFEST)
         if manifest["format"] == 1:
             raise DataError(
                 f"{directory} has format 1, but this version of outlast reads format {FORMAT}: resume with the version "
@@ -118,12 +158,11 @@ def find_corruption_in(directory: Path, step: int, part: tuple[int, int] | None 
             )
         if manifest["format"] != FORMAT or manifest["step"] != step:
             return [
-                f"{directory / MANIFEST}: format {manifest['format']}, step {manifest['step']}; expected format "
-                f"{FORMAT}, step {step}"
+                f"{directory / MANIFEST}: format {manifest['format']!r:.20}, step {manifest['step']!r:.20}; "
+                f"expected format {FORMAT}, step {step}"
             ]
-        files = {
-            directory / Path(name).name: (f["bytes"], f["sha256"]) for name, f in sorted(manifest["files"].items())
-        }
+        entries = sorted(check_manifest(manifest)["files"].items())
+        files = {directory / Path(name).name: (f["bytes"], f["sha256"]) for name, f in entries}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
         return [f"{directory / MANIFEST}: {type(e).__name__}: {e}"]
     found = []
@@ -186,9 +225,10 @@ def install(directory: Path, run_dir: str | Path, step: int, files: Mapping[str,
 def _is_copy(directory: Path, original: Path, step: int) -> bool:
     """Return whether a directory holds an intact checkpoint with the same metadata, as when two groups write one."""
     try:
-        same = (directory / "state.json").read_bytes() == (original / "state.json").read_bytes()
+        metadata = (original / "state.json").read_bytes()
+        same = bounded_json.read_bytes(directory / "state.json", len(metadata)) == metadata
         return same and not find_corruption_in(directory, step)
-    except (OSError, DataError):
+    except (OSError, ValueError, DataError):
         return False
 
 
@@ -377,7 +417,7 @@ def done_marker(run_dir: str | Path) -> dict[str, Any] | None:
     """Return the contents of `done.json`, which marks a run as finished, or None if the run hasn't finished."""
     refresh(Path(run_dir))
     try:
-        marker = json.loads((Path(run_dir) / DONE).read_text())
+        marker = bounded_json.load(Path(run_dir) / DONE)
     except (OSError, ValueError):
         return None
     return marker if isinstance(marker, dict) else None

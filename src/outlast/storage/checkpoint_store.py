@@ -9,7 +9,6 @@ have their hash in their name, so that two groups can upload the same step at on
 """
 
 import hashlib
-import json
 import re
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -21,6 +20,7 @@ from outlast.storage import checkpoint_files
 from outlast.storage.remote_fs import RemoteFS
 from outlast.storage.rollback import archive_of
 from outlast.storage.run_identity import Metadata
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import install_dir, staging_dir, sync
 
 Files = dict[str, int]
@@ -42,6 +42,8 @@ class CheckpointStore:
         self.address = self._remote.address
         self.damaged: set[int] = set()
         """Steps whose stored checkpoint doesn't match its manifest."""
+        self.unreadable: dict[int, str] = {}
+        """Step -> problem, for the checkpoints whose manifest or metadata the last call of `steps` found damaged."""
         self._seen: dict[int, tuple[Files, Metadata]] = {}
         """Step -> files and metadata of complete checkpoints, so that unchanged ones are read only once."""
         self._rollbacks: dict[str, list[Rollback]] = {}
@@ -52,6 +54,7 @@ class CheckpointStore:
 
     def steps(self) -> dict[int, Metadata | None]:
         """Return step -> metadata for every step with files in the store; None where they are incomplete or damaged."""
+        self.unreadable = {}
         return {
             step: None if step in self.damaged else self._read_metadata(step, names)
             for step, names in self._files().items()
@@ -65,24 +68,35 @@ class CheckpointStore:
         if checkpoint_files.MANIFEST not in names:
             return None
         if step not in self._seen or self._seen[step][0] != names:
-            prefix = checkpoint_files.checkpoint_path("", step)
             try:
-                manifest = json.loads(self._remote.read(prefix / checkpoint_files.MANIFEST))
-                files = manifest["files"]
-                if any(names.get(_stored_name(name, entry)) != entry["bytes"] for name, entry in files.items()):
-                    return None
-                metadata = checkpoint_files.parse_metadata(
-                    self._remote.read(prefix / _stored_name("state.json", files["state.json"])), manifest
-                )
-            except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
-                return None  # being deleted, or partly written: not every store writes files atomically
+                metadata = self._verified_metadata(step, names)
+            except FileNotFoundError:
+                return None  # being deleted
+            except ValueError as e:  # or partly written: not every store writes files atomically
+                self.unreadable[step] = f"{self.checkpoint_url(step)}: {e}"
+                return None
             self._seen[step] = names, {key: metadata[key] for key in _SUMMARY_KEYS if key in metadata}
         return self._seen[step][1]
 
+    def _verified_metadata(self, step: int, names: Files) -> dict[str, Any]:
+        """Return a stored checkpoint's metadata. Raise `ValueError` unless its manifest matches the listed files."""
+        prefix, name = checkpoint_files.checkpoint_path("", step), checkpoint_files.MANIFEST
+        if names[name] > bounded_json.MAX_BYTES:
+            raise ValueError(f"{name} has {names[name]:,} bytes, expected at most {bounded_json.MAX_BYTES:,}")
+        try:
+            manifest = checkpoint_files.check_manifest(bounded_json.loads(self._remote.read(prefix / name)))
+        except ValueError as e:
+            raise ValueError(f"{name} is damaged ({e})") from None
+        for file, entry in manifest["files"].items():
+            if names.get(_stored_name(file, entry)) != entry["bytes"]:
+                raise ValueError(f"{file:.60} is missing, or its size differs from the manifest")
+        data = self._remote.read(prefix / _stored_name("state.json", manifest["files"]["state.json"]))
+        return checkpoint_files.parse_metadata(data, manifest)
+
     def rollbacks(self) -> list[Rollback]:
         """Return the rollbacks that are logged in the store."""
-        for name in self._remote.files("rollbacks"):
-            if not self._rollbacks.get(name):
+        for name, size in self._remote.files("rollbacks").items():
+            if not self._rollbacks.get(name) and size <= bounded_json.MAX_BYTES:
                 self._rollbacks[name] = rollback_log.parse(self._remote.read(name))
         return [rollback for logged in self._rollbacks.values() for rollback in logged]
 
@@ -119,7 +133,7 @@ class CheckpointStore:
         Raises:
             FileNotFoundError: The local checkpoint was deleted meanwhile, among other causes.
         """
-        files = json.loads((directory / checkpoint_files.MANIFEST).read_text())["files"]
+        files = checkpoint_files.read_manifest(directory)["files"]
         prefix, sizes = (
             checkpoint_files.checkpoint_path("", step),
             {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()},
@@ -167,13 +181,14 @@ class CheckpointStore:
         final = checkpoint_files.checkpoint_path(run_dir, step)
         with staging_dir(final) as directory:
 
-            def get(name: str, stored_name: str) -> str:
+            def get(name: str, stored_name: str) -> None:
                 self._remote.get(checkpoint_files.checkpoint_path("", step) / stored_name, directory / name)
-                return (directory / name).read_text() if name.endswith(".json") else ""
 
             try:
-                files = json.loads(get(checkpoint_files.MANIFEST, checkpoint_files.MANIFEST))["files"]
-                check_metadata(json.loads(get("state.json", _stored_name("state.json", files["state.json"]))))
+                get(checkpoint_files.MANIFEST, checkpoint_files.MANIFEST)
+                files = checkpoint_files.read_manifest(directory)["files"]
+                get("state.json", _stored_name("state.json", files["state.json"]))
+                check_metadata(checkpoint_files.read_metadata_in(directory))
             except (ValueError, KeyError, TypeError) as e:
                 problems = [f"{self.checkpoint_url(step)}: {type(e).__name__}: {e}"]
             else:

@@ -6,7 +6,6 @@ to its own temporary file (since huggingface_hub 1.18). Imports no torch.
 """
 
 import dataclasses
-import json
 import sys
 from pathlib import Path
 from typing import TypeVar
@@ -15,6 +14,7 @@ from outlast.config import Config
 from outlast.config.hub_ids import is_hub_id
 from outlast.errors import ConfigError
 from outlast.log import STDERR, logger
+from outlast.utils import bounded_json
 
 C = TypeVar("C", bound=Config)
 
@@ -70,7 +70,12 @@ def _weight_files(directory: Path) -> list[str]:
     """Return the names of a model's safetensors files, excluding other copies of the same weights."""
     if not (directory / _INDEX).is_file():
         return [_SINGLE]
-    return sorted(set(json.loads((directory / _INDEX).read_text(encoding="utf-8"))["weight_map"].values()))
+    try:
+        return sorted(set(bounded_json.load_user_file(directory / _INDEX)["weight_map"].values()))
+    except (ValueError, KeyError, TypeError, AttributeError) as e:
+        raise ConfigError(
+            f"{directory / _INDEX}: not an index of weights ({e}); choose another revision (NAME@REVISION) or model"
+        ) from None
 
 
 def _fetch(name: str, revision: str, files: list[str]) -> Path:

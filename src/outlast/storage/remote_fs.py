@@ -89,6 +89,10 @@ class RemoteFS:
         """Return the contents of a small file."""
         return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}"))
 
+    def read_head(self, name: str | Path, num_bytes: int) -> bytes:
+        """Return the first `num_bytes` of a file whose size isn't known, or all of it if it is shorter."""
+        return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", start=0, end=num_bytes))
+
     def put(self, file: Path, name: str | Path) -> None:
         """Upload a local file."""
         self._call(lambda fs, root, progress: _upload(fs, file, f"{root}/{name}", progress.callback()))

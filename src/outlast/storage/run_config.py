@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 from typing import Any, TypeVar
 
-from outlast.config import UNSAID, Config, kept_toml, trajectory_fields
+from outlast.config import UNSAID, Config, bounded_toml, kept_toml, trajectory_fields
 from outlast.storage import checkpoint_files
 from outlast.utils.atomic_fs import write_atomic
 
@@ -59,7 +59,7 @@ def with_moved_inputs(config: C, run_dir: Path) -> C:
 
 def _read(file: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8-sig"))
+        return bounded_toml.load(file)
     except (OSError, ValueError):
         return {}
 

@@ -22,7 +22,7 @@ from typing import Literal
 from outlast.config import Config, host_and_port, lighthouse_address
 from outlast.errors import ConfigError, StorageError
 from outlast.log import STDERR, logger
-from outlast.utils import file_heartbeat
+from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix
 from outlast.utils.rank_env import SchedulerTask
 
@@ -294,7 +294,7 @@ def _not_writable(run_dir: Path, error: OSError) -> StorageError:
 def _read(file: Path) -> LockHolder | None:
     """Return the process record in a lock file, or None if it is unreadable or incomplete."""
     try:
-        fields = json.loads(file.read_text(encoding="utf-8"))
+        fields = bounded_json.load(file)
         return LockHolder(**{**fields, "copy": SchedulerTask(**fields["copy"]) if fields["copy"] else None})
     except (OSError, ValueError, TypeError, KeyError):
         return None

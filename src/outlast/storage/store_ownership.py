@@ -14,6 +14,7 @@ from typing import Any
 from outlast.errors import ConfigError
 from outlast.storage.remote_fs import RemoteFS
 from outlast.storage.run_identity import Metadata, fingerprint_at, first_difference, fork_between
+from outlast.utils import bounded_json
 
 CLAIM = "run.json"
 
@@ -86,7 +87,7 @@ class StoreClaim:
 
     def _read(self) -> dict[str, Any] | None:
         try:
-            claim = json.loads(self._remote.read(CLAIM))
+            claim = bounded_json.loads(self._remote.read_head(CLAIM, bounded_json.MAX_BYTES + 1))
             return {"folder": str(claim["folder"]), "trajectory": dict(claim["trajectory"])}
         except FileNotFoundError:
             return None

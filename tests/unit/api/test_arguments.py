@@ -34,7 +34,11 @@ def test_both_spellings_give_the_same_run(tmp_path):
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
-    [({"units": 2, "microbatches": 2}, "pass only microbatches"), ({"recheck": 2}, "a fraction from 0 to 1")],
+    [
+        ({"units": 2, "microbatches": 2}, "pass only microbatches"),
+        ({"recheck": 2}, "a fraction from 0 to 1"),
+        ({"units": 10**9}, "expected at most 1,000,000"),
+    ],
 )
 def test_bad_arguments_get_one_line(tmp_path, capsys, arguments, message):
     with pytest.raises(SystemExit) as exit_info:

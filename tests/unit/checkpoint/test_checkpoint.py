@@ -19,6 +19,7 @@ import torch
 from forked import Forked
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from random_json import random_value
 from runs import tiny_disk
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor
@@ -455,6 +456,24 @@ def test_a_missing_or_shortened_file_is_found(two_checkpoints: Path, name: str):
         assert checkpoint_files.newest_step(two_checkpoints) == 2
         file.write_bytes(original)
     assert checkpoint_files.newest_step(two_checkpoints) == 4
+
+
+def test_a_manifest_of_any_shape_or_size_falls_back_to_the_previous_checkpoint(two_checkpoints: Path):
+    file = checkpoint_files.checkpoint_path(two_checkpoints, 4) / checkpoint_files.MANIFEST
+    original, rng = file.read_text(), random.Random(0)
+    manifest = json.loads(original)
+    tables = [{}, manifest["files"] | {"a\0": manifest["files"]["state.json"]}]
+    tables += [manifest["files"] | {rng.choice(FILES[:3]): random_value(rng)} for _ in range(30)]
+    texts = ["[" * 100_000, "9" * 5000, *(json.dumps(manifest | {"files": table}) for table in tables)]
+    try:
+        for text in [*texts, *(json.dumps(random_value(rng)) for _ in range(30))]:
+            file.write_text(text)
+            assert checkpoint_files.newest_step(two_checkpoints) == 2, text[:200]
+            assert checkpoint_files.read_metadata(two_checkpoints, 4) is None
+        os.truncate(file, 8 << 30)  # sparse
+        assert "more than the limit" in checkpoint_files.find_corruption(two_checkpoints, 4)[0]
+    finally:
+        file.write_text(original)
 
 
 @pytest.mark.parametrize("moment", ["file_sha256", "_check_layout"])

@@ -199,6 +199,18 @@ def test_corrupt_checkpoint_is_skipped_and_replaced(address: str, tmp_path: Path
     assert download_newest(address, tmp_path / "third") == 4
 
 
+@pytest.mark.parametrize("content", [b"[" * 100_000, b'{"files": {}}'], ids=["nested", "no files"])
+def test_damaged_manifest_is_skipped_with_a_notice(address: str, tmp_path: Path, content: bytes):
+    for step in (2, 4):
+        write_checkpoint(tmp_path / "run", step)
+    upload_all(make_store_sync(store_config(tmp_path / "run", address)))
+    RemoteFS(address).write("checkpoints/step-00000004/manifest.json", content)
+    emitted: list[tuple[Any, ...]] = []
+    make_store_sync(store_config(tmp_path / "other", address), emitted).download(lambda metadata, where: None)
+    assert [(action, step) for action, step, _ in emitted] == [("skip", 4), ("fetch", 2)]
+    assert "manifest.json is damaged" in emitted[0][2]["why"]
+
+
 def test_checkpoint_stays_on_disk_until_it_is_uploaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """A store that can't keep up receives only some checkpoints, but each of those is complete."""
     proceed, begun, send = threading.Event(), threading.Event(), CheckpointStore.send
@@ -367,8 +379,9 @@ def test_missing_or_incomplete_remote_corpus_is_rejected(tmp_path: Path, monkeyp
     (tmp_path / "text.txt").write_text("some words " * 99)
     prepare([tmp_path / "text.txt"], address)
     RemoteFS(address).put(tmp_path / "text.txt", "tokens.bin")
-    with pytest.raises(DataError, match=r"corpus memory://.* is incomplete or corrupt: .*tokens.bin"):
+    with pytest.raises(DataError, match=r"corpus memory://.* is incomplete or corrupt: .*tokens.bin") as e:
         open_corpus(Data(path=address))
+    assert f"--out {address} " in str(e.value) and "corpora" not in str(e.value)
 
 
 # --- Addresses -------------------------------------------------------------------------------------

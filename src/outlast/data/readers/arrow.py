@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from outlast.data.readers.expansion import MAX_RATIO, check_ratio
 from outlast.data.readers.json_csv import format_extension
 from outlast.data.readers.row_schemas import EXPECTED_COLUMNS, Row, wanted_columns
 from outlast.errors import DataError
@@ -71,7 +72,7 @@ def _batches(file: Path, data: IO[bytes], column: str) -> tuple[list[str], Itera
         group_rows = max((groups.row_group(i).num_rows for i in range(groups.num_row_groups)), default=0)
         names = wanted_columns(all_names, column)
         rows = max(1, min(_BATCH_LIMITS[0], _BATCH_LIMITS[1] * group_rows // max(group_bytes, 1)))
-        batches = reader.iter_batches(rows, columns=names)
+        batches = reader.iter_batches(1 if _is_highly_compressed(file, groups, names) else rows, columns=names)
     else:
         head = data.read(6)
         data.seek(0)
@@ -88,6 +89,22 @@ def _batches(file: Path, data: IO[bytes], column: str) -> tuple[list[str], Itera
             f"source {file}: found columns {', '.join(all_names[:12])}; expected {column or EXPECTED_COLUMNS}"
         )
     return names, batches
+
+
+def _is_highly_compressed(file: Path, metadata: Any, names: list[str]) -> bool:
+    """Return whether a Parquet file's columns may hide huge values, which a batch of rows could repeat.
+
+    Raises:
+        DataError: A column of a row group expands too much; see `check_ratio`.
+    """
+    found = False
+    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+        for chunk in map(group.column, range(group.num_columns)):
+            if any(f"{chunk.path_in_schema}.".startswith(f"{name}.") for name in names):
+                stored, expanded = chunk.total_compressed_size, chunk.total_uncompressed_size
+                check_ratio(file, stored, expanded)
+                found |= expanded > max(_BUFFER_BYTES, MAX_RATIO * stored)
+    return found
 
 
 def _without_nulls(value: Any) -> Any:

@@ -7,8 +7,10 @@ from collections.abc import Iterable, Sequence
 
 from outlast.data.readers.row_schemas import has_known_schema
 
-_SEPARATORS = ",;\t|"
-_WELL_QUOTED = re.compile(r'[^"]*|\s*"([^"]|"")*"\s*')
+SEPARATORS = ",;\t|"
+_HEADER_CHARS = 100_000
+"""How much of a line is examined for a header. It is less than `csv`'s default limit on a value."""
+_WELL_QUOTED = re.compile(r'[^"]*|\s*"[^"]*(?:""[^"]*)*"\s*')
 """Matches a value that follows the CSV quoting rules."""
 _ESCAPED_QUOTE = re.compile(r'[^"]""[^"]')
 
@@ -21,7 +23,8 @@ def find_header(lines: Sequence[str], column: str) -> tuple[int, str]:
         column: The text column, or "" to detect standard columns.
     """
     for number, line in enumerate(lines):
-        split = {s: [v for v in next(csv.reader([line], delimiter=s), []) if v.strip()] for s in _SEPARATORS}
+        head = line[:_HEADER_CHARS]
+        split = {s: [v for v in next(csv.reader([head], delimiter=s), []) if v.strip()] for s in SEPARATORS}
         known = next((s for s, values in split.items() if has_known_schema(values, column)), None)
         likely = max(split, key=lambda s: len(split[s]))
         if known or len(split[likely]) > 1:  # Otherwise the line is a title or empty.

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
-from outlast.data.readers.csv_dialect import find_header
+from outlast.data.readers.csv_dialect import SEPARATORS, find_header
 from outlast.data.readers.row_schemas import (
     EXPECTED_COLUMNS,
     KNOWN_COLUMNS,
@@ -19,6 +19,7 @@ from outlast.data.readers.row_schemas import (
     wanted_columns,
 )
 from outlast.errors import DataError
+from outlast.utils import bounded_json
 from outlast.utils.text_io import COMPRESSION_EXTENSIONS, zip_member_name
 
 JSONL_EXTENSIONS = {".jsonl", ".ndjson"}
@@ -31,6 +32,8 @@ MAX_ROW_CHARS = 1 << 27
 WRAPPER_KEYS = {"data", "rows", "examples", "instances", "records"}
 """Keys under which a top-level JSON object may hold its list of rows."""
 _BUFFER_CHARS = 1 << 20
+_MAX_READ_CHARS = 1 << 23
+"""The buffer grows by at most twice this much between two checks of a row's limits."""
 
 
 def format_extension(file: Path) -> str:
@@ -66,6 +69,17 @@ def _too_long_error(where: str) -> DataError:
     )
 
 
+def _check_num_values(count: int, where: str) -> None:
+    try:
+        bounded_json.check_values(count, bounded_json.MAX_VALUES)
+    except bounded_json.LimitError as e:
+        raise _limit_error(where, e) from None
+
+
+def _limit_error(where: str, error: bounded_json.LimitError) -> DataError:
+    return DataError(f"{where}: {error}; fix or remove this row")
+
+
 # --- JSON ------------------------------------------------------------------------------------------
 
 
@@ -87,6 +101,7 @@ class _JsonStream:
         self._text = ""
         self._pos = 0
         self._ended = False
+        self._kept_chars = self._kept_values = 0
         self._decode = json.JSONDecoder().raw_decode
 
     @property
@@ -97,9 +112,7 @@ class _JsonStream:
     def next(self) -> str:
         """Return the next non-whitespace character without consuming it, or "" at the end of the stream."""
         while True:
-            found = _WHITESPACE.match(self._text, self._pos)
-            assert found is not None  # The pattern also matches the empty string.
-            self._advance(found.end())
+            self._advance(self._skip_whitespace(self._pos))
             if self._pos < len(self._text) or not self._fill_buffer():
                 return self._text[self._pos : self._pos + 1]
 
@@ -120,31 +133,73 @@ class _JsonStream:
         self.next()
         try:
             value, end = self._decode(self._text, self._pos)
+            bounded_json.check_depth(self._text[self._pos : end])
         except (ValueError, RecursionError):
             return None
         self._advance(end)
         return value, not self.next()
 
-    def value(self) -> Any:
+    def value(self, is_kept: bool = False) -> Any:
         """Consume and return the next value.
 
+        Args:
+            is_kept: Whether it is part of the object that is parsed incrementally, whose parts share a row's limits.
+
         Raises:
-            DataError: The value is invalid JSON or too long.
+            DataError: The value is invalid JSON or exceeds a limit.
         """
         self.next()
+        value, text = self._peek(0)
+        if is_kept:
+            self._kept_chars += len(text)
+            self._kept_values += bounded_json.count_values(text)
+            self._check_size(self._kept_chars, self._kept_values)
+        self._advance(self._pos + len(text))
+        return value
+
+    def first_items(self) -> list[Any]:
+        """Return the first item of the array at the current position, if it has one, without consuming anything."""
+        while (start := self._skip_whitespace(self._pos + 1)) == len(self._text) and self._fill_buffer():
+            pass
+        return [] if self._text.startswith("]", start) else [self._peek(start - self._pos)[0]]
+
+    def _peek(self, offset: int) -> tuple[Any, str]:
+        """Return the value that starts `offset` characters after the current position, and its text."""
         while True:
             try:
-                value, end = self._decode(self._text, self._pos)
+                value, end = self._decode(self._text, self._pos + offset)
             except json.JSONDecodeError as e:
                 # A truncated buffer causes an error near its end, or an unterminated string that starts anywhere.
                 if (e.msg.startswith("Unterminated") or e.pos > len(self._text) - 16) and self._fill_buffer():
                     continue
                 self._raise_syntax_error(e.msg, e.pos)
-            except RecursionError:
-                self._raise_syntax_error("nested too deeply")
-            if end < len(self._text) or not self._fill_buffer():  # A number may continue beyond the buffer.
-                self._advance(end)
-                return value
+            except (ValueError, RecursionError) as e:
+                raise _limit_error(self.where, bounded_json.interpreter_limit(e)) from None
+            # A number may continue beyond the buffer, which may end after its "." or "e-".
+            if not (isinstance(value, int | float) and end + 2 >= len(self._text) and self._fill_buffer()):
+                break
+        text = self._text[self._pos + offset : end]
+        self._check_text(text)
+        try:
+            bounded_json.check_depth(text)
+        except bounded_json.LimitError as e:
+            raise _limit_error(self.where, e) from None
+        return value, text
+
+    def _check_text(self, text: str) -> None:
+        """Raise `DataError` if a value, or the start of one, is larger than a row may be."""
+        if len(text) > min(MAX_ROW_CHARS, bounded_json.MAX_VALUES):
+            self._check_size(len(text), bounded_json.count_values(text))
+
+    def _check_size(self, num_chars: int, num_values: int) -> None:
+        if num_chars > MAX_ROW_CHARS:
+            raise _too_long_error(self.where)
+        _check_num_values(num_values, self.where)
+
+    def _skip_whitespace(self, position: int) -> int:
+        found = _WHITESPACE.match(self._text, position)
+        assert found is not None  # The pattern also matches the empty string.
+        return found.end()
 
     def _advance(self, position: int) -> None:
         self.line += self._text.count("\n", self._pos, position)
@@ -157,11 +212,11 @@ class _JsonStream:
         if self._ended:
             return False
         left = self._text[self._pos :]
-        if len(left) > MAX_ROW_CHARS:
-            raise _too_long_error(self.where)
-        read = self._stream.readline(max(_BUFFER_CHARS, len(left)))
+        self._check_text(left)
+        size = max(_BUFFER_CHARS, min(len(left), _MAX_READ_CHARS))
+        read = self._stream.readline(size)
         if len(read) < _BUFFER_CHARS:  # The lines are short.
-            read += self._stream.read(max(_BUFFER_CHARS, len(left)))
+            read += self._stream.read(size)
         if not read:
             self._ended = True
             return False
@@ -282,28 +337,29 @@ def _large_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator
     """
     row: Row = {}
     lists: list[str] = []
+    known: set[str] = set()  # The keys of `row` that decide its schema; there may be millions of others.
+    relevant = {*KNOWN_COLUMNS, *split_column_option(column), normalize_column(column)}
     where, start_line = values.where, values.line
     values.object_line = start_line
     values.skip("{")
     while values.next() != "}":
-        name = values.value()
+        name = values.value(is_kept=True)
         if not isinstance(name, str):
             raise DataError(f"{where}: not JSON ({name!r:.20} used as a key); each row must be an object")
         values.skip(":")
-        if values.next() == "[" and name != column and not has_known_schema(row, column):
+        may_hold_rows = values.next() == "[" and name != column and not has_known_schema(known, column)
+        if may_hold_rows and (
+            name in WRAPPER_KEYS or (WRAPPER_KEYS.isdisjoint(lists) and _are_rows(values.first_items(), column))
+        ):
+            lists += [name] * (name not in lists)
+            if not WRAPPER_KEYS.issuperset(lists) and len(lists) > 1:
+                raise _ambiguous_lists_error(where, lists)
             values.object_line = 0
-            items = _array_items(values)
-            head = [*itertools.islice(items, 1)]
-            if name in WRAPPER_KEYS or (_are_rows(head, column) and not WRAPPER_KEYS & {*lists}):
-                lists.append(name)
-                if not WRAPPER_KEYS.issuperset(lists) and len(lists) > 1:
-                    raise _ambiguous_lists_error(where, lists)
-                yield from _array_rows(file, itertools.chain(head, items), column)
-            else:
-                row[name] = [*head, *items]
+            yield from _array_rows(file, _array_items(values), column)
             values.object_line = start_line
         else:
-            row[name] = values.value()
+            row[name] = values.value(is_kept=True)
+            known |= {normalize_column(name)} & relevant
         if values.next() != "}":
             values.skip(",")
     values.skip("}")
@@ -348,8 +404,19 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
     spaced = any(
         separator in line and not re.search(f"[{separator}][^ ]", line) for line in first[skipped : skipped + 1]
     )
+    row_chars = row_values = 0
+
+    def within_limits(line: str) -> str:
+        """Count a line toward the current row, which quoted values may extend over any number of lines."""
+        nonlocal row_chars, row_values
+        row_chars, row_values = row_chars + len(line), row_values + line.count(separator)
+        if row_chars > MAX_ROW_CHARS:
+            raise _too_long_error(where)
+        _check_num_values(row_values, where)
+        return line
+
     reader = csv.reader(
-        itertools.chain(first[skipped:], lines),
+        map(within_limits, itertools.chain(first[skipped:], lines)),
         delimiter=separator,
         strict=True,
         skipinitialspace=spaced,
@@ -358,6 +425,7 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
     names: list[str] = []
     while True:
         where = f"source {file}, line {skipped + reader.line_num + 1}"
+        row_chars = row_values = 0
         try:
             values = next(reader, None)
         except csv.Error as e:
@@ -378,7 +446,7 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
                 )
                 hint = f"; if line {header_line + 1} is the header, remove the lines above it" if header_line else ""
                 raise DataError(
-                    f"{where}: found columns {', '.join(names[:12])}; expected {column or EXPECTED_COLUMNS}{hint}"
+                    f"{where}: found columns {', '.join(names[:12]):.500}; expected {column or EXPECTED_COLUMNS}{hint}"
                 )
             duplicate = next(
                 (
@@ -405,11 +473,13 @@ def csv_lines(file: Path, stream: TextIO) -> Iterator[str]:
     """Yield the lines of a CSV file.
 
     Raises:
-        DataError: A line is longer than `MAX_ROW_CHARS`.
+        DataError: A line is longer than `MAX_ROW_CHARS`, or has too many values.
     """
     number = 0
     while line := stream.readline(MAX_ROW_CHARS + 1):
         number += 1
         if len(line) > MAX_ROW_CHARS:
             raise _too_long_error(f"source {file}, line {number}")
+        if len(line) > bounded_json.MAX_VALUES:
+            _check_num_values(max(map(line.count, SEPARATORS)), f"source {file}, line {number}")
         yield line

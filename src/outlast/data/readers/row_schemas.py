@@ -1,7 +1,6 @@
 """Parsing of dataset rows into plain text or fine-tuning examples, for the schemas that public datasets use."""
 
 import contextlib
-import json
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -116,7 +115,7 @@ def wanted_columns(names: Iterable[str], column: str) -> list[str]:
         )
         return [name for name in names if name == by_name[text_column] or normalize_column(name) in companions]
     wanted = [*split_column_option(column), *CONTEXT_COLUMNS, *SYSTEM_COLUMNS] if column else KNOWN_COLUMNS
-    found = [name for name in names if normalize_column(name) in wanted]
+    found = {name for name in names if normalize_column(name) in wanted}
     if not has_known_schema(found, column):
         return []
     return [
@@ -296,7 +295,7 @@ def _message_list(value: Any, name: str, where: str) -> list[Row]:
     found = value
     if isinstance(value, str):
         with contextlib.suppress(ValueError):
-            found = json.loads(value)
+            found = chat_messages.parse_json_string(value, where)
     if chat_messages.is_chat(found) or (found == [] and name == "prompt"):
         return found
     raise DataError(f'{where}: {name} is {value!r:.60}; expected a list of {{"role": …, "content": …}}')

@@ -14,6 +14,7 @@ from pathlib import Path
 import xxhash
 
 from outlast.data.readers.arrow import table_rows
+from outlast.data.readers.expansion import check_expansion
 from outlast.data.readers.format_detection import detect_literal_quotes, is_json_document, starts_with_known_row
 from outlast.data.readers.json_csv import (
     ARROW_EXTENSIONS,
@@ -123,6 +124,7 @@ class Sources:
         """
         for file, root in self._files():
             before = self.done_bytes
+            check_expansion(file)
             try:
                 if format_extension(file) in ARROW_EXTENSIONS:
                     for row, where in table_rows(file, self._column):

@@ -20,6 +20,7 @@ from outlast.data.tokenizer.special_tokens import (
 from outlast.data.tokenizer.vocabulary import HFVocabulary, read_tokenizer
 from outlast.errors import DataError
 from outlast.storage.hf_hub import local_path
+from outlast.utils import bounded_json
 
 _LEGACY_FILES = (
     "vocab.json",
@@ -153,7 +154,7 @@ def _add_config_tokens(content: bytes, file: Path) -> bytes:
     if all(name in content for name in names):
         return content  # The common case; avoids parsing megabytes of vocabulary.
     try:
-        spec = json.loads(content)
+        spec = bounded_json.loads(content, max_bytes=len(content), max_values=bounded_json.MAX_VALUES)
         added, vocab = spec["added_tokens"], spec["model"]["vocab"]
         known = {token["content"] for token in added}
         known |= set(vocab) if isinstance(vocab, dict) else {token for token, _ in vocab}

@@ -5,14 +5,13 @@ The post-processor in `tokenizer.json` adds special tokens, but doesn't identify
 """
 
 import itertools
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast.errors import DataError
-from outlast.utils.text_io import NotTextError, read_utf8
+from outlast.utils import bounded_json
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -83,10 +82,10 @@ def read_json_object(file: Path) -> dict[str, Any]:
         DataError: The file is unreadable or doesn't contain a JSON object.
     """
     try:
-        value = json.loads(read_utf8(file))
+        value = bounded_json.load_user_file(file)
     except FileNotFoundError:
         return {}
-    except (OSError, NotTextError, ValueError, RecursionError) as e:
+    except (OSError, ValueError) as e:
         raise DataError(f"{file}: can't be read ({' '.join(str(e).split())}); download it again") from None
     if not isinstance(value, dict):
         raise DataError(f"{file}: expected a JSON object, found a {type(value).__name__}; download it again")

@@ -21,7 +21,7 @@ from outlast.data.tokenizer.special_tokens import (
     resolve_special_tokens,
 )
 from outlast.errors import DataError
-from outlast.utils.text_io import NotTextError, read_utf8
+from outlast.utils import bounded_json
 
 MAX_VOCAB_SIZE = 1 << 20
 """Maximum vocabulary size for `train_tokenizer`."""
@@ -199,10 +199,10 @@ def read_tokenizer(file: Path) -> bytes:
         DataError: The file can't be read.
     """
     try:
-        return read_utf8(file)
+        return bounded_json.read_user_text(file).encode()
     except OSError as e:
         raise DataError(f"tokenizer {file}: {e.strerror}; give the path of a Hugging Face tokenizers JSON") from None
-    except NotTextError as e:
+    except ValueError as e:
         reason = str(e).partition(";")[0]
         raise DataError(
             f"tokenizer {file}: not a Hugging Face tokenizers JSON ({reason}); give the path of a tokenizer.json"
