@@ -33,6 +33,7 @@ nav:
       - cli.md
       - config.md
       - events.md
+      - limits.md
       - troubleshooting.md
       - stability.md
       - benchmarks.md

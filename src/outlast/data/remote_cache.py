@@ -61,7 +61,7 @@ def local_corpus_dir(path: str) -> Path:
 
 def _read_manifest(remote: RemoteFS) -> bytes:
     """Return a remote corpus's manifest, truncated if it is too large to be valid."""
-    return remote.read_head(token_store.MANIFEST, bounded_json.MAX_BYTES + 1)
+    return remote.read(token_store.MANIFEST, bounded_json.MAX_BYTES + 1)
 
 
 def _verify(staging: Path, address: str) -> None:

@@ -85,13 +85,10 @@ class RemoteFS:
 
         return self._call(list_files)
 
-    def read(self, name: str | Path) -> bytes:
-        """Return the contents of a small file."""
-        return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}"))
-
-    def read_head(self, name: str | Path, num_bytes: int) -> bytes:
-        """Return the first `num_bytes` of a file whose size isn't known, or all of it if it is shorter."""
-        return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", start=0, end=num_bytes))
+    def read(self, name: str | Path, max_bytes: int | None = None) -> bytes:
+        """Return the contents of a small file, truncated to `max_bytes` if that is given."""
+        byte_range = {} if max_bytes is None else {"start": 0, "end": max_bytes}
+        return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", **byte_range))
 
     def put(self, file: Path, name: str | Path) -> None:
         """Upload a local file."""

@@ -87,7 +87,7 @@ class StoreClaim:
 
     def _read(self) -> dict[str, Any] | None:
         try:
-            claim = bounded_json.loads(self._remote.read_head(CLAIM, bounded_json.MAX_BYTES + 1))
+            claim = bounded_json.loads(self._remote.read(CLAIM, bounded_json.MAX_BYTES + 1))
             return {"folder": str(claim["folder"]), "trajectory": dict(claim["trajectory"])}
         except FileNotFoundError:
             return None

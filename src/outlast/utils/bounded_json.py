@@ -46,9 +46,9 @@ def loads(
     if len(data) > max_bytes:
         raise _too_large(max_bytes)
     text = data if isinstance(data, str) else data.decode(json.detect_encoding(data), "surrogatepass")
-    check_depth(text, max_depth)
     if max_values is not None and len(text) > max_values:
         check_values(count_values(text), max_values)
+    check_depth(text, max_depth)
     try:
         return json.loads(text)
     except json.JSONDecodeError:

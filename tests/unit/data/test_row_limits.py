@@ -84,7 +84,7 @@ EXTREME = {
     "values.jsonl": (f'{ROW}{{"text": "a", "x": {MANY}}}', "1,000 values"),
     "keys.json": (json.dumps({str(i): [] for i in range(2000)}), "1,000 values"),
     "list.json": (f'{{"x": {MANY}, "data": []}}', "1,000 values"),
-    "deep-chat.jsonl": (json.dumps({"messages": "[" * 100_000}), "levels of nesting"),
+    "deep-chat.jsonl": (json.dumps({"messages": "[" * 500}), "levels of nesting"),
     "wide-chat.jsonl": (json.dumps({"messages": MANY}), "1,000 values"),
     "long-chat.jsonl": (json.dumps({"messages": [{"role": "user", "content": "a"}] * 11}), "11 messages"),
     "tools.jsonl": (json.dumps({"messages": [{"role": "user", "content": "a"}], "tools": "9" * 5000}), "digits"),

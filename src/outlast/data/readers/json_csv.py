@@ -32,8 +32,6 @@ MAX_ROW_CHARS = 1 << 27
 WRAPPER_KEYS = {"data", "rows", "examples", "instances", "records"}
 """Keys under which a top-level JSON object may hold its list of rows."""
 _BUFFER_CHARS = 1 << 20
-_MAX_READ_CHARS = 1 << 23
-"""The buffer grows by at most twice this much between two checks of a row's limits."""
 
 
 def format_extension(file: Path) -> str:
@@ -213,14 +211,22 @@ class _JsonStream:
             return False
         left = self._text[self._pos :]
         self._check_text(left)
-        size = max(_BUFFER_CHARS, min(len(left), _MAX_READ_CHARS))
-        read = self._stream.readline(size)
-        if len(read) < _BUFFER_CHARS:  # The lines are short.
-            read += self._stream.read(size)
-        if not read:
+        blocks, size, num_marks = [left], 0, 0
+        # Reading stops early if the text may hold too many values, which would be parsed before they are counted.
+        while size < max(1, len(left)) and num_marks <= bounded_json.MAX_VALUES:
+            if not (block := self._stream.readline(_BUFFER_CHARS)):
+                break
+            is_short = not size and len(block) < _BUFFER_CHARS
+            if is_short:  # The lines are short.
+                block += self._stream.read(max(_BUFFER_CHARS, min(len(left), bounded_json.MAX_VALUES)))
+            blocks.append(block)
+            size, num_marks = size + len(block), num_marks + sum(map(block.count, ",[{"))
+            if is_short or block.endswith("\n"):
+                break
+        if not size:
             self._ended = True
             return False
-        self._text, self._pos = left + read, 0
+        self._text, self._pos = "".join(blocks), 0
         return True
 
     def _raise_syntax_error(self, reason: str, position: int = -1) -> NoReturn:
