@@ -34,7 +34,7 @@ CONSTANTS = {
     "Nesting of a checkpoint's `state.json`, which can have any size": (
         "storage/checkpoint_files.py:MAX_METADATA_DEPTH"
     ),
-    "Size of the metadata that a peer sends in a heal": "replication/transfer/client.py:_MAX_MANIFEST",
+    "Size of the manifest that a peer sends in a heal": "replication/transfer/client.py:_MAX_MANIFEST",
     "Elements in a tracked Python attribute of a module or optimizer": "state/script_attributes.py:MAX_VALUES",
     "Size of a tracked tensor attribute that is no parameter or buffer": "state/script_attributes.py:MAX_BYTES",
     "Values in an attribute of a transformers callback": "hf/attributes.py:MAX_VALUES",
@@ -45,6 +45,9 @@ CONSTANTS = {
     "Consecutive failures of a process at the same point": "launch/restart_policy.py:MAX_FAILURES",
     "Size of an event": "events.py:MAX_EVENT_BYTES",
     "Nesting of an event": "events.py:MAX_EVENT_DEPTH",
+    "Steps by which a commit is ahead of the previous one": "events.py:MAX_STEP_GAP",
+    "Steps on the dashboard": "dashboard/step_series.py:MAX_STEPS",
+    "Characters in an alert's description": "alerts/payloads.py:MAX_TEXT_CHARS",
     "Events buffered while the disk can't be written": "events.py:_MAX_BUFFERED_BYTES",
     "Queued calls of a metric logger": "backends.py:MAX_QUEUED_CALLS",
     "Jobs": "lighthouse/server.py:MAX_JOBS",
@@ -55,6 +58,7 @@ CONSTANTS = {
     "Concurrent calls per connection": "lighthouse/http2.py:MAX_CALLS",
     "Size of a request": "lighthouse/http2.py:MAX_REQUEST",
     "Size of a request's headers": "lighthouse/http2.py:MAX_HEADERS",
+    "All incomplete headers and calls that haven't been accepted": "lighthouse/http2.py:MAX_OPEN",
     "All partially received requests": "lighthouse/http2.py:MAX_UNFINISHED",
     "All pending quorum requests": "lighthouse/server.py:MAX_WAITING",
     "All unsent responses": "lighthouse/http2.py:MAX_UNSENT",

@@ -100,12 +100,16 @@ def check_manifest(manifest: Any) -> dict[str, Any]:
     files = manifest.get("files") if isinstance(manifest, dict) else None
     if not isinstance(files, dict) or "state.json" not in files:
         raise ValueError("found no entry for state.json, expected a list of the checkpoint's files")
+    _check_entries(files)
+    return manifest
+
+
+def _check_entries(files: Mapping[str, Any]) -> None:
     for name, entry in files.items():
         match entry:
             case {"bytes": int(), "sha256": str()} if name.isprintable():
                 continue
         raise ValueError(f"found {name!r:.60}: {entry!r:.60}, expected a file's name, size and SHA-256")
-    return manifest
 
 
 def parse_metadata(data: bytes, manifest: Mapping[str, Any]) -> dict[str, Any]:
@@ -161,7 +165,11 @@ def find_corruption_in(directory: Path, step: int, part: tuple[int, int] | None 
                 f"{directory / MANIFEST}: format {manifest['format']!r:.20}, step {manifest['step']!r:.20}; "
                 f"expected format {FORMAT}, step {step}"
             ]
-        entries = sorted(check_manifest(manifest)["files"].items())
+        if part is None:
+            _check_entries(manifest["files"])
+        else:
+            check_manifest(manifest)
+        entries = sorted(manifest["files"].items())
         files = {directory / Path(name).name: (f["bytes"], f["sha256"]) for name, f in entries}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
         return [f"{directory / MANIFEST}: {type(e).__name__}: {e}"]
