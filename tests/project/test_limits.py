@@ -47,7 +47,7 @@ CONSTANTS = {
     "Nesting of an event": "events.py:MAX_EVENT_DEPTH",
     "Steps by which a commit is ahead of the previous one": "events.py:MAX_STEP_GAP",
     "Steps on the dashboard": "dashboard/step_series.py:MAX_STEPS",
-    "Characters in an alert's description": "alerts/payloads.py:MAX_TEXT_CHARS",
+    "Characters in an alert's description": "alerts/process.py:MAX_TEXT_CHARS",
     "Events buffered while the disk can't be written": "events.py:_MAX_BUFFERED_BYTES",
     "Queued calls of a metric logger": "backends.py:MAX_QUEUED_CALLS",
     "Jobs": "lighthouse/server.py:MAX_JOBS",
