@@ -8,7 +8,6 @@ It differs from torchrun in three ways:
 """
 
 import contextlib
-import json
 import logging
 import math
 import os
@@ -27,6 +26,7 @@ from torch.distributed.elastic.rendezvous.api import RendezvousError
 
 from outlast.config import Checkpoint, last_value, take_config_file, value_in_file
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
+from outlast.utils import bounded_json
 from outlast.utils.rank_env import STORE
 from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
 from outlast.utils.signals import Handler, handle_stop_signals
@@ -95,7 +95,7 @@ def _result_after_stop(temp_dir: Path, number: signal.Signals) -> tuple[int, str
     """Return the exit code and message after a signal, preferring those of a rank that failed to stop gracefully."""
     for file in temp_dir.rglob("error.json"):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            report = json.loads(file.read_text())["message"]
+            report = bounded_json.load(file)["message"]
             return report["extraInfo"]["code"], report["message"]
     return EXIT_STOPPED, f"stopped as asked ({number.name})"
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.config.timeouts import Timeouts
+from outlast.utils import bounded_json
 
 SETTING = "fault_tolerance.microbatch_timeout_ms"
 GROWTH = 2.0
@@ -114,6 +115,6 @@ def longest_killed_s(run_dir: Path, name: str) -> float:
         for path in (run_dir / "hangs").glob(f"{name.replace(':', '.')}.*.json"):
             # another rank's kill may have truncated it
             with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-                seconds = float(json.loads(path.read_text())["seconds"])
+                seconds = float(bounded_json.load(path)["seconds"])
                 longest_s = max(longest_s, seconds if seconds < MAX_RECORD_S else 0.0)
     return longest_s

@@ -19,6 +19,7 @@ from outlast.lightning.hooks import inherits, is_builtin
 from outlast.log import logger
 from outlast.storage import checkpoint_files
 from outlast.storage.run_identity import describe_differences
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 
 RUN_DIR_NAME = "_outlast"
@@ -159,7 +160,7 @@ def _is_complete(run_dir: Path, steps: int) -> bool:
 
 def _program_differences(run_dir: Path, program: Mapping[str, str], options: Mapping[str, Any]) -> dict[str, list[Any]]:
     try:
-        stored = json.loads((run_dir / PROGRAM_FILE).read_text())
+        stored = bounded_json.load(run_dir / PROGRAM_FILE)
         changed = {key: [stored.get(key), value] for key, value in program.items() if stored.get(key) != value}
     except (OSError, ValueError, AttributeError):
         return {}

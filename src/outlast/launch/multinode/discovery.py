@@ -30,7 +30,7 @@ from typing import Literal
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import StorageError
 from outlast.storage.run_lock import GONE_S
-from outlast.utils import file_heartbeat
+from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix, write_atomic
 from outlast.utils.sockets import address_towards
 
@@ -195,7 +195,7 @@ class SharedDirDiscovery:
 
     def _read_published(self) -> LighthouseRecord | None:
         try:
-            self._last_published = LighthouseRecord(**json.loads(_read(self._dir / "lighthouse")))
+            self._last_published = LighthouseRecord(**bounded_json.loads(_read(self._dir / "lighthouse")))
         except (FileNotFoundError, ValueError, TypeError):
             self._last_published = None
         except OSError:

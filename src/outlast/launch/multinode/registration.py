@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from outlast.config import job_token
 from outlast.errors import ConfigError, UserError
 from outlast.log import logger
+from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
 
     name, previous_first, token = secrets.token_hex(8), -1, job_token()
     with suppress(OSError, ValueError, KeyError, TypeError):
-        stored = json.loads((run_dir / NUMBERS_FILE).read_text())
+        stored = bounded_json.load(run_dir / NUMBERS_FILE)
         name, previous_first = str(stored["launch"]), int(stored["first"])
     client, deadline, logged = LighthouseClient(url, token), time.monotonic() + timeout_s, False
     while True:
