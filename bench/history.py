@@ -2,7 +2,7 @@
 
     python bench/history.py [--steps 100000] [--groups 2] [--only memory semisync restarts training]
 
-The event logs are synthetic, and take 1.1 GB of temporary disk space at 100,000 steps. Prints one JSON line, in which
+The event logs are synthetic, and take 1.4 GB of temporary disk space at 100,000 steps. Prints one JSON line, in which
 each value is a pair: the figures at a tenth of the size, and at the full size.
 
     memory       `outlast audit` and `outlast plot` with 64 microbatches per step and 3 restarts: peak MB, CPU seconds

@@ -9,13 +9,13 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn
 
-from outlast.audit.plain_text import printable
 from outlast.audit.run_model import RecordedRun, read_run
 from outlast.config import is_folder
 from outlast.config.store_urls import check_store
 from outlast.errors import DataError, StorageError
 from outlast.events import iter_line_blocks, parse_event
 from outlast.log import STDERR, logger
+from outlast.plain_text import single_line
 from outlast.storage.event_sync import download_events
 from outlast.utils.formatting import pluralize
 
@@ -96,7 +96,9 @@ def report_skipped(count: int, first: str) -> None:
     """Log one line about the damaged events that were skipped, if any, with the description of the first."""
     if count:
         which = ", the first" if count > 1 else ""
-        logger.warning(printable(f"outlast: skipped {pluralize(count, 'damaged event')}{which}: {first}"), extra=STDERR)
+        logger.warning(
+            single_line(f"outlast: skipped {pluralize(count, 'damaged event')}{which}: {first}"), extra=STDERR
+        )
 
 
 @contextmanager

@@ -12,10 +12,10 @@ from rich.table import Table
 from rich.text import Text
 
 from outlast.audit.event_source import event_files, open_run, stream_events
-from outlast.audit.plain_text import printable
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
+from outlast.plain_text import single_line
 from outlast.utils.cli_args import Parser
 
 MAX_SHOWN = 20
@@ -39,7 +39,7 @@ def audit_command(args: list[str]) -> int:
     except SystemExit:  # after --help
         return EXIT_OK
     except UserError as e:
-        print(printable(f"outlast: {e}"), file=sys.stderr)
+        print(single_line(f"outlast: {e}"), file=sys.stderr)
         return e.exit_code
     comparison = compare(*audits) if len(audits) == 2 else None
     if options.json:
@@ -161,7 +161,7 @@ def _print_violations(console: Console, a: Audit) -> None:
 
 def _literal(text: str) -> Text:
     """Return text that is displayed as it is: markup, emoji codes and terminal escapes have no effect."""
-    return Text(printable(text))
+    return Text(single_line(text))
 
 
 def _is_empty(a: Audit) -> bool:

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, TypeGuard
 from outlast.audit.event_source import open_run, report_skipped
 from outlast.audit.incident_causes import find_disruptions
 from outlast.audit.incidents import Incident, find_incidents
-from outlast.audit.plain_text import printable
 from outlast.audit.records import Commit, Round, Validation
 from outlast.audit.run_model import RecordedRun
 from outlast.audit.semisync_history import round_history
 from outlast.audit.trainer_kind import loss_unit, trainer_kind
 from outlast.config import MAX_LEASED, is_folder
 from outlast.errors import DataError, StorageError, UserError
+from outlast.plain_text import single_line
 from outlast.utils.cli_args import Parser
 
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ def draw(runs: Sequence[PlotData]) -> "Figure":
 
 def _set_literal(text: "Text", value: str) -> None:
     """Show a user's text as it is, not as mathematics or TeX. The middle of a long text is left out."""
-    value, half = printable(value), _MAX_NAME_CHARS // 2
+    value, half = single_line(value), _MAX_NAME_CHARS // 2
     shown = value if len(value) <= _MAX_NAME_CHARS else f"{value[:half]}…{value[-half:]}"
     text.set(text=shown, parse_math=False, usetex=False)
 
@@ -272,5 +272,5 @@ def plot_command(args: Sequence[str]) -> int:
         draw(plots).savefig(path)
     except OSError as e:
         raise StorageError(f"{path} can't be written: {e.strerror}; choose another --to") from None
-    print(printable(str(path)))
+    print(single_line(str(path)))
     return 0

@@ -95,7 +95,7 @@ def test_names_are_drawn_literally(tmp_path: Path):
     import matplotlib
 
     data = plot_data("", read_run(killed_run()))
-    names = {r"$\frac{$": r"$\frac{$", "_hidden": "_hidden", "red\x1b[31m": r"red\x1b[31m"}
+    names = {r"$\frac{$": r"$\frac{$", "_hidden": "_hidden", "clear\x1b[2J": r"clear\x1b[2J"}
     with matplotlib.rc_context({"svg.fonttype": "none"}):
         draw([replace(data, name=name) for name in names]).savefig(tmp_path / "names.svg")
     svg = (tmp_path / "names.svg").read_text()
