@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import Any
 
 from outlast.audit.range_set import RangeSet
-from outlast.config import MAX_LEASED, MAX_UNITS
+from outlast.config import MAX_LEASED
 from outlast.events import from_ranges, parse_ranges
 
 
@@ -20,8 +20,8 @@ def count(value: Any) -> int:
 
 def num_units(value: Any) -> int:
     """Check that an event field is a valid number of microbatches in a step."""
-    if type(value) is not int or not 0 <= value <= MAX_UNITS:
-        raise ValueError(f"expected an integer from 0 to {MAX_UNITS}")
+    if type(value) is not int or not 0 <= value <= MAX_LEASED:
+        raise ValueError(f"expected an integer from 0 to {MAX_LEASED}")
     return value
 
 

@@ -44,6 +44,12 @@ class RangeSet(Set[int]):
             spans += zip(cuts[::2], cuts[1::2], strict=False)
         return RangeSet.from_spans(spans)
 
+    def __getattr__(self, name: str) -> Any:
+        """Provide the named methods of `frozenset`, such as `union`, which users of an audit's rounds may call."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(frozenset(self), name)
+
     def __contains__(self, number: Any) -> bool:
         return bisect_right(self._bounds, number) % 2 == 1
 

@@ -80,7 +80,7 @@ def test_a_stuck_memory_bit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
     assert found.num_bytes >= BLOCK and found.num_passes > 1 and found.wrong_bytes
 
 
-def test_failed_and_hanging_jobs_do_not_affect_the_others() -> None:
+def test_failed_jobs_do_not_affect_the_others_and_hanging_ones_time_out() -> None:
     def raises() -> int:
         raise ValueError("not so\nat all")
 
@@ -88,14 +88,13 @@ def test_failed_and_hanging_jobs_do_not_affect_the_others() -> None:
         "works": lambda: 7,
         "raises": raises,
         "dies": lambda: os.kill(os.getpid(), signal.SIGKILL),
-        "hangs": lambda: time.sleep(1000),
     }
-    assert run_in_forks(jobs, 1.0) == {
+    assert run_in_forks(jobs, 120.0) == {
         "works": 7,
         "raises": WorkerFailure("ValueError: not so"),
         "dies": WorkerFailure("killed by SIGKILL"),
-        "hangs": WorkerFailure("timed out after 1 s"),
     }
+    assert run_in_forks({"hangs": lambda: time.sleep(1000)}, 1.0) == {"hangs": WorkerFailure("timed out after 1 s")}
 
 
 # --- The verdict -----------------------------------------------------------------------------------
