@@ -133,15 +133,15 @@ def test_quoted_controls_do_not_reach_the_console(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(console, "PLAIN_INTERVAL_S", 0.0)
-    text, loop = "\x1b[31mrow\x1b[0m é\x1b]0;a\x07\x9b\r\u202e\ud800", EventLoop(tmp_path, console.Screen())
+    text, loop = "\x1b[31mrow\x1b[0m é\x1b]0;a\x07\x9b\r\u202e", EventLoop(tmp_path, console.Screen())
     loop.log(text)
     loop.emit("died", group=0, code=1, reason=text)
     loop.screen.show(loop.progress)
     loop.close()
     logger.info(text)
     lines = [*capsys.readouterr().out.splitlines(), error_line(text)]
-    assert len(lines) == 4 and all(line.endswith(r"row é\x1b]0;a\x07\x9b\r\u202e\ud800") for line in lines)
-    assert escape_controls("a\tb\nc") == "a\tb\nc"
+    assert len(lines) == 4 and all(line.endswith(r"row é\x1b]0;a\x07\x9b\r\u202e") for line in lines)
+    assert escape_controls("a\tb\nc\ud800") == "a\tb\nc\\ud800"
 
 
 @pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
