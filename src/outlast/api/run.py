@@ -370,6 +370,8 @@ def run(
     """
     try:
         microbatches = _either("microbatches", microbatches, "units", units, default=1)
+        if isinstance(steps, str | None) or isinstance(microbatches, str):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ConfigError(f"outlast.run(steps={steps!r}, microbatches={microbatches!r}): expected integers")
         if steps < 1 or microbatches < 1:
             raise ConfigError(f"outlast.run(steps={steps}, microbatches={microbatches}): expected at least 1 of each")
         if microbatches > MAX_MICROBATCHES:

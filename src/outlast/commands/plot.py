@@ -1,6 +1,7 @@
 """The command `outlast plot`, which draws a run's loss, groups and incidents from its events. Does not import torch."""
 
 import math
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -269,7 +270,9 @@ def plot_command(args: Sequence[str]) -> int:
     if path.suffix.lower() not in (".png", ".svg", ".pdf"):
         raise UserError(f"--to {path}: expected a name that ends in .png, .svg or .pdf")
     try:
-        draw(plots).savefig(path)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Glyph .* missing from")  # such characters are drawn as boxes
+            draw(plots).savefig(path)
     except OSError as e:
         raise StorageError(f"{path} can't be written: {e.strerror}; choose another --to") from None
     print(single_line(str(path)))

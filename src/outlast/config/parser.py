@@ -200,7 +200,10 @@ def _toml_args(file: str | Path | None, cls: type) -> list[str]:
     for key, value in _leaves(tables, sections, file):
         if key not in known:
             raise ConfigError(f"config file {file}: unknown key {key}{_suggestion(key, list(known))}")
-        found = f"config file {file}: {key}" + ("" if key == "alerts.to" else f" = {value!r}")  # It may hold secrets.
+        # alerts.to may hold secrets.
+        found = f"config file {file}: {key}" + (
+            "" if key == "alerts.to" else f" = {value!r:.200}"
+        )  # It may hold secrets.
         if not _matches_type(value, known[key]):
             raise ConfigError(f"{found} has the wrong type or value; expected {_describe_type(known[key])}")
         if isinstance(value, list) and not all(isinstance(v, str) for v in value):
@@ -223,7 +226,7 @@ def _leaves(tables: dict[str, Any], sections: set[str], file: str | Path) -> Ite
                 raise ConfigError(f"config file {file}: unknown section [{name}]{_suggestion(name, sorted(sections))}")
             yield from ((f"{name}.{k}", v) for k, v in value.items())
         elif name in sections:
-            raise ConfigError(f"config file {file}: {name} = {value!r} should be a table, [{name}]")
+            raise ConfigError(f"config file {file}: {name} = {value!r:.200} should be a table, [{name}]")
         else:
             yield name, value
 

@@ -14,6 +14,7 @@ from pyarrow import parquet
 from random_json import random_string, random_value
 
 from outlast.data import chat_messages
+from outlast.data.corpus import prepare
 from outlast.data.readers import expansion, json_csv
 from outlast.data.readers.sources import Sources
 from outlast.errors import DataError
@@ -118,3 +119,13 @@ def test_a_small_file_that_expands_too_far_is_rejected(tmp_path: Path, monkeypat
             list(Sources([file]).pieces())
     (tmp_path / "b.txt.gz").write_bytes(gzip.compress(random.Random(0).randbytes(1 << 20).hex().encode(), 1))
     assert list(Sources([tmp_path / "b.txt.gz"]).pieces())
+
+
+@pytest.mark.parametrize(
+    ("name", "tail", "remedy"), [("a.csv", "\0" * 4096, "damaged"), ("a.jsonl", '{"text": "cut', "truncated")]
+)
+def test_a_damaged_end_of_a_file_is_rejected(tmp_path: Path, name: str, tail: str, remedy: str) -> None:
+    rows = "text\n" + "some words\n" * 20_000 if name == "a.csv" else '{"text": "some words"}\n' * 20_000
+    (tmp_path / name).write_text(rows + tail)
+    with pytest.raises(DataError, match=remedy):
+        prepare([tmp_path / name], tmp_path / "corpus")

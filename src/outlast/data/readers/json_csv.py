@@ -244,6 +244,8 @@ class _JsonStream:
             hint = "JSON doesn't allow comments: remove them"
         elif re.match(r",\s*[]}]", before[-1:] + after) or re.match(r",\s*[]}]", after):
             hint = "remove the comma before the closing bracket"
+        elif reason.startswith("Unterminated"):
+            hint = "the row is incomplete: check whether the file was truncated"
         raise DataError(f"source {self._file}, line {start_line}: not JSON ({reason}{later}); {hint}")
 
 
@@ -419,6 +421,8 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
         if row_chars > MAX_ROW_CHARS:
             raise _too_long_error(where)
         _check_num_values(row_values, where)
+        if "\0" * 8 in line:  # a single one may be part of scraped text
+            raise DataError(f"{where}: found a run of NUL bytes, expected text; the file is damaged, so copy it again")
         return line
 
     reader = csv.reader(
