@@ -8,7 +8,6 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
 
 from outlast.state.stateful_objects import StatefulObjects
 
@@ -43,7 +42,7 @@ class ScheduleHold:
         if isinstance(o, LRScheduler | Optimizer | nn.Module) or not callable(getattr(o, "step", None)):
             return False
         has_optimizer = any(isinstance(value, Optimizer) for value in getattr(o, "__dict__", {}).values())
-        return has_optimizer and not any(isinstance(value, Tensor) for value in tree_leaves(o.state_dict()))
+        return has_optimizer and not _has_tensors(o.state_dict())
 
     def _groups(self) -> list[dict[str, Any]]:
         groups = (group for optimizer in self._objects.optimizers for group in optimizer.param_groups)
@@ -59,6 +58,12 @@ class ScheduleHold:
                 group["lr"].fill_(rate)
             elif group["lr"] != rate:
                 group["lr"] = rate
+
+
+def _has_tensors(value: Any) -> bool:
+    if isinstance(value, dict | list | tuple):
+        return any(map(_has_tensors, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, Tensor)
 
 
 @contextmanager

@@ -5,7 +5,6 @@ from functools import cache
 
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors
 
 from outlast.parallel.parallelize import from_local_like, local
 
@@ -58,7 +57,7 @@ def flatten_bucket(grads: Sequence[Tensor | None], sizes: Sequence[int]) -> Tens
         _zeros(size) if g is None else g if type(g) is Tensor and g.layout is torch.strided else flatten_gradient(g)
         for g, size in zip(grads, sizes, strict=True)
     ]
-    return _flatten_dense_tensors(parts)
+    return torch.cat([part.flatten() for part in parts])
 
 
 @cache

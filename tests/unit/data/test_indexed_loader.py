@@ -293,6 +293,7 @@ def test_the_next_numbers_are_predicted_from_the_share_of_each_step() -> None:
     assert wrong == [8, 42, 46, 50], wrong
 
 
+@pytest.mark.full
 def test_a_loop_over_a_loader_stays_bitwise_identical_when_a_group_dies(tmp_path: Path) -> None:
     """Also check that the dead group's workers exit with it."""
     (tmp_path / "alone").mkdir()

@@ -338,6 +338,7 @@ def test_settings_of_the_other_model_family_are_rejected(tmp_path: Path, monkeyp
 LLAMA_SETTINGS = ("flavor", "dim", "n_layers", "n_heads", "n_kv_heads", "ffn_dim")
 
 
+@pytest.mark.full
 def test_transformers_model_is_bitwise_identical_after_a_kill(tmp_path: Path) -> None:
     """Trains on two groups of two ranks, then samples from and exports the unsharded model."""
     overrides: dict[str, Any] = {f"model__{name}": getattr(Model(), name) for name in LLAMA_SETTINGS}

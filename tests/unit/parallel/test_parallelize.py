@@ -137,6 +137,7 @@ def test_all_features_together_survive_a_kill(tmp_path: Path, monkeypatch: pytes
     assert {e["group"] for e in run.events("died") if e["code"] == -signal.SIGKILL} == {1}
 
 
+@pytest.mark.full
 def test_a_killed_rank_takes_muons_state_from_its_peer(tmp_path: Path) -> None:
     """One rank orthogonalizes each matrix for both, and healing transfers the momentum."""
     settings: dict[str, Any] = {"optimizer__name": "Muon", "training__steps": 12}
