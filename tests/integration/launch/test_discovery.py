@@ -96,6 +96,8 @@ def test_semi_sync_keeps_the_side_of_a_partition_that_did_more_work(network: Net
     """Both sides keep training. When the partition ends, the smaller side adopts the state of the larger."""
     semi_sync = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 4}
     semi_sync |= {"fault_tolerance__group_size": 3, "training__global_batch_size": 12, "training__steps": 90}
+    # A group that is cut off while it waits in an exchange would otherwise wait a minute, longer than the run takes.
+    semi_sync["fault_tolerance__process_group_timeout_ms"] = 5000
     hosts = Hosts(network, tmp_path, training__min_unit_ms=80, **semi_sync)
     launches = [hosts.launch("first", 0), hosts.launch("second", 0), hosts.launch("third", 1)]
     groups = (0, REPLICA_IDS_PER_LAUNCHER, 2 * REPLICA_IDS_PER_LAUNCHER)
