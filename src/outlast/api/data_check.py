@@ -169,7 +169,7 @@ class DataCheck:
                 accumulator.add_padding()
             else:
                 loss = torch.tensor(unit.loss, dtype=torch.float64)
-                accumulator.add(task.index, loss, unit.weight, 0, factor, unit.values)
+                accumulator.add(task.index, loss, unit.weight, 0, factor, unit.values | unit.records)
         for number, loss in zip(numbers, accumulator.mean_losses(), strict=False):
             check_loss(self._state.origin, number, loss, self._machine(), engine.run_dir)
         self._driver.begin_update(step, plan.totals)

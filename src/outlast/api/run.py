@@ -45,6 +45,7 @@ from outlast.state.stateful_objects import StatefulObjects, UserValues
 from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.storage import checkpoint_files
 from outlast.storage.run_lock import RunLock, lock_holder_for
+from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
 from outlast.utils.cpu_cores import standalone_thread_count
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv, SchedulerTask
@@ -111,6 +112,14 @@ class Run:
     def step(self) -> int:
         """The number of committed steps."""
         return self._engine.step
+
+    def report_batch_size(self, microbatch_samples: int | None) -> None:
+        """Log the global batch size if the launcher has multiplied it, and warn if some groups have no work."""
+        ft = self._engine.config.fault_tolerance
+        if self.group == 0:
+            workers = (ft.group_size if Run.launched else 1) * self._ranks.size
+            for line in batch_size_notices(self._engine.config.training.global_batch_size, microbatch_samples, workers):
+                self._engine.log(line)
 
     def norm(self, grads: Sequence[Tensor]) -> float:
         """Return the L2 norm of some gradients, bitwise identical for any number of ranks, sharded or not."""
@@ -374,6 +383,8 @@ def run(
             raise ConfigError(f"outlast.run(steps={steps!r}, microbatches={microbatches!r}): expected integers")
         if steps < 1 or microbatches < 1:
             raise ConfigError(f"outlast.run(steps={steps}, microbatches={microbatches}): expected at least 1 of each")
+        is_integration = any(isinstance(o, FingerprintEntries) for o in others)
+        microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
         if microbatches > MAX_MICROBATCHES:
             raise ConfigError(
                 f"outlast.run(microbatches={microbatches}): expected at most {MAX_MICROBATCHES:,}; pass the number of "
@@ -412,7 +423,6 @@ def run(
         check_load_step(config.checkpoint)
         recheck = _recheck_rate(recheck, config.fault_tolerance)
 
-        is_integration = any(isinstance(o, FingerprintEntries) for o in others)
         changes = None if is_integration else ScriptChanges(model, others, config.checkpoint.allow_change)
         built_in = [UserValues(), UnappliedGradients(not is_integration), ModuleAttributes([model, *others])]
         objects = StatefulObjects(model, [*others, *built_in, *(changes.states if changes else ())])

@@ -47,6 +47,7 @@ class Unit:
         self.number, self.is_repeat = number, is_repeat
         self.loss, self.weight, self.counted = 0.0, 0, False
         self.values: dict[str, Any] = {}
+        self.records: dict[str, Any] = {}
         self.factor: float | None = None
         self._scale, self._scaling = scale, scaling or Scaling()
         self._params = loop.gradients.params if loop else []

@@ -5,12 +5,14 @@ import math
 import struct
 import time
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, Literal
 
 import torch
 import xxhash
 
+from outlast.api.forward_buffers import ForwardBuffers
+from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.schedule_hold import ScheduleHold
 from outlast.api.step import Scaling, Step, Unit
 from outlast.api.workload import CustomLoop
@@ -61,6 +63,7 @@ class StepDriver:
         self._hold = ScheduleHold(loop.objects)
         self._last_values: Sequence[dict[str, Any]] = ()
         self._warned_of_graph = False
+        self.hooks: list[MicrobatchHook] = [ForwardBuffers(loop)]
 
     def has_changed_structure(self) -> bool:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
@@ -142,7 +145,7 @@ class StepDriver:
         unit, factor = yield from self.compute(number, task.is_padding, plan.is_redo)
         if needs_hash:
             plan.gradient_hashes[task.index] = combine_hashes((unit.loss, unit.weight, loop.gradients.finish_hash()))
-        values = {**unit.values, _CLEARED: cleared} if (cleared := self._unapplied.cleared()) else unit.values
+        values = unit.values | unit.records | ({_CLEARED: cleared} if (cleared := self._unapplied.cleared()) else {})
         if before is not None and check == "buffers":
             check_unchanged(loop.objects.modules(), before, number)
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
@@ -157,8 +160,12 @@ class StepDriver:
         saved_values = copy.deepcopy(dict(user_values)) if is_repeat else None
         self.seed(number)
         unit = Unit(number, 0.0 if is_padding else loop.accumulator.scale, loop, self._scaling, is_repeat)
-        with self._changes.repeating() if self._changes and is_repeat else nullcontext():
+        records = {hook.key: dict[str, Any]() for hook in self.hooks}
+        with self._changes.repeating() if self._changes and is_repeat else nullcontext(), ExitStack() as stack:
+            for hook in self.hooks:
+                stack.enter_context(hook.recording(number % loop.spec.microbatches, records[hook.key]))
             yield unit
+        unit.records = {key: record for key, record in records.items() if record}
         factor = unit.close()
         loop.gradients.check_untrained(number)
         if not self._warned_of_graph and any(grad.requires_grad for grad in loop.gradients.assigned()):
@@ -198,6 +205,8 @@ class StepDriver:
         self._last_values = step.values = accumulator.side_values() if totals else self._no_values()
         cleared = step.values[0].pop(_CLEARED, ())
         if totals:
+            for hook in self.hooks:
+                hook.apply([values.pop(hook.key, {}) for values in step.values])
             step.loss, step.weight = totals.loss, totals.tokens
             if not totals.bad_units:
                 accumulator.spread()

@@ -59,7 +59,7 @@ class CustomLoop(Workload):
 
     def learning_rate(self, step: int) -> float | None:
         """Return the first optimizer's current learning rate. Semi-synchronous groups each have their own."""
-        groups = self.objects.optimizers[0].param_groups
+        groups = self.objects.optimizers[0].param_groups if self.objects.optimizers else ()
         return float(groups[0]["lr"]) if groups and self.engine.sync.is_synchronous else None
 
     def recheck_rate(self) -> float:

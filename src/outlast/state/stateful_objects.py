@@ -84,7 +84,7 @@ class StatefulObjects:
         others: Further modules, optimizers, schedulers, averaged weights, gradient scalers.
 
     Raises:
-        UserError: An object can't be checkpointed, or an optimizer or scheduler is missing.
+        UserError: An object can't be checkpointed, or a scheduler is missing.
     """
 
     def __init__(self, model: nn.Module, others: Sequence[Any]) -> None:
@@ -125,8 +125,6 @@ class StatefulObjects:
         self._watches_buffers = bool(initial.constant_buffers)
 
     def _check_objects(self) -> None:
-        if not self.optimizers:
-            raise UserError("outlast.run: no optimizer was given: expected at least one, after the model")
         for o in self.others:
             if not (hasattr(o, "state_dict") and hasattr(o, "load_state_dict")):
                 raise UserError(

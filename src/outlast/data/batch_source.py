@@ -1,0 +1,54 @@
+"""The interface through which every front end reads a loader's batches, whether it is indexed or streamed."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
+
+class BatchSource(Protocol):
+    """The batches of a loader by epoch and index, identical on every replica group.
+
+    In each step, every rank of every group calls `available`, then `read` for the batches that it computes, in any
+    order and possibly repeatedly, then `commit`. The source is a stateful object of the run, so a loaded state moves it
+    to the position of that state's last `commit`.
+    """
+
+    @property
+    def length(self) -> int | None:
+        """The number of batches in an epoch that the loader declares, which may be an estimate. None if it has none."""
+        ...
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether any batch can be read at any time. Such a source has an empty state and sends no records."""
+        ...
+
+    def available(self, epoch: int, start: int, limit: int) -> int:
+        """Return how many batches the epoch has from index `start` on, up to `limit`.
+
+        `start` is 0, or the `stop` of the last `commit` of that epoch.
+        """
+        ...
+
+    def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
+        """Return a batch of the current step. `record` receives what the other groups need to know of the read."""
+        ...
+
+    def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
+        """Mark the epoch's batches before `stop` as used, given the step's records in order of their batches."""
+        ...
+
+    def refresh(self) -> None:
+        """Make a change to the dataset or the sampler take effect. Call it before an epoch's first batch."""
+        ...
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position as of the last `commit`."""
+        ...
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Move to a position that `state_dict` returned."""
+        ...
+
+    def close(self) -> None:
+        """Stop the loader's worker processes."""
+        ...

@@ -1,0 +1,42 @@
+"""`outlast launch --batch-multiplier`, which multiplies the microbatches of a step as DDP's world size does."""
+
+import os
+
+from outlast.errors import ConfigError
+
+BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
+"""Environment variable in which the launcher passes the multiplier to its ranks."""
+
+
+def batch_multiplier() -> int:
+    """Return the factor by which this process multiplies a script's microbatches per step.
+
+    Raises:
+        ConfigError: The environment variable isn't a positive integer.
+    """
+    text = os.environ.get(BATCH_MULTIPLIER) or "1"
+    if not (text.isascii() and text.isdigit() and len(text) < 10 and int(text)):
+        raise ConfigError(f"{BATCH_MULTIPLIER}={text!r}: expected a positive integer, such as the number of groups")
+    return int(text)
+
+
+def batch_size_notices(microbatches: int, samples: int | None, workers: int) -> list[str]:
+    """Return the lines that report a multiplied batch size, and ranks that have no microbatch to compute.
+
+    Args:
+        microbatches: The microbatches per step, after multiplying.
+        samples: The samples per microbatch, if known.
+        workers: The number of groups times their ranks.
+    """
+    lines, multiplier = list[str](), batch_multiplier()
+    if multiplier > 1:
+        size = f" of {samples} samples: the global batch size is {microbatches * samples}" if samples else ""
+        lines.append(f"--batch-multiplier {multiplier}: each step has {microbatches} microbatches{size}")
+    if microbatches < workers:
+        wanted = -(-workers // (microbatches // multiplier))
+        lines.append(
+            f"warning: a step has {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
+            f"{workers - microbatches} of them will be idle spares; to use all, start a new run with "
+            f"--batch-multiplier {wanted}, which multiplies the global batch size as DDP does"
+        )
+    return lines
