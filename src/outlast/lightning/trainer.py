@@ -85,18 +85,11 @@ def _check_supported(trainer: Any) -> None:
         f"the trainer has {trainer.world_size} processes: expected one; use devices=1 and `outlast launch --groups`": (
             trainer.world_size > 1
         ),
-        'precision="16-mixed" uses dynamic loss scaling, which isn\'t supported: expected "bf16-mixed" or "32-true"': (
-            trainer.precision == "16-mixed"
-        ),
-        "max_time would stop each group at a different step: expected max_steps or max_epochs": ("Timer" in callbacks),
         "GradientAccumulationScheduler changes the number of microbatches: expected a fixed accumulate_grad_batches": (
             "GradientAccumulationScheduler" in callbacks
         ),
         "reload_dataloaders_every_n_epochs isn't supported: expected one loader for the entire run": (
             trainer.reload_dataloaders_every_n_epochs > 0
-        ),
-        "val_check_interval is a duration: expected a number of batches or a fraction of an epoch": (
-            getattr(trainer, "_val_check_time_interval", None) is not None
         ),
     }
     if reasons := [reason for reason, applies in unsupported.items() if applies]:
