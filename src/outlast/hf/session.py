@@ -26,6 +26,7 @@ from outlast.log import logger
 from outlast.numerics.rng import seed_all
 from outlast.parallel.parallelize import reshard
 from outlast.storage.run_identity import INITIAL_STATE
+from outlast.utils.batch_multiplier import batch_multiplier
 
 
 class EpochPosition:
@@ -83,6 +84,9 @@ class Session:
         self._args = {name: getattr(trainer.args, name) for name in ("ignore_data_skip", "eval_on_start")}
         trainer.args.ignore_data_skip = True  # batches are read by number
         stack.callback(vars(trainer.args).update, self._args)
+        # Restored afterwards, because the script may use the same arguments for another trainer or another call.
+        stack.callback(setattr, trainer.args, "gradient_accumulation_steps", trainer.args.gradient_accumulation_steps)
+        trainer.args.gradient_accumulation_steps *= batch_multiplier()
 
     def _replace(self, owner: Any, name: str, replacement: Callable[..., Any]) -> Callable[..., Any]:
         """Replace a method on one object until `Trainer.train` returns, and return the original method."""
@@ -120,12 +124,7 @@ class Session:
         self.run = self._run_context.enter_context(
             outlast.run(str(self._starting_point.run_dir), t.model, *objects, **self._run_options())
         )
-        groups = Run.launched[0].fault_tolerance.group_size if Run.launched else 1
-        if steps.num_microbatches < groups and self.run.is_leader:
-            logger.info(
-                f"gradient_accumulation_steps={steps.num_microbatches}: groups divide a step's microbatches, so only "
-                f"{steps.num_microbatches} of {groups} groups can work at a time; set it to {groups} or more"
-            )
+        self.run.report_batch_size(t.args.per_device_train_batch_size)
         if (sampler := steps.reseeded_sampler()) and self.run.is_leader:
             logger.info(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "

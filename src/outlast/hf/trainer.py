@@ -27,6 +27,7 @@ from outlast.hf.sharding import FsdpSharding
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
 from outlast.integrations.run_options import with_current_names
 from outlast.parallel.parallelize import reshard
+from outlast.utils.batch_multiplier import batch_multiplier
 
 T = TypeVar("T", bound=Trainer)
 
@@ -43,6 +44,7 @@ def survive(trainer: T, **options: Any) -> T:
     """
     try:
         check_private_api()
+        batch_multiplier()
         _check_supported(trainer)
         fused_backward.check_start(trainer, options)
         trl.check_supported(trainer)
