@@ -21,6 +21,7 @@ import torch
 
 from outlast.api.run import Run
 from outlast.config import Config, load_config, with_long_names
+from outlast.config.script_options import ScriptOptions, take_script_options
 from outlast.config.script_settings import ignored_settings_warning
 from outlast.errors import (
     EXIT_FAILED,
@@ -34,6 +35,7 @@ from outlast.errors import (
 from outlast.log import logger
 from outlast.parallel import first_line
 from outlast.parallel.devices import pick_device, restrict_visible_gpu
+from outlast.unmodified.trainer_hooks import TrainerHooks
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.parent_death import die_with_parent
@@ -70,6 +72,7 @@ def _run(config: Config, incarnation: str, program: Program) -> int:
         elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
             pick_device("auto", rank_env.local_rank)
         store = _set_up_rendezvous(rank_env, config)
+    _install_hooks(config)
     try:
         _run_with_threads(program)
     except Exception as e:
@@ -84,6 +87,11 @@ def _run(config: Config, incarnation: str, program: Program) -> int:
     if not Run.begun:
         raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
     return EXIT_OK
+
+
+def _install_hooks(config: Config) -> None:
+    if (arguments := ScriptOptions.from_env().survive_arguments()) is not None:
+        TrainerHooks(config, arguments, announces=RankEnv.from_env().rank == 0).install()
 
 
 def _run_with_threads(program: Program) -> None:
@@ -200,12 +208,15 @@ def main(args: Sequence[str]) -> int:
         program, settings = _read_program(args)
         if number := os.environ.get(GROUP_ENV, ""):
             settings = ["--fault_tolerance.enable", f"--fault_tolerance.replica_id={number}", *settings]
+        options, settings = take_script_options(settings)
+        options.export()
         settings = with_long_names(settings)
         config = load_config(None, settings, prog="outlast.script", check=False)
         if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
             logger.warning(warning)
         if config.fault_tolerance.enable:
             return _run(config, new_incarnation_id(), program)
+        _install_hooks(config)
         _run_with_threads(program)
     except UserError as e:
         report_exit(str(e), e.exit_code)

@@ -32,6 +32,7 @@ LAYERS = (
     ("trainer", "api"),
     ("trainer_loader", "integrations", "testing"),
     ("worker", "hf", "lightning"),
+    ("unmodified",),
     ("script", "torchrun", "train", "sim", "audit", "alerts"),
     ("commands", "launch"),
     ("dashboard", "healthcheck"),

@@ -1,0 +1,118 @@
+"""The launcher's options that apply only to a user's script. Imports no torch."""
+
+import dataclasses
+import json
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from outlast.errors import ConfigError
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+
+SCRIPT_OPTIONS = "OUTLAST_SCRIPT_OPTIONS"
+"""Environment variable in which the launcher passes the options to its ranks, as JSON."""
+MAX_BATCH_MULTIPLIER = 100_000
+MAX_SEED = 2**32 - 1
+"""The largest seed that NumPy accepts."""
+_BOOLEANS = {"true": True, "false": False}
+_SURVIVE_CHOICES: dict[str, dict[str, Any]] = {"check": {**_BOOLEANS, "buffers": "buffers"}, "sequential": _BOOLEANS}
+
+
+@dataclass(frozen=True)
+class ScriptOptions:
+    """The options of a launched script. None means that the option wasn't given."""
+
+    batch_multiplier: int | None = None
+    """Multiply the microbatches of each step by N, as DDP's world size does, so that N groups can work on a script
+    that has one microbatch per step. This multiplies the global batch size, and is fixed for the run. Default: 1."""
+    seed: int | None = None
+    """Seed of the global random number generators when the script starts. A seed that the script sets replaces it.
+    It is fixed for the run. Default: a random seed, or 0 if the groups may not share a run directory."""
+    survive: str | None = None
+    """Whether to call `survive` on the transformers or Lightning trainer of a script that doesn't call outlast
+    itself: true, false (run the script untouched), or arguments of `survive`, as in check=false,sequential=true.
+    Default: true."""
+
+    def __post_init__(self) -> None:
+        for name, low, high in (("batch_multiplier", 1, MAX_BATCH_MULTIPLIER), ("seed", 0, MAX_SEED)):
+            value = getattr(self, name)
+            if value is not None and not (type(value) is int and low <= value <= high):
+                raise ConfigError(f"{flag_of(name)} {value}: expected an integer from {low} to {high}")
+        self.survive_arguments()
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> "ScriptOptions":
+        """Build the options from a dictionary that includes the result of `to_dict`."""
+        return cls(**{f.name: values.get(f.name) for f in dataclasses.fields(cls)})
+
+    @classmethod
+    def from_env(cls) -> "ScriptOptions":
+        """Return the options that the launcher has passed to this process."""
+        return cls.from_dict(json.loads(os.environ.get(SCRIPT_OPTIONS) or "{}"))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the options that were given."""
+        return {name: value for name, value in dataclasses.asdict(self).items() if value is not None}
+
+    def export(self) -> None:
+        """Put the options into the environment, from which ranks read them."""
+        os.environ[SCRIPT_OPTIONS] = json.dumps(self.to_dict())
+        if self.batch_multiplier is not None:
+            os.environ[BATCH_MULTIPLIER] = str(self.batch_multiplier)
+
+    def survive_arguments(self) -> dict[str, Any] | None:
+        """Return the keyword arguments for `survive`, or None if the script is to run untouched.
+
+        Raises:
+            ConfigError: The value of `--survive` is invalid.
+        """
+        text = "true" if self.survive is None else str(self.survive).lower()
+        if text in _BOOLEANS:
+            return {} if _BOOLEANS[text] else None
+        arguments: dict[str, Any] = {}
+        for item in text.split(","):
+            name, _, value = (part.strip() for part in item.partition("="))
+            if value in _SURVIVE_CHOICES.get(name, ()):
+                arguments[name] = _SURVIVE_CHOICES[name][value]
+            elif name == "digest_every" and _is_number(value):
+                arguments[name] = int(value)
+            else:
+                raise ConfigError(
+                    f"--survive {item!r}: expected true, false, or a comma-separated list of check=true|false|buffers, "
+                    "sequential=true|false and digest_every=N; the other arguments of survive are settings, such as "
+                    "--checkpoint.interval"
+                )
+        return arguments
+
+
+def flag_of(name: str) -> str:
+    """Return the command-line flag of an option."""
+    return f"--{name.replace('_', '-')}"
+
+
+def take_script_options(args: Sequence[str]) -> tuple[ScriptOptions, list[str]]:
+    """Return the script options on a command line, and the remaining arguments.
+
+    Raises:
+        ConfigError: An option has no value, or an invalid one.
+    """
+    names = [f.name for f in dataclasses.fields(ScriptOptions)]
+    values, rest, pending = dict[str, Any](), list[str](), list(args)
+    while pending:
+        flag, equals, text = (arg := pending.pop(0)).partition("=")
+        name = flag[2:].replace("-", "_") if flag.startswith("--") else ""
+        if name == "no_survive" and not equals:
+            values["survive"] = "false"
+        elif name not in names:
+            rest.append(arg)
+        elif not equals and (not pending or pending[0].startswith("--")):
+            raise ConfigError(f"{flag}: a value is missing; see `outlast launch SCRIPT.py --help`")
+        else:
+            text = text if equals else pending.pop(0)
+            values[name] = int(text) if name != "survive" and _is_number(text) else text
+    return ScriptOptions(**values), rest
+
+
+def _is_number(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) < 20

@@ -1,0 +1,1 @@
+"""Support for scripts that don't call outlast themselves, which `outlast launch` runs as they are."""

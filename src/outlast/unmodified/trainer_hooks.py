@@ -1,0 +1,111 @@
+"""Import hooks that call `survive` on a transformers or Lightning trainer when it starts to train."""
+
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from outlast.api.run import Run
+from outlast.config import Checkpoint, Config
+from outlast.errors import ConfigError, exit_for_error
+from outlast.log import logger
+from outlast.unmodified.detection import calls_outlast
+from outlast.utils.import_hooks import when_imported
+
+_HF, _LIGHTNING = "outlast.hf", "outlast.lightning"
+TRAINER_MODULES = {
+    "transformers.trainer": _HF,
+    "lightning.pytorch.trainer.trainer": _LIGHTNING,
+    "pytorch_lightning.trainer.trainer": _LIGHTNING,
+}
+"""A module that defines a class `Trainer` -> the package whose `survive` supports it."""
+_TRAINING_METHODS = {_HF: ("train", "hyperparameter_search"), _LIGHTNING: ("fit",)}
+
+
+class TrainerHooks:
+    """Calls `survive` on the first trainer that trains, unless the script calls outlast itself.
+
+    Args:
+        config: This process's config.
+        arguments: Keyword arguments for `survive`.
+        announces: Whether this is the process that logs that `survive` was applied.
+
+    Attributes:
+        trainer: The trainer on which `survive` was called, if any.
+    """
+
+    def __init__(self, config: Config, arguments: Mapping[str, Any], announces: bool) -> None:
+        self._config, self._arguments, self._announces = config, arguments, announces
+        self._wrappers: set[Callable[..., Any]] = set()
+        self.trainer: Any = None
+
+    def install(self) -> None:
+        """Wrap the training methods of the supported trainers, now or when they are imported."""
+        for name, integration in TRAINER_MODULES.items():
+            when_imported(name, functools.partial(self._wrap_trainers, integration))
+
+    def _wrap_trainers(self, integration: str, module: ModuleType) -> None:
+        """Wrap a `Trainer` and all of its subclasses, since `survive` must come before an override's own code."""
+        base = module.Trainer
+
+        def wrap_methods(cls: Any) -> None:
+            for name in _TRAINING_METHODS[integration]:
+                method = getattr(cls, name, None)
+                if method and method not in self._wrappers and not method.__module__.startswith("outlast."):
+                    setattr(cls, name, self._wrap(method, name, integration))
+
+        def init_subclass(cls: Any, **kwargs: Any) -> None:
+            super(base, cls).__init_subclass__(**kwargs)
+            wrap_methods(cls)
+
+        for cls in _with_subclasses(base):
+            wrap_methods(cls)
+        base.__init_subclass__ = classmethod(init_subclass)
+
+    def _wrap(self, method: Callable[..., Any], name: str, integration: str) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and calls_outlast()):
+                return method(trainer, *args, **kwargs)
+            self._survive(trainer, name, integration)
+            return getattr(trainer, name)(*args, **kwargs)
+
+        self._wrappers.add(train)
+        return train
+
+    def _survive(self, trainer: Any, name: str, integration: str) -> None:
+        label, arguments = f"{type(trainer).__name__}.{name}", dict(self._arguments)
+        if self.trainer is not None and Run.launched:
+            raise exit_for_error(
+                ConfigError(
+                    f"{label} was called on a second trainer: expected one run per launch; launch each by itself"
+                )
+            )
+        if integration == _HF and "sequential" in arguments:
+            raise exit_for_error(ConfigError("--survive sequential=… applies only to Lightning: remove it"))
+        if (interval := self._config.checkpoint.interval) != Checkpoint.interval:  # otherwise save_steps would win
+            arguments["checkpoint_every"] = interval
+        self.trainer = trainer
+        if self._announces:
+            logger.info(
+                f"outlast: made {label} fault-tolerant with {integration}.survive (--no-survive turns this off)"
+            )
+        import_module(integration).survive(trainer, **arguments)
+
+
+def _with_subclasses(cls: type) -> Iterator[type]:
+    yield cls
+    for subclass in cls.__subclasses__():
+        yield from _with_subclasses(subclass)
+
+
+def _is_fault_tolerant(trainer: Any) -> bool:
+    """Return whether `survive` has added its mixin to a trainer, or to a Lightning trainer's loop."""
+    classes = (*type(trainer).__mro__, *type(getattr(trainer, "fit_loop", None)).__mro__)
+    return any(cls.__module__.startswith((f"{_HF}.", f"{_LIGHTNING}.")) for cls in classes)
+
+
+def _is_tuning(trainer: Any) -> bool:
+    """Return whether Lightning's `Tuner` is calling `fit` for a trial, whose training it then undoes."""
+    return any(getattr(callback, "_early_exit", False) for callback in getattr(trainer, "callbacks", None) or ())

@@ -1,0 +1,94 @@
+"""The source files of the user's program, read to learn what the program will do before it does so."""
+
+import ast
+import sys
+import sysconfig
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+MAX_FILES = 2000
+"""The largest number of source files that are read."""
+
+
+@dataclass(frozen=True)
+class SourceFile:
+    """What one source file refers to.
+
+    Attributes:
+        imports: The dotted names that it imports anywhere. Relative ones keep their leading dots.
+        names: Its variables, attributes and imported names.
+    """
+
+    imports: frozenset[str]
+    names: frozenset[str]
+
+
+def user_sources() -> list[SourceFile]:
+    """Return the main module, the other imported modules that aren't installed, and the local modules they import.
+
+    Imports inside functions count, even if they haven't run yet.
+    """
+    roots = [root for entry in sys.path if not is_installed(root := Path(entry).absolute())]
+    files = {name: _file_of(module) for name, module in [*sys.modules.items()]}
+    pending = [file for name, file in files.items() if file and (name == "__main__" or not is_installed(file))]
+    found: dict[Path, SourceFile] = {}
+    while pending and len(found) < MAX_FILES:
+        if (file := pending.pop(0)) not in found:
+            found[file] = source = _read(file)
+            pending += [each for name in source.imports for each in _local_files(name, file, roots)]
+    return [*found.values()]
+
+
+def is_installed(file: Path) -> bool:
+    """Return whether a path belongs to Python, to an installed package or to outlast, except for its examples."""
+    package = Path(__file__).parents[1]
+    if file.is_relative_to(package):
+        return not file.is_relative_to(package / "examples")
+    return bool({"site-packages", "dist-packages"} & set(file.parts)) or file.is_relative_to(_standard_library())
+
+
+@cache
+def _standard_library() -> str:
+    return sysconfig.get_path("stdlib")
+
+
+def _file_of(module: object) -> Path | None:
+    file = getattr(module, "__dict__", {}).get("__file__")  # an attribute lookup would load a lazy module
+    return Path(file).absolute() if isinstance(file, str) and file and file != "<stdin>" else None
+
+
+def _local_files(name: str, importer: Path, roots: list[Path]) -> Iterator[Path]:
+    """Yield the source files under `roots` that importing a dotted name would run."""
+    level = len(name) - len(name.lstrip("."))
+    for directory in importer.parents[level - 1 : level] if level else roots:
+        for part in filter(None, name.split(".")):
+            candidates = (directory / f"{part}.py", directory / part / "__init__.py")
+            with suppress(OSError):
+                yield from (file for file in candidates if file.is_file() and not is_installed(file))
+            directory /= part
+
+
+@cache
+def _read(file: Path) -> SourceFile:
+    imports, names = set[str](), set[str]()
+    with suppress(OSError, SyntaxError, ValueError, RecursionError):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            match node:
+                case ast.Import(names=aliases):
+                    imports |= {alias.name for alias in aliases}
+                case ast.ImportFrom(module=module, names=aliases, level=level):
+                    imports |= {"." * level + ".".join(filter(None, (module, alias.name))) for alias in aliases}
+                    names |= {alias.name for alias in aliases}
+                case ast.Call(
+                    func=ast.Name("import_module" | "__import__") | ast.Attribute(attr="import_module"),
+                    args=[ast.Constant(value=str(module)), *_],
+                ):
+                    imports.add(module)
+                case ast.Name(id=name) | ast.Attribute(attr=name):
+                    names.add(name)
+                case _:
+                    pass
+    return SourceFile(frozenset(imports), frozenset(names))
