@@ -1,64 +1,94 @@
-"""The training loader's batches by epoch and index. Uses private names of Lightning."""
+"""The training loaders' batches by epoch and index. Uses private names of Lightning."""
 
 import copy
 from typing import Any
 
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
-import outlast
+from outlast.data.batch_source import BatchSource
 from outlast.errors import ConfigError
 from outlast.lightning.custom_iteration import check_iteration
+from outlast.lightning.loader_sources import open_loaders
 
 
 class TrainingData:
-    """Provides random access, by epoch and index, to the batches of Lightning's training DataLoader.
+    """Provides the batches of Lightning's training loaders by epoch and index.
 
     Args:
         loop: Lightning's fit loop, after `setup_data`.
         seed: The seed of the sample order and of random augmentation.
 
+    Attributes:
+        loaders: The training loaders. A sequence of batches is wrapped in a DataLoader.
+        source: Their batches, in the structure that `training_step` receives.
+
     Raises:
-        ConfigError: The batches can't be read by index.
+        UserError: The groups can't read the same batches.
     """
 
     def __init__(self, loop: Any, seed: int) -> None:
-        self._trainer, self._seed, combined = loop.trainer, seed, loop._combined_loader
-        if len(combined.flattened) != 1:
-            raise ConfigError(
-                f"the module has {len(combined.flattened)} training loaders: expected one; combine their datasets "
-                "into one DataLoader"
-            )
-        self._structure, (loader,) = combined._spec, combined.flattened
-        if not isinstance(loader, DataLoader) and hasattr(loader, "__getitem__") and hasattr(loader, "__len__"):
-            loader = DataLoader(loader, batch_size=None, collate_fn=copy_batch)  # its items are batches
-        self.loader = loader
-        self.batches = outlast.batches(loader, seed=seed)
-        check_iteration(loader)
-        self.batches.refresh()
+        self._loop, self._trainer, self._seed = loop, loop.trainer, seed
+        self.loaders = [_as_loader(loader) for loader in loop._combined_loader.flattened]
+        self.loader, self.batches = self.loaders[0], self
+        self._open()
+        for loader in filter(_is_map_style, self.loaders):
+            check_iteration(loader)
+        self.source.refresh()
+
+    def _open(self) -> None:
+        self.source: BatchSource = open_loaders(self._loop, self.loaders, self._seed)
+        self._lengths = self._loader_lengths()
+
+    def _loader_lengths(self) -> list[int]:
+        return [len(loader) for loader in filter(_is_map_style, self.loaders)]
 
     @property
     def length(self) -> int:
         """The number of batches that this epoch trains on."""
-        return min(len(self.batches), self._trainer.fit_loop.max_batches)
+        return min(len(self), self._loop.max_batches)
 
     def refresh(self) -> None:
-        """Make later batches reflect the changes that hooks have made to the dataset or the sampler."""
-        if len(self.loader) != len(self.batches):
-            self.batches.close()
-            self.batches = outlast.batches(self.loader, seed=self._seed)
-        self.batches.refresh()
+        """Make later batches reflect the changes that hooks have made to the datasets or the samplers."""
+        if self.source.is_indexed and self._loader_lengths() != self._lengths:
+            self.source.close()
+            self._open()
+        self.source.refresh()
 
     def load(self, epoch: int, index: int) -> Any:
-        """Return the batch at an epoch and index, in the structure that Lightning's data fetcher yields."""
-        return self._structure.unflatten([self.batches[epoch * len(self.batches) + index]])
+        """Return the batch of an indexed source at an epoch and index."""
+        return self.source.read(epoch, index, {})
+
+    def __len__(self) -> int:
+        if not self.source.is_indexed or self.source.length is None:
+            raise ConfigError("a training loader can only be read in order: expected a map-style dataset")
+        return self.source.length
+
+    def __getitem__(self, index: int) -> Any:
+        """Return a batch of the first epoch for the fingerprint, which omits the structure around a single loader."""
+        batch = self.load(0, index)
+        return self._loop._combined_loader._spec.flatten_up_to(batch)[0] if len(self.loaders) == 1 else batch
+
+    def close(self) -> None:
+        """Stop the loaders' worker processes."""
+        self.source.close()
 
     def transfer(self, batch: Any) -> Any:
         """Move a batch to the device, through the module's hooks."""
         batch = self._trainer.precision_plugin.convert_input(batch)
         batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+
+
+def _as_loader(data: Any) -> Any:
+    """Wrap a sequence, whose items are batches, in a DataLoader."""
+    is_sequence = hasattr(data, "__getitem__") and hasattr(data, "__len__") and not isinstance(data, IterableDataset)
+    return DataLoader(data, batch_size=None, collate_fn=copy_batch) if is_sequence else data
+
+
+def _is_map_style(loader: Any) -> bool:
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
 def _leaves(batch: Any) -> list[Any]:

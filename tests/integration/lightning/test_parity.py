@@ -15,7 +15,7 @@ import lightning as L
 import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelPruning
-from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
+from lightning.pytorch.utilities import CombinedLoader, rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
 from paths import SUPPORT
 from torch.utils.data import DataLoader
@@ -172,7 +172,7 @@ def test_a_custom_iter_is_accepted_only_if_it_changes_nothing(capsys: pytest.Cap
             def __iter__(self) -> Any:
                 return (change(self, batch) for batch in super().__iter__())
 
-        loop = Mock(_combined_loader=Mock(flattened=[Loader(Rows(), 4, shuffle=True)]))
+        loop = Mock(_combined_loader=CombinedLoader(Loader(Rows(), 4, shuffle=True)))
         return TrainingData(loop, seed=0)
 
     assert len(data(lambda _, batch: [t.clone() for t in batch]).batches) == 7
