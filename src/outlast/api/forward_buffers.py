@@ -1,10 +1,11 @@
-"""Buffers that a forward pass writes, such as BatchNorm's running statistics."""
+"""The microbatch hook for buffers that a forward pass writes, such as BatchNorm's running statistics."""
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any
 
 from outlast.api.workload import CustomLoop
+from outlast.state.forward_buffers import BufferRecorder
 
 
 class ForwardBuffers:
@@ -13,10 +14,10 @@ class ForwardBuffers:
     key = "outlast.buffers"
 
     def __init__(self, loop: CustomLoop) -> None:
-        self._loop = loop
+        self._recorder = BufferRecorder(loop.objects.named_modules, loop.engine.ranks.size, loop.engine.log)
 
     def recording(self, slot: int, record: dict[str, Any]) -> AbstractContextManager[Any]:
-        return nullcontext()
+        return self._recorder.recording(record)
 
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
-        pass
+        self._recorder.apply(records)

@@ -130,7 +130,6 @@ def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
     [
         ("iterator", "microbatch 0 was computed twice, as a check, and gave a different loss"),
         ("counter", "expected a pure function of microbatch.number"),
-        ("batchnorm", "3.running_mean changed during microbatch 0"),
         ("skips", "microbatch 8 was skipped"),
         ("breaks", "step 3: the loop over its microbatches was left early"),
         ("stops", "the loop over the steps was left in step 3"),
