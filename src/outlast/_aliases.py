@@ -601,7 +601,7 @@ ALIASES = {
     "outlast.loop": "",
     "outlast.loop.batches": "outlast.data.indexed_loader",
     "outlast.loop.batches:Options": "outlast.data.indexed_loader:LoaderOptions",
-    "outlast.loop.batches:Orders": "outlast.data.indexed_loader:SampleOrders",
+    "outlast.loop.batches:Orders": "outlast.data.sample_orders:SampleOrders",
     "outlast.loop.chance": "outlast.numerics.rng",
     "outlast.loop.checkpoint": "outlast.checkpoint.state_dict",
     "outlast.loop.checkpoint:Saved": "outlast.checkpoint.state_dict:SavedCheckpoint",

@@ -1,44 +1,46 @@
-"""The choice of a `BatchSource` for a user's loader."""
+"""The choice of a `BatchSource` for a user's training data."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
+from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
-from outlast.data.indexed_loader import Batches
+from outlast.data.indexed_source import IndexedSource
+from outlast.data.prepared_loader import PreparedLoader
+from outlast.data.streamed_source import StreamedSource
+from outlast.errors import DataError
 
 
 def open_source(data: Any, seed: int) -> BatchSource:
-    """Return the batches of a `DataLoader`, or of a sequence whose items are batches.
+    """Return the batches of a `DataLoader`, of a sequence of batches, or of anything that can be iterated repeatedly.
 
     Raises:
         DataError: The data can't be read identically by all groups.
     """
-    loader = data if isinstance(data, DataLoader) else DataLoader(data, batch_size=None, collate_fn=lambda item: item)
-    return IndexedSource(Batches(loader, seed))
+    prepared = PreparedLoader(data)
+    data, seed = prepared.plain, seed % 2**64
+    if isinstance(data, DataLoader):
+        if not isinstance(data.dataset, IterableDataset) and _length(data) is not None:
+            return IndexedSource(data, prepared, seed)
+    elif _is_sequence(data):
+        return IndexedSource(DataLoader(data, batch_size=None, collate_fn=copy_batch), prepared, seed)
+    elif isinstance(data, Iterator | Mapping | str) or not isinstance(data, Iterable):
+        raise DataError(
+            f"the training data is a {type(data).__name__}: expected a DataLoader, a sequence of batches, or an object "
+            "whose __iter__ starts from the beginning each time"
+        )
+    return StreamedSource(data, seed, _length(data), prepared.to_device)
 
 
-class IndexedSource:
-    """A `BatchSource` over a map-style dataset."""
+def _is_sequence(data: Any) -> bool:
+    is_indexed = hasattr(data, "__getitem__") and hasattr(data, "__len__")
+    return is_indexed and not isinstance(data, IterableDataset | Mapping | str)
 
-    is_indexed = True
 
-    def __init__(self, batches: Batches) -> None:
-        self._batches, self.length = batches, len(batches)
-        self.refresh, self.close = batches.refresh, batches.close
-
-    def available(self, epoch: int, start: int, limit: int) -> int:
-        return max(0, min(limit, self.length - start))
-
-    def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
-        return self._batches[epoch * self.length + index]
-
-    def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
-        pass
-
-    def state_dict(self) -> dict[str, Any]:
-        return {}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        pass
+def _length(data: Any) -> int | None:
+    try:
+        return len(data)
+    except (TypeError, NotImplementedError):
+        return None

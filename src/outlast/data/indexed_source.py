@@ -1,0 +1,51 @@
+"""A `BatchSource` over a map-style dataset."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from outlast.data.indexed_loader import Batches
+from outlast.data.prepared_loader import PreparedLoader
+
+
+class IndexedSource:
+    """The batches of a map-style loader, any of which can be read at any time. See `BatchSource` for the methods.
+
+    Args:
+        loader: The plain loader.
+        prepared: What accelerate adds to the loader.
+        seed: The seed of the sample orders and of random augmentation.
+    """
+
+    is_indexed = True
+
+    def __init__(self, loader: "DataLoader[Any]", prepared: PreparedLoader, seed: int) -> None:
+        self._loader, self._prepared, self._batches = loader, prepared, Batches(loader, seed)
+
+    @property
+    def length(self) -> int:
+        return len(self._loader)
+
+    def available(self, epoch: int, start: int, limit: int) -> int:
+        self._prepared.enter(epoch)
+        return max(0, min(limit, self._batches.epoch_length(epoch) - start))
+
+    def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
+        self._prepared.enter(epoch)
+        return self._prepared.to_device(self._batches.read(epoch, index))
+
+    def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
+        pass
+
+    def refresh(self) -> None:
+        self._batches.refresh()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        pass
+
+    def close(self) -> None:
+        self._batches.close()

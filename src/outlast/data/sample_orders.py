@@ -1,0 +1,204 @@
+"""The sample indices of a map-style loader's batches, as a pure function of the sampler, the seed and the epoch."""
+
+import bisect
+import itertools
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import xxhash
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
+
+from outlast.data.loader_workers import CPU, isolated_rng
+from outlast.errors import DataError
+from outlast.numerics.rng import seed_all
+
+_EPOCH = -1
+"""A marker mixed into the seed of each epoch's sample order, so that it differs from the seeds of batches."""
+_EXACT_SAMPLERS = (SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler, DistributedSampler)
+"""Samplers whose `len` is known not to be an estimate."""
+
+
+@dataclass(frozen=True)
+class EpochOrder:
+    """The sample indices and the RNG seeds of one epoch's batches.
+
+    Attributes:
+        seed: The loader's seed.
+        epoch: The epoch.
+        length: The number of batches.
+        declared: The sampler's `len`, which may be an estimate.
+        items: What the sampler yielded; if `batch_size` is set, the sample indices to divide into batches.
+        batch_size: The number of `items` in a batch, 0 for a single index, or None if they are used as they are.
+    """
+
+    seed: int
+    epoch: int
+    length: int
+    declared: int
+    items: Sequence[Any]
+    batch_size: int | None
+
+    def __getitem__(self, index: int) -> Any:
+        """Return the sample indices of a batch, or a single index if the loader doesn't batch."""
+        if (size := self.batch_size) is None:
+            return self.items[index]
+        return [int(i) for i in self.items[index * size : (index + 1) * size]] if size else int(self.items[index])
+
+    def batch_seed(self, index: int) -> int:
+        """Return the seed of a batch's random augmentation."""
+        if index < self.declared:
+            return derive_seed(self.seed, self.epoch * self.declared + index)
+        return derive_seed(self.seed, self.epoch, index)
+
+
+class SampleOrders:
+    """The order of each epoch of a loader.
+
+    The order of a `RandomSampler` takes 8 bytes per sample, and that of a `SequentialSampler` none. For any other
+    sampler, the epoch's output is kept as a list.
+
+    Args:
+        loader: The loader whose sampler is used.
+        seed: The seed from which each epoch's seed is derived.
+    """
+
+    def __init__(self, loader: "DataLoader[Any]", seed: int) -> None:
+        self._seed, self._dataset = seed, loader.dataset
+        self._sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        self._inner: Any = self._sampler
+        self._batch_size = 0
+        if type(self._sampler) is BatchSampler:
+            self._inner, self._batch_size = self._sampler.sampler, self._sampler.batch_size
+        self._is_builtin = type(self._inner) is SequentialSampler or (
+            type(self._inner) is RandomSampler
+            and not self._inner.replacement
+            and self._inner.num_samples <= len(self._inner.data_source)
+        )
+        self._cached = dict[int, EpochOrder]()
+        try:
+            self._declared = self.first_length = len(self._sampler)
+            """The number of batches in epoch 0."""
+        except TypeError:
+            raise DataError(
+                f"{self._name} has no length: expected a sampler with finite epochs; define its __len__"
+            ) from None
+        if any(getattr(sampler, "num_replicas", 1) > 1 for sampler in _with_inner(self._sampler)):
+            raise DataError(
+                f"{self._name} gives each rank different samples: expected a sampler over the entire dataset, because "
+                "outlast divides the batches among groups and ranks itself; remove the sampler and use shuffle=True"
+            )
+        if not self._is_builtin:
+            if (first := self._sampled_order(0)) != self._sampled_order(0):
+                raise DataError(
+                    f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; make the "
+                    "sampler draw from torch's global generator or its own `generator`, or define `set_epoch` on it"
+                )
+            self._declared, self.first_length = first.declared, first.length
+        if not self.first_length:
+            raise DataError("the loader has no batch: expected at least one per epoch; check batch_size and drop_last")
+        self._starts = [0, self.first_length]
+        """The number of each epoch's first batch, as far as known."""
+
+    def order(self, epoch: int) -> EpochOrder:
+        """Return an epoch's order. The last two are cached, because a step may span two epochs."""
+        if epoch not in self._cached:
+            order = self._builtin_order(epoch) if self._is_builtin else self._sampled_order(epoch)
+            self._cached = dict([*[*self._cached.items()][-1:], (epoch, order)])
+        return self._cached[epoch]
+
+    def locate(self, number: int) -> tuple[int, int]:
+        """Return the epoch and the index of a batch that is numbered across epochs.
+
+        Raises:
+            DataError: The loader has changed in a way that a restarted process couldn't know.
+        """
+        if type(self._inner) in _EXACT_SAMPLERS:
+            epoch, index = divmod(number, self.first_length)
+            self._numbered_length(epoch)
+            return epoch, index
+        while self._starts[-1] <= number:  # any earlier epoch may be longer or shorter than the sampler's len
+            self._starts.append(self._starts[-1] + self._numbered_length(len(self._starts) - 1))
+        epoch = bisect.bisect_right(self._starts, number) - 1
+        if (length := self._numbered_length(epoch)) != (known := self._starts[epoch + 1] - self._starts[epoch]):
+            raise _changed_length(epoch, length, known)
+        return epoch, number - self._starts[epoch]
+
+    def clear(self) -> None:
+        """Forget the cached sample order of each epoch, because the sampler may have changed."""
+        self._cached.clear()
+
+    def _numbered_length(self, epoch: int) -> int:
+        """Return an epoch's length, after checking that the epochs before it are as they were at the start."""
+        if epoch in self._cached:
+            return self._cached[epoch].length
+        order = self.order(epoch)
+        is_other = order.declared != self._declared
+        if not order.length or (is_other and (self._is_builtin or self._sampled_order(0).declared != self._declared)):
+            del self._cached[epoch]
+            raise _changed_length(epoch, order.length, self.first_length)
+        return order.length
+
+    def _builtin_order(self, epoch: int) -> EpochOrder:
+        count, length = len(self._inner.data_source), len(self._sampler)
+        items: Any = range(count)
+        if type(self._inner) is not SequentialSampler:
+            generator = torch.Generator().manual_seed(derive_seed(self._seed, _EPOCH, epoch))
+            items = torch.randperm(count, generator=generator)[: self._inner.num_samples].numpy()
+        return EpochOrder(self._seed, epoch, length, length, items, self._batch_size)
+
+    def _sampled_order(self, epoch: int) -> EpochOrder:
+        """Return one epoch's sample order from a custom sampler, by seeding the sampler and iterating over it."""
+        seed = derive_seed(self._seed, _EPOCH, epoch)
+        with isolated_rng(), ExitStack() as cleanup:
+            seed_all(seed, CPU)
+            for sampler in _with_inner(self._sampler):
+                if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+                    cleanup.callback(generator.set_state, generator.get_state())
+                    generator.manual_seed(seed)
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(epoch)
+            limit = 10 * self._declared + (len(self._dataset) if hasattr(self._dataset, "__len__") else 0)  # pyright: ignore
+            drawn = itertools.islice(self._sampler, limit + 1)
+            items = [batch.tolist() if hasattr(batch, "tolist") else batch for batch in drawn]
+            declared = len(self._sampler)
+        if len(items) > limit:
+            raise DataError(
+                f"{self._name} yielded more than {limit} batches in epoch {epoch}, but its length is {declared}: "
+                "expected epochs of about that length; make its __iter__ end, or remove its __len__"
+            )
+        return EpochOrder(self._seed, epoch, len(items), declared, items, None)
+
+    @property
+    def _name(self) -> str:
+        return type(self._inner).__name__
+
+
+def _changed_length(epoch: int, found: int, expected: int) -> DataError:
+    return DataError(
+        f"the loader has {found} batches in epoch {epoch} and had {expected} at the start: expected epochs of equal "
+        "length, so that a batch number determines its epoch; pass a loader that changes as outlast.run(…, data=…)"
+    )
+
+
+def _with_inner(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler and those that it wraps."""
+    while sampler is not None:
+        yield sampler
+        sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))
+
+
+def derive_seed(seed: int, *position: int) -> int:
+    """Derive the seed of one batch or one epoch from the base seed."""
+    return xxhash.xxh3_64_intdigest(struct.pack(f"<{len(position)}q", *position), seed=seed)
