@@ -1,0 +1,94 @@
+"""`outlast launch --batch-multiplier W` in Lightning: train as DDP on W ranks would. Uses private names of Lightning.
+
+Lightning's loop visits every batch, and accumulates W times as many. W consecutive batches form a *global batch*, which
+DDP's ranks would compute at once. Settings that count batches count global batches, as they do under DDP.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from math import ceil, inf
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.lightning.hooks import shadowed
+from outlast.utils.batch_multiplier import batch_multiplier
+
+
+@contextmanager
+def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
+    """Context manager for `trainer.fit(module)` that multiplies `accumulate_grad_batches`.
+
+    Raises:
+        SystemExit: The module uses manual optimization, whose batches can't be accumulated.
+    """
+    try:
+        multiplier = batch_multiplier()
+        if multiplier > 1 and not getattr(module, "automatic_optimization", True):
+            raise ConfigError(
+                f"--batch-multiplier {multiplier} with {type(module).__name__}.automatic_optimization = False: "
+                "expected 1, because training_step applies each batch's gradient itself; raise the batch size instead"
+            )
+    except UserError as e:
+        raise exit_for_error(e) from None
+    if multiplier == 1:
+        yield
+        return
+    with shadowed(trainer, "accumulate_grad_batches", trainer.accumulate_grad_batches * multiplier):
+        yield
+
+
+def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
+    """Call Lightning's `setup_data`, with `limit_train_batches` and `val_check_interval` in global batches."""
+    trainer, multiplier = loop.trainer, batch_multiplier()
+    if multiplier == 1 or loop._combined_loader is not None:
+        setup_data()
+        return
+    limit = trainer.limit_train_batches
+    with shadowed(trainer, "limit_train_batches", limit * multiplier if isinstance(limit, int) else 1.0):
+        setup_data()
+    if loop._combined_loader is None or loop.max_batches in (0, inf):
+        return
+    drops_last = all(getattr(loader, "drop_last", False) for loader in loop._combined_loader.flattened)
+    count = loop.max_batches // multiplier if drops_last else ceil(loop.max_batches / multiplier)
+    count = count if isinstance(limit, int) else int(count * limit)
+    if not count and limit:
+        raise exit_for_error(
+            ConfigError(
+                f"--batch-multiplier {multiplier} leaves no global batch in an epoch of {loop.max_batches} batches: "
+                "expected at least one; lower the multiplier or the batch size"
+            )
+        )
+    loop.max_batches = min(loop.max_batches, count * multiplier)
+    if isinstance(trainer.val_check_interval, float) and trainer.val_check_batch is not None:
+        trainer.val_check_batch = max(1, int(count * trainer.val_check_interval))
+
+
+def global_indices(epoch_loop: Any) -> tuple[int, int]:
+    """Return the index of the current global batch in its epoch, and across epochs."""
+    progress, epochs = epoch_loop.batch_progress, max(1, epoch_loop.trainer.current_epoch)
+    multiplier = batch_multiplier()
+    index = (progress.current.ready - 1) // multiplier
+    return index, index + epochs * ceil((progress.total.ready - progress.current.ready) / (epochs * multiplier))
+
+
+def loss_factor(loop: Any, index: int, length: float) -> float:
+    """Return the weight of a batch's loss that makes an epoch's short last global batch a mean over its samples.
+
+    Args:
+        loop: Lightning's fit loop.
+        index: The batch's index in the epoch.
+        length: The number of batches in the epoch, or infinity while that is unknown.
+    """
+    multiplier = batch_multiplier()
+    first = index - index % multiplier
+    if multiplier == 1 or first + multiplier < length:
+        return 1.0
+    last_size = 1.0
+    match loop._combined_loader.flattened:
+        case [DataLoader(batch_size=int(size), drop_last=False) as loader]:
+            with suppress(TypeError):  # a stream has no length
+                last_size = min(1.0, len(loader.sampler) / size - (length - 1))  # pyright: ignore[reportArgumentType]
+    last_size = last_size if last_size > 0 else 1.0
+    return multiplier * (last_size if index == length - 1 else 1.0) / (length - 1 - first + last_size)
