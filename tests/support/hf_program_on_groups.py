@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from hf_programs import PROGRAMS, on
+from hf_programs import PROGRAMS, SHORT_EPOCHS, on
 
 from outlast.hf import survive
 
@@ -19,7 +19,7 @@ def wait_for_restart(**_: Any) -> None:
         time.sleep(0.02)
 
 
-trainer = PROGRAMS[sys.argv[1]]("out")
+trainer = (PROGRAMS | SHORT_EPOCHS)[sys.argv[1]]("out")
 trainer.add_callback(on("on_step_begin", wait_for_restart, 4))
 survive(trainer).train()
 if trainer.is_world_process_zero():

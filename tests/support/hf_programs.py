@@ -4,7 +4,7 @@
 
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -15,6 +15,8 @@ from transformers import (
     EarlyStoppingCallback,
     GPT2Config,
     GPT2LMHeadModel,
+    ResNetConfig,
+    ResNetForImageClassification,
     Trainer,
     TrainerCallback,
     TrainingArguments,
@@ -297,6 +299,80 @@ def adaptive_entropy(directory: Any) -> Any:
     return grpo(directory, shuffle_dataset=False, use_adaptive_entropy=True, **options)
 
 
+class Stream(torch.utils.data.IterableDataset[dict[str, Tensor]]):
+    """Yields rows in an order that depends on the epoch. Workers take turns."""
+
+    def __init__(self, rows: list[dict[str, Tensor]]) -> None:
+        self.rows, self.epoch = rows, 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[dict[str, Tensor]]:
+        rows, worker = self.rows[self.epoch :] + self.rows[: self.epoch], torch.utils.data.get_worker_info()
+        return iter(rows[worker.id :: worker.num_workers] if worker else rows)
+
+
+class SizedStream(Stream):
+    def __len__(self) -> int:
+        return 15
+
+
+class EstimatingSampler:
+    """Declares 8 batches, and yields 7, 9, 3 and 5 in successive epochs."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __len__(self) -> int:
+        return 8
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter([[i, i + self.epoch + 1] for i in range((7, 9, 3, 5)[self.epoch])])
+
+
+class EstimatingTrainer(Trainer):
+    def get_train_dataloader(self) -> Any:
+        options = {"batch_sampler": EstimatingSampler(), "collate_fn": self.data_collator}
+        return self.accelerator.prepare(torch.utils.data.DataLoader(self.train_dataset, **options))
+
+
+def stateful_loader(directory: Any, **arguments: Any) -> Any:
+    trainer = make(directory, **arguments)
+    trainer.accelerator.dataloader_config.use_stateful_dataloader = True
+    return trainer
+
+
+def resnet(directory: Any, stream: bool = False) -> Any:
+    """Return a trainer for a model with BatchNorm. `loss_is_scaled_for_ga` makes transformers average its loss."""
+    config = ResNetConfig(embedding_size=4, hidden_sizes=[4], depths=[1], layer_type="basic")
+    images = torch.randn(15, 3, 16, 16, generator=torch.Generator().manual_seed(1))
+    rows = [{"pixel_values": image + i % 2, "labels": torch.tensor(i % 2)} for i, image in enumerate(images)]
+    options = {"data": Stream(rows), "max_steps": 7} if stream else {"data": rows, **EVALUATED}
+    trainer = make(directory, lambda: ResNetForImageClassification(config), **options)
+    trainer.loss_is_scaled_for_ga = False
+    return trainer
+
+
+def half_precision(directory: Any, **arguments: Any) -> Any:
+    """Return a trainer that is set up as accelerate does on a GPU, with a loss scale that keeps overflowing."""
+    trainer = make(directory, data=points(scale=3.0), fp16=True, logging_steps=1, **arguments)
+    trainer.accelerator.native_amp = True
+    trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**16, growth_factor=4.0, growth_interval=2)
+    return trainer
+
+
+SHORT_EPOCHS: dict[str, Callable[[Any], Any]] = {
+    "leftover": lambda directory: make(directory, gpt2, Stream(texts()), max_steps=7),
+    "estimated length": lambda directory: make(directory, cls=EstimatingTrainer, num_train_epochs=4, logging_steps=1),
+    "stream workers": lambda directory: make(directory, data=Stream(points()), max_steps=7, dataloader_num_workers=2),
+    "stateful stream": lambda directory: stateful_loader(directory, data=Stream(points()), max_steps=7),
+    "batch norm stream": lambda directory: resnet(directory, stream=True),
+}
+"""Programs with epochs that end within a step, whose last batches transformers adds to the next epoch's first step."""
+
 PROGRAMS: dict[str, Callable[[Any], Any]] = {
     "tokens": lambda directory: make(directory, clamped),
     "custom step": lambda directory: make(directory, data=points(scale=1e6), cls=CustomStepTrainer),
@@ -317,6 +393,13 @@ PROGRAMS: dict[str, Callable[[Any], Any]] = {
     "nan": lambda directory: make(directory, sometimes_nan, logging_steps=3),
     "new group": adding_a_group,
     "adaptive entropy": adaptive_entropy,
+    "stream": lambda directory: make(directory, gpt2, Stream(texts()[:12]), max_steps=7, **EVALUATED),
+    "sized stream": lambda directory: make(directory, data=SizedStream(points())),
+    "stateful loader": stateful_loader,
+    "batch norm": resnet,
+    "fp16 on a CPU": lambda directory: make(directory, fp16=True),
+    "loss scaling": half_precision,
+    "fused loss scaling": lambda directory: half_precision(directory, optim="adamw_torch_fused", max_grad_norm=0),
     "workers": lambda directory: make(directory, data=Shifting(), callbacks=[Unfreezing()], dataloader_num_workers=1),
     "smoothing": lambda directory: make(directory, gpt2, label_smoothing_factor=0.1, gradient_checkpointing=True),
     "lora": lambda directory: make(directory, lora, eval_on_start=True, **EVALUATED),

@@ -1,7 +1,7 @@
-"""Tiny transformers and TRL trainers: `python hf_trainer.py CASE [lora] [steady] [plain]`.
+"""Tiny transformers and TRL trainers: `python hf_trainer.py CASE [lora] [steady] [even] [plain]`.
 
-`lora` trains an adapter, `steady` turns off dropout and shuffling, and `plain` trains without outlast. The environment
-variable STEPS sets the number of steps.
+`lora` trains an adapter, `steady` turns off dropout and shuffling, `even` only dropout, and `plain` trains without
+outlast. The environment variable STEPS sets the number of steps.
 """
 # The libraries' type annotations are narrower than what they accept.
 # pyright: reportArgumentType=false, reportCallIssue=false, reportPrivateImportUsage=false
@@ -255,13 +255,23 @@ def by_epochs() -> Trainer:
     return causal(**more, **each, max_steps=-1, num_train_epochs=4, dataloader_num_workers=2)
 
 
-def iterable() -> Trainer:
-    """Return a trainer with an iterable dataset."""
+def streamed() -> Trainer:
+    """Return a trainer that makes several passes over a shuffled stream, which two workers read."""
     from datasets import Dataset
 
-    trainer = causal()
-    vars(trainer)["train_dataset"] = Dataset.from_list(sentences(20)).to_iterable_dataset()
+    rows = Dataset.from_list(sentences(150)).to_iterable_dataset(num_shards=4).shuffle(seed=1, buffer_size=16)
+    trainer = causal(dataloader_num_workers=2)
+    vars(trainer)["train_dataset"] = rows
     return trainer
+
+
+def packed() -> Trainer:
+    """Return a TRL trainer that packs a stream."""
+    from datasets import Dataset
+    from trl import SFTConfig, SFTTrainer
+
+    rows, args = Dataset.from_list(questions(500)).to_iterable_dataset(), SFTConfig(**OPTIONS, **TRL, packing=True)
+    return SFTTrainer(gpt2(257, longest=256), args, train_dataset=rows, processing_class=byte_level_tokenizer())
 
 
 def renamed_method() -> Trainer:
@@ -287,6 +297,15 @@ def sharded() -> Trainer:
     return causal(**args, **evaluated, optim="adamw_torch")
 
 
+def sharded_stream() -> Trainer:
+    """Return `sharded` with a stream, whose last three batches are left over for the next epoch."""
+    from datasets import Dataset
+
+    trainer = sharded()
+    vars(trainer)["train_dataset"] = Dataset.from_list(sentences(90)).to_iterable_dataset()
+    return trainer
+
+
 CASES: dict[str, Callable[[], Trainer]] = {
     f.__name__: f
     for f in (
@@ -299,12 +318,13 @@ CASES: dict[str, Callable[[], Trainer]] = {
             by_epochs,
             reported,
             pushed,
-            iterable,
+            streamed,
+            sharded_stream,
             renamed_method,
             late_leader,
             sharded,
         ),
-        *(sft, dpo, reward, grpo),
+        *(sft, packed, dpo, reward, grpo),
     )
 }
 
@@ -337,6 +357,7 @@ def main() -> None:
     if "steady" in sys.argv:
         data: Any = trainer.train_dataset
         vars(trainer)["_get_train_sampler"] = lambda *args: torch.utils.data.SequentialSampler(data)
+    if {"steady", "even"} & {*sys.argv}:
         model: Any = trainer.model
         for module in model.modules():
             if isinstance(module, torch.nn.Dropout):

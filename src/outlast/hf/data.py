@@ -1,20 +1,45 @@
 """Adapts a `Trainer`'s DataLoader to `outlast.run`, giving each step the batches that the plain trainer would use."""
 
-from collections.abc import Callable, Iterator
-from typing import Any
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
-from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader
+from transformers.trainer_utils import has_length
 
-import outlast
-from outlast.api.step import Step, Unit
+from outlast.api.step import Step
+from outlast.data.open_source import open_source
+from outlast.data.prepared_loader import PreparedLoader
+from outlast.errors import DataError
+from outlast.fingerprint.entries import FingerprintEntries
 from outlast.integrations.epochs import EpochLayout
+
+UNSIZED_EPOCH_STEPS = 2**32
+"""The nominal steps in an epoch of a loader without a length. Every such epoch is cut short when its data ends."""
+
+
+class Leftover(NamedTuple):
+    """The last batches of an epoch that ended before its declared length, if they don't fill a step.
+
+    transformers makes no optimizer step for them, so their gradient is added to that of the next epoch's first step.
+    """
+
+    epoch: int
+    start: int
+    stop: int
+    digest: str
+
+
+def batch_digest(batch: Any) -> str:
+    """Return a hash of a batch, or of a list of batches."""
+    return FingerprintEntries({"batch": batch}).entries["batch"]
 
 
 class StepLoader:
     """Replaces the trainer's DataLoader. Each iteration covers one epoch, and yields steps instead of batches.
 
-    If the batches don't divide evenly, an epoch's last step has fewer, as in the trainer's own loop.
+    As in the trainer's own loop, an epoch has at most the declared number of batches, and its last step has fewer
+    batches if that number doesn't divide evenly.
 
     Args:
         loader: The trainer's loader.
@@ -25,35 +50,44 @@ class StepLoader:
     prior_steps = 0
     """The optimizer steps made before the run's first one, if it starts from a transformers checkpoint."""
     offset = 0
-    """Steps by which the data is ahead of the run, because callbacks have cut epochs short."""
+    """Steps by which the data is ahead of the run, because callbacks or the data's end have cut epochs short."""
     jumped = False
     """Whether the last iteration ended early, because the run was in a later epoch or has no steps left."""
     current: Step | None = None
     """The step that has begun and isn't committed yet."""
+    leftover: Leftover | None = None
+    """The batches that the next step trains on in addition to its own."""
 
     def __init__(self, loader: "DataLoader[Any]", num_microbatches: int, seed: int) -> None:
         self.loader, self.num_microbatches = loader, num_microbatches
         self.dataset: Any = loader.dataset
         if getattr(loader, "persistent_workers", False):  # they start now and keep their copy of the dataset
             self._forward_epoch(0)
-        self.batches: Any = outlast.batches(loader, seed=seed)
-        self.length = len(loader)
+        self._prepared = PreparedLoader(loader)
+        self.source = open_source(self._prepared.plain, seed)  # `set_epoch` is called here, in order with the hooks
+        self.is_sized = has_length(loader)
+        self.length = len(loader) if self.is_sized else UNSIZED_EPOCH_STEPS * num_microbatches
         self.is_waiting = False
         """Whether the current step has yet to be yielded to the trainer."""
+        self._is_consumed = False
+        """Whether the source has moved past the current step's batches."""
+        self._leftover_batches: tuple[Leftover | None, list[Any]] = (None, [])
 
     def __len__(self) -> int:
-        """Return the number of batches in an epoch."""
-        return self.length
+        """Return the declared number of batches in an epoch. Like the loader, raise `TypeError` if there is none."""
+        return len(self.loader)
 
     def reseeded_sampler(self) -> str:
         """Return the class name of a sampler whose order differs from the plain trainer's, or an empty string.
 
         Such a sampler draws from one generator across all epochs. Here it is reseeded for each epoch.
         """
-        sampler: Any = self.loader.batch_sampler or self.loader.sampler
+        sampler: Any = self.loader.sampler if self.loader.batch_sampler is None else self.loader.batch_sampler
         while (inner := getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))) is not None:
             sampler = inner
         return type(sampler).__name__ if hasattr(sampler, "generator") and not hasattr(sampler, "set_epoch") else ""
+
+    # Steps -------------------------------------------------------------------------------------------
 
     def begin(self, steps: Iterator[Step], prepare: Callable[[Step], bool], commit: Callable[[], None]) -> None:
         """Start iterating over the run's steps. Fetching the first loads the state of a checkpoint or a peer.
@@ -69,11 +103,15 @@ class StepLoader:
     def advance(self) -> None:
         """Commit the current training step and begin the next, if there is one."""
         self.current = next(self._steps, None)
-        self.is_waiting = self.current is not None
+        self.is_waiting, self._is_consumed = self.current is not None, False
+        if self.current == 1 and self.prior_steps:
+            self._skip_prior_batches()
 
     def __iter__(self) -> Iterator[Step]:
         """Yield the remaining steps of the run's current epoch. The trainer's own epoch count may lag behind."""
         epoch, self.jumped = None, False
+        if self.current and self._is_consumed and not self.available(*self.locate(self.current + 1)):
+            return  # the trainer stops after an empty epoch
         while True:
             if self.current and not self.is_waiting:
                 self._commit()
@@ -83,11 +121,13 @@ class StepLoader:
                 self.jumped = True
                 return
             epoch, indices = self.locate(step)
+            self._reload_leftover(epoch)
             is_pending, self.is_waiting = self._prepare(step), False
             if not is_pending:
                 continue
             yield step
-            if indices.stop == self.length:  # the end-of-epoch hooks are part of the epoch's last update
+            # The end-of-epoch hooks are part of the epoch's last update.
+            if indices.stop == self.length or (self._is_consumed and self._runs_out(*self.locate(step + 1))):
                 return
 
     def locate(self, step: int) -> tuple[int, range]:
@@ -98,25 +138,99 @@ class StepLoader:
         """Skip the epoch's remaining batches, so that the step after `step` begins the next epoch."""
         self.offset += -(step + self.prior_steps + self.offset) % self._epochs.steps
 
-    def numbers(self, unit: Unit) -> range:
-        """Return the numbers, counted across epochs, of all batches in the step that a microbatch belongs to."""
-        epoch, indices = self.locate(unit.number // self.num_microbatches + 1)
-        return range(epoch * self.length + indices.start, epoch * self.length + indices.stop)
-
-    def read(self, number: int) -> Any:
-        """Load a batch by its number across epochs, onto the device that the trainer's loader uses."""
-        batch, device = self.batches[number], getattr(self.loader, "device", None)
-        return batch if device is None else send_to_device(batch, device, getattr(self.loader, "_non_blocking", False))
-
-    def start_epoch(self, epoch: int) -> None:
-        """Call `set_epoch` as the trainer does, and make all changes to the dataset reach the workers."""
-        self._forward_epoch(epoch)
-        self.batches.refresh()
-
-    def _forward_epoch(self, epoch: int) -> None:
-        if set_epoch := getattr(self.loader, "set_epoch", None):
-            set_epoch(epoch)
+    def restart_epoch(self) -> None:
+        """Make the run's first step begin its epoch, although a transformers checkpoint is from the middle of it."""
+        self.offset = -(self.prior_steps % self._epochs.steps)
 
     @property
     def _epochs(self) -> EpochLayout:
         return EpochLayout(self.length, self.num_microbatches, self.length, self.prior_steps + self.offset)
+
+    # Batches -----------------------------------------------------------------------------------------
+
+    def available(self, epoch: int, indices: range) -> int:
+        """Return how many of a step's batches the data has."""
+        return self.source.available(epoch, indices.start, len(indices))
+
+    def require(self, epoch: int, indices: range) -> None:
+        """Check that the data has all batches of a step.
+
+        Raises:
+            DataError: It has fewer.
+        """
+        if (found := self.available(epoch, indices)) == len(indices):
+            return
+        problem = f"the training data ends after {indices.start + found} batches in epoch {epoch}"
+        if indices.start:
+            raise DataError(
+                f"{problem}: expected the {self.length} that its loader declares, because semi-synchronous groups "
+                "read anywhere in an epoch; use a sampler with an exact length"
+            )
+        raise DataError(
+            f"{problem}: expected at least the {len(indices)} of one optimizer step; add data, or lower "
+            "gradient_accumulation_steps or the batch size"
+        )
+
+    def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
+        """Load a batch onto the device that the trainer's loader uses. `record` is for `consume`, on all groups."""
+        return self._prepared.to_device(self.source.read(epoch, index, record))
+
+    def consume(self, step: int, records: Sequence[Mapping[str, Any]]) -> None:
+        """Mark a synchronous step's batches as used, given the records of their reads."""
+        epoch, indices = self.locate(step)
+        self.source.commit(epoch, indices.stop, records[: len(indices)])
+        self.leftover, self._leftover_batches, self._is_consumed = None, (None, []), True
+
+    def leftover_batches(self) -> list[Any]:
+        """Return copies of the previous epoch's batches that the current step trains on too."""
+        return copy.deepcopy(self._leftover_batches[1]) if self.leftover else []
+
+    def _runs_out(self, epoch: int, indices: range) -> bool:
+        """Return whether the data ends within a step. If so, keep that step's batches as the leftover."""
+        found = self.available(epoch, indices)
+        if 0 < found < len(indices):
+            self.leftover = self._read_leftover(epoch, indices[:found])
+        return found < len(indices)
+
+    def _read_leftover(self, epoch: int, indices: range) -> Leftover:
+        batches = [self.read(epoch, index, {}) for index in indices]
+        leftover = Leftover(epoch, indices.start, indices.start + len(batches), batch_digest(batches))
+        self._leftover_batches = leftover, batches
+        return leftover
+
+    def _reload_leftover(self, epoch: int) -> None:
+        """Read the leftover batches that a loaded state names, then return to the current epoch."""
+        if (saved := self.leftover) in (None, self._leftover_batches[0]):
+            return
+        assert saved
+        self.start_epoch(saved.epoch)
+        indices = range(saved.start, saved.stop)
+        if self._read_leftover(saved.epoch, indices[: self.available(saved.epoch, indices)]) != saved:
+            raise DataError(
+                f"the last batches of epoch {saved.epoch}, which this step trains on, differ from those before the "
+                "restart: make the dataset's set_epoch, not a callback, derive the data from the epoch number"
+            )
+        self.start_epoch(epoch)
+
+    def _skip_prior_batches(self) -> None:
+        """Move past the batches that a transformers checkpoint has trained on, and to the next epoch if none remain."""
+        epoch, indices = self.locate(1)
+        if not indices.start:
+            return
+        self.start_epoch(epoch)
+        size, is_short = self.num_microbatches, False
+        for start in () if self.source.is_indexed else range(0, indices.start, size):
+            if is_short := self.source.available(epoch, start, size) < size:
+                break
+            self.source.commit(epoch, start + size, [{}] * size)
+        if is_short or self._runs_out(epoch, indices):
+            self.skip_rest_of_epoch(0)
+
+    def start_epoch(self, epoch: int) -> None:
+        """Call `set_epoch` as the trainer does, and make all changes to the dataset reach the workers."""
+        self._forward_epoch(epoch)
+        self.source.refresh()
+
+    def _forward_epoch(self, epoch: int) -> None:
+        if set_epoch := getattr(self.loader, "set_epoch", None):
+            set_epoch(epoch)

@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 from transformers import TrainingArguments
+from transformers.trainer_utils import has_length
 
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.hf.attributes import user_attributes
@@ -35,7 +36,7 @@ def fingerprint_entries(trainer: Any, steps: StepLoader) -> FingerprintEntries:
     args, model = trainer.args, trainer.model
     inherited = {field.name for field in dataclasses.fields(TrainingArguments)}
     added = [f.name for f in dataclasses.fields(args) if f.name not in inherited and not _IRRELEVANT.search(f.name)]
-    names = (*ARGUMENTS, *(EVALUATION if args.metric_for_best_model else ()), *added)
+    names = (*ARGUMENTS, *(EVALUATION if args.metric_for_best_model else ()), *added, *["fp16"] * args.fp16)
     config = model.config.to_dict() if hasattr(getattr(model, "config", None), "to_dict") else {}
     settings = {
         "args": {name: getattr(args, name) for name in names if hasattr(args, name)},
@@ -44,11 +45,15 @@ def fingerprint_entries(trainer: Any, steps: StepLoader) -> FingerprintEntries:
         "trainer class": type(trainer).__name__,
         "trainer": {name: v for name, v in user_attributes(trainer).items() if isinstance(v, int | float | str)},
         "compute_loss_func": trainer.compute_loss_func,
-        "len(train_dataset)": len(steps.dataset),
+        "len(train_dataset)": len(steps.dataset) if has_length(steps.dataset) else None,
     }
-    hashed = {"the model": model, "the first batch": steps.batches[0]}
-    samples = _samples(steps.dataset)
-    hashed |= {"the last batch": steps.batches[steps.length - 1]} if samples is None else {"the dataset": samples}
+    steps.require(0, range(min(steps.length, steps.num_microbatches)))
+    source = steps.source
+    hashed = {"the model": model, "the first batch": source.read(0, 0, {})}
+    if (samples := _samples(steps.dataset)) is not None:
+        hashed["the dataset"] = samples
+    elif source.is_indexed:
+        hashed["the last batch"] = source.read(0, source.available(0, 0, steps.length) - 1, {})
     return FingerprintEntries(hashed, settings)
 
 
@@ -58,6 +63,8 @@ def _adapter(config: Any) -> dict[str, Any]:
 
 def _samples(dataset: Any) -> Any:
     """Return evenly spaced samples of a dataset for hashing, or None if reading them would run user code."""
+    if not has_length(dataset):
+        return None
     indices = np.linspace(0, len(dataset) - 1, min(len(dataset), SAMPLES), dtype=np.int64).tolist()
     if type(dataset) is Subset:
         inner = _samples(dataset.dataset)

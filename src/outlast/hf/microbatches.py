@@ -49,6 +49,8 @@ class MicrobatchRunner:
     """The microbatch that is being computed."""
     is_padding = False
     """Whether the last dummy batch had no real batch behind it, because the epoch's last step has fewer batches."""
+    _is_filler = False
+    """Whether the running pass only keeps this rank of a sharded model in step with the others."""
 
     def __init__(
         self,
@@ -77,8 +79,12 @@ class MicrobatchRunner:
         self._first: int | None = None
         """Number of the first microbatch that this group has computed in this step."""
         self._applied, self._has_repeated = 0, False
-        self._counted: tuple[range, Any] | None = None
-        self._batches = dict[int, Any]()
+        self._counted: tuple[int, Any] | None = None
+        """The step whose `num_items_in_batch` is known, and that value."""
+        self._batches = dict[int, tuple[Any, dict[str, Any]]]()
+        """The batches that were read to count that step's items, with their records, by index in the epoch."""
+        if not self._is_semi_sync:
+            self._steps.require(*self._steps.locate(step))
         return [Placeholder(self._main_input, i, i == count - 1) for i in range(count)]
 
     def advance(self, model: Any, placeholder: Placeholder) -> None:
@@ -151,6 +157,8 @@ class MicrobatchRunner:
                 "each group sees only its own microbatches; the loss must not depend on it"
             )
         self._batches.clear()
+        if not self._is_semi_sync and any(self._step.values):  # without values, a peer's state is loaded next
+            self._steps.consume(self._step, [values.get("read", {}) for values in self._step.values])
 
     def _count_step(self) -> None:
         """Add the step's microbatches to the trainer's totals, extrapolated to all groups in semi-synchronous mode."""
@@ -166,36 +174,72 @@ class MicrobatchRunner:
 
     def _compute(self, model: Any, unit: Unit) -> None:
         """Run forward and backward of one microbatch."""
-        t, numbers, index = self._trainer, self._steps.numbers(unit), unit.number % self._steps.num_microbatches
+        t, (step, slot) = self._trainer, self._position(unit)
+        size = len(self._steps.locate(step)[1])
         self._undo_repeats(unit)
-        is_empty = index >= len(numbers)
+        is_empty = slot >= size
         if is_empty and not t._sharding:
             return unit.count(0.0, 0)
-        number = numbers[0 if is_empty else index]  # all ranks must run a sharded model together
-        batch = self._batches.pop(number) if number in self._batches else self._steps.read(number)
-        items = self._count_items(numbers, number, batch)
-        self._scale, self._microbatch_items = 1 / len(numbers), None
+        batch, record, items = self._read(step, 0 if is_empty else slot)  # all ranks must run a sharded model together
+        self._scale, self._microbatch_items = 1 / size, None
         # The trainer has scaled each loss so that the gradients add up: all microbatches get the same weight.
-        self._weight = (
-            0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / len(numbers)))
-        )
+        self._weight = 0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / size))
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
+        with self._computing(unit, size):
+            trained = self._train_on_leftover(model, slot)
+            trained.append((batch, self._training_step(model, batch, items, size)))
+        loss = sum(loss for _, loss in trained)
+        if is_empty:
+            unit.values.clear()
+        else:
+            unit.values.update(loss=loss, flos=float(sum(self._original.floating_point_ops(b) for b, _ in trained)))
+            unit.values["tokens"] = sum(self._count_tokens(b) for b, _ in trained)
+            unit.values.update({"read": record} if record else {})
+        return unit.count(loss / self._scale, self._weight, scale=self._scale)
+
+    def _position(self, unit: Unit) -> tuple[int, int]:
+        """Return the step whose data a microbatch has, and the microbatch's index in that step."""
+        steps_before, slot = divmod(unit.number, self._steps.num_microbatches)
+        return steps_before + 1, slot
+
+    def _training_step(self, model: Any, batch: Any, items: Any, size: int) -> float:
+        """Run the trainer's `training_step` on one of `size` accumulated batches, and return the loss."""
+        t = self._trainer
+        t.current_gradient_accumulation_steps = size
+        if self._microbatch_items is None:
+            self._expect()
+        else:
             items = items.as_subclass(mean_loss.TracedCount)
-        with self._computing(unit, len(numbers)):
-            loss = float(self._original.training_step(model, batch, items))
+        loss = float(self._original.training_step(model, batch, items))
         if self._gradients and self._gradients != self._gradient_versions():
             self._log_once(
                 f"warning: {type(t).__name__}.training_step changes gradients after backward, where they are those of "
                 "one microbatch and not yet accumulated; clip or rescale them in a callback's on_pre_optimizer_step"
             )
         self._gradients = []
-        if is_empty:
-            unit.values.clear()
-        else:
-            unit.values.update(loss=loss, flos=float(self._original.floating_point_ops(batch)))
-            unit.values["tokens"] = self._count_tokens(batch)
-        return unit.count(loss / self._scale, self._weight, scale=self._scale)
+        return loss
+
+    def _expect(self) -> None:
+        """Declare the weight of the next backward pass, which a sharded model needs in advance."""
+        if self.unit and self._trainer._sharding:
+            self.unit.expect(0 if self._is_filler else self._weight, scale=self._scale)
+
+    def _train_on_leftover(self, model: Any, slot: int) -> list[tuple[Any, float]]:
+        """Run a microbatch's share of the previous epoch's leftover batches. Return them with their losses.
+
+        The first microbatch takes all, which keeps their order. But the ranks of a sharded model must run equally many
+        passes, so there each microbatch takes one, or repeats one without effect.
+        """
+        is_sharded = bool(self._trainer._sharding)
+        if not (batches := self._steps.leftover_batches() if is_sharded or slot == 0 else []):
+            return []
+        items, size = self._items_of(batches), len(batches)
+        self._is_filler = slot >= size
+        share = [batches[slot % size]] if is_sharded else batches
+        trained = [(batch, self._training_step(model, batch, items, size)) for batch in share]
+        self._is_filler = False
+        return trained if slot < size else []
 
     def after_backward(self) -> None:
         """Record the gradients' versions after `accelerator.backward`, to detect edits by a custom `training_step`."""
@@ -213,18 +257,31 @@ class MicrobatchRunner:
         if self._first is None and not unit.is_repeat:
             self._first = unit.number
 
-    def _count_items(self, numbers: range, number: int, batch: Any) -> Any:
-        """Return `num_items_in_batch` of a step. Its other batches are read only if the loss depends on them."""
-        if self._counted and self._counted[0] == numbers:
-            return self._counted[1]
+    def _read(self, step: int, slot: int) -> tuple[Any, dict[str, Any], Any]:
+        """Return a batch of a step, the record of its read, and the step's `num_items_in_batch`.
+
+        The step's other batches are read only if the loss depends on them.
+        """
+        epoch, indices = self._steps.locate(step)
+
+        def read(index: int) -> tuple[Any, dict[str, Any]]:
+            record = dict[str, Any]()
+            return self._steps.read(epoch, index, record), record
+
+        own = indices[slot]
+        if self._counted and self._counted[0] == step:
+            return *(self._batches.pop(own, None) or read(own)), self._counted[1]
+        if self._is_semi_sync:
+            self._steps.require(epoch, indices)
+        batch, record = read(own)
         if type(self._trainer).__bases__[1].get_batch_samples.__module__.startswith("transformers."):
             items = self._items_of([batch])
             if items is None or self._ignores_count:
-                return items
-        batches = {n: batch if n == number else self._steps.read(n) for n in numbers}
-        self._counted = (numbers, self._items_of([*batches.values()]))
-        self._batches = {n: other for n, other in batches.items() if n != number}
-        return self._counted[1]
+                return batch, record, items
+        self._batches = {index: read(index) for index in indices if index != own}
+        items = self._items_of([batch if index == own else self._batches[index][0] for index in indices])
+        self._counted = step, items
+        return batch, record, items
 
     def _items_of(self, batches: list[Any]) -> Any:
         return self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)[1]
@@ -234,10 +291,7 @@ class MicrobatchRunner:
         """Context manager that sets the trainer's gradient accumulation state for computing one microbatch."""
         t = self._trainer
         synchronizes = t.accelerator.sync_gradients
-        t.current_gradient_accumulation_steps, self.unit = size, unit
-        t.accelerator.sync_gradients = unit.number % self._steps.num_microbatches == size - 1
-        if t._sharding and self._microbatch_items is None:
-            unit.expect(self._weight, scale=self._scale)
+        self.unit, t.accelerator.sync_gradients = unit, self._position(unit)[1] == size - 1
         try:
             with t._as_main_process(), self._metrics.collecting(unit.values) if self._metrics else nullcontext():
                 yield
@@ -251,10 +305,10 @@ class MicrobatchRunner:
         if isinstance(loss, mean_loss.TracedCount):
             loss = loss.as_subclass(Tensor)
         else:
-            self._ignores_count, self._weight, loss = True, self._microbatch_items, loss * self._scale
+            self._ignores_count, self._weight = True, self._microbatch_items
+            loss = loss * (1 / self._trainer.current_gradient_accumulation_steps)
             self.unit.values["is_mean"] = True
-        if self._trainer._sharding:
-            self.unit.expect(self._weight, scale=self._scale)
+        self._expect()
         return loss
 
     def defer_log(self, logs: Mapping[str, Any]) -> bool:

@@ -2,56 +2,27 @@
 
 import copy
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from typing import Any
 
 import torch
-import xxhash
-from transformers import TrainerCallback
 
 import outlast
 from outlast.api.run import Run
 from outlast.api.step import Step
-from outlast.errors import ConfigError, DataError, UserError, exit_for_error
-from outlast.fingerprint.entries import FingerprintEntries
+from outlast.errors import ConfigError, UserError
 from outlast.hf import fingerprint, fused_backward, trl
 from outlast.hf.attributes import UserAttributes
 from outlast.hf.data import StepLoader
-from outlast.hf.hook_replay import RngState, preserved
+from outlast.hf.epochs import EpochHooks
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.log import logger
-from outlast.numerics.rng import seed_all
 from outlast.parallel.parallelize import reshard
 from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
-
-
-class EpochPosition:
-    """Checkpointed state that records where training is within its epochs, and whether it was stopped early.
-
-    Attributes:
-        epoch_start: What `on_epoch_begin` last saw, so that a process that starts in mid-epoch can repeat the call.
-        has_stopped: Whether a callback has ended the run.
-    """
-
-    _outlast_label = "Position"
-    compared = False  # the attributes in `epoch_start` may differ between groups
-    manages_accelerator = True
-
-    def __init__(self, steps: StepLoader) -> None:
-        self._steps, self.epoch_start, self.has_stopped = steps, dict[str, Any](), False
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the data offset, the state at the start of the epoch, and whether a callback stopped training."""
-        return {"offset": self._steps.offset, "epoch start": self.epoch_start, "stopped": self.has_stopped}
-
-    def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Restore the data offset, the state at the start of the epoch, and whether a callback stopped training."""
-        self._steps.offset, self.epoch_start = values["offset"], values["epoch start"]
-        self.has_stopped = values["stopped"]
 
 
 class Session:
@@ -76,8 +47,6 @@ class Session:
     def __init__(self, trainer: Any, starting_point: StartingPoint, resumes: bool, stack: ExitStack) -> None:
         self._trainer, self._starting_point, self._resumes, self._stack = trainer, starting_point, resumes, stack
         self._run_context = stack.enter_context(ExitStack())
-        self._epoch: int | None = None
-        """The epoch whose `on_epoch_begin` this process has called last."""
         self._has_begun = self._epoch_ends = self._was_leader = False
         self._held_flags: tuple[bool, ...] = (False, False)
         self._call_event = self._replace(trainer.callback_handler, "call_event", self._on_event)
@@ -102,7 +71,12 @@ class Session:
         """Wrap the trainer's DataLoader in a `StepLoader`, which yields training steps instead of batches."""
         args, self.wants_loader = self._trainer.args, False
         self.steps = StepLoader(loader, args.gradient_accumulation_steps, args.seed)
-        self._stack.callback(self.steps.batches.close)
+        self._stack.callback(self.steps.source.close)
+        if self._is_semi_sync and not self.steps.source.is_indexed:
+            raise ConfigError(
+                f"{type(self.steps.dataset).__name__} can only be read in order, but semi-synchronous groups read "
+                "batches by index: load the dataset without streaming=True, or train synchronously"
+            )
         return self.steps
 
     # The run -----------------------------------------------------------------------------------------
@@ -112,13 +86,13 @@ class Session:
         t, steps = self._trainer, self.steps
         steps.prior_steps = t.state.global_step  # nonzero after loading a transformers checkpoint
         if steps.prior_steps >= t.state.max_steps:
-            raise exit_for_error(
-                ConfigError(
-                    f"the checkpoint is from step {steps.prior_steps}, but training has only {t.state.max_steps} "
-                    "steps: expected more steps, or another output_dir to start over"
-                )
+            raise ConfigError(
+                f"the checkpoint is from step {steps.prior_steps}, but training has only {t.state.max_steps} steps: "
+                "expected more steps, or another output_dir to start over"
             )
         vars(t.args).update(self._args)
+        if t.args.ignore_data_skip and not steps.source.is_indexed:
+            steps.restart_epoch()
         t.callback_handler.train_dataloader = steps.loader
         objects = self._stateful_objects()
         self.run = self._run_context.enter_context(
@@ -140,18 +114,24 @@ class Session:
         entries = fingerprint.fingerprint_entries(t, self.steps)
         reshard(t.model)
         metrics = trl.TrlMetrics(t) if trl.has_metrics(t) else None
-        self._attributes, self._position = UserAttributes(t, self.steps.dataset), EpochPosition(self.steps)
+        self._attributes = UserAttributes(t, self.steps.dataset)
         self.microbatches = MicrobatchRunner(t, self.steps, metrics, self._attributes, self._is_semi_sync)
         self._counters = TrainerCounters(t, self.microbatches, metrics)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
-        self._history = LogHistory(t)
-        objects = [t.optimizer, t.lr_scheduler, self._counters, self._history, entries]
+        history = LogHistory(t)
+        self._epochs = EpochHooks(t, self.steps, self._attributes, [self._counters, history], self._notify)
+        objects = [t.optimizer, t.lr_scheduler, self._counters, history, entries]
         if t.args.load_best_model_at_end:
             self.best = BestWeights(t.model)
             objects.append(self.best)
         if getattr(t.args, "sync_ref_model", False):
             objects.append(t.ref_model)  # TRL updates it from the model
-        return [*objects, self._position, self._attributes]
+        objects += [self._epochs.position, self._attributes]
+        if not self.steps.source.is_indexed:
+            objects.append(self.steps.source)
+        if t.accelerator.scaler is not None and t.accelerator.scaler.is_enabled():
+            objects.append(t.accelerator.scaler)
+        return objects
 
     def _run_options(self) -> dict[str, Any]:
         t = self._trainer
@@ -194,6 +174,7 @@ class Session:
             return self._clip_grad_norm(parameters, max_norm, norm_type)
         if step.skipped:
             return torch.tensor(step.grad_norm)
+        self._trainer.accelerator.unscale_gradients()
         parameters = [parameters] if isinstance(parameters, torch.Tensor) else parameters
         grads = [p.grad for p in parameters if p.grad is not None]
         if (factor := max_norm / ((norm := self.run.norm(grads)) + 1e-6)) < 1:
@@ -206,8 +187,8 @@ class Session:
         assert self.run
         t = self._trainer
         if self.steps.current:
-            self._position.has_stopped = t.state.global_step < t.state.max_steps
-            if self._position.has_stopped:
+            self._epochs.position.has_stopped = t.state.global_step < t.state.max_steps
+            if self._epochs.position.has_stopped:
                 self.run.end()
             self.steps.advance()
         while self._is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
@@ -253,14 +234,15 @@ class Session:
             case "on_epoch_begin":
                 vars(args)["eval_on_start"], self._epoch_ends = self._args["eval_on_start"], False
                 if self.steps.current and not self.steps.is_waiting:
-                    self._begin_epoch(self.steps.locate(self.steps.current + 1)[0])
-                return self._trainer.control  # a waiting step may be in any epoch: see `_prepare`
+                    self._epochs.begin(self.steps.locate(self.steps.current + 1)[0])
+                return self._trainer.control  # a waiting step may be in any epoch: see `_offer`
             case "on_substep_end":
                 return self._end_substep(control)
             case "on_step_end":
                 assert self.steps.current
                 epoch, indices = self.steps.locate(self.steps.current)
-                state.epoch = epoch + indices.stop / self.steps.length  # the trainer's own value is wrong after a heal
+                length = self.steps.length if self.steps.is_sized else state.max_steps * self.steps.num_microbatches
+                state.epoch = epoch + indices.stop / length  # the trainer's own value is wrong after a heal
             case "on_epoch_end":
                 self._epoch_ends = True
                 if self.steps.jumped:
@@ -274,17 +256,6 @@ class Session:
         t.control = self._call_event(event, t.args, t.state, t.control)
         return t.control
 
-    def _has_hook(self, event: str) -> bool:
-        """Return whether any user-defined callback overrides the hook named `event`."""
-        default = getattr(TrainerCallback, event)
-        return any(getattr(getattr(c, event), "__func__", None) is not default for c in self._attributes.callbacks)
-
-    def _repeating(self, event: str, num_groups: int) -> Any:
-        """Return a context manager for rerunning a callback hook, which undoes its changes to the training state."""
-        t = self._trainer
-        others = [t.lr_scheduler, self._counters, self._history]
-        return preserved(t.model, t.optimizer, others, num_groups) if self._has_hook(event) else nullcontext()
-
     def _begin_training(self) -> Any:
         t = self._trainer
         num_groups = len(t.optimizer.param_groups)
@@ -292,12 +263,14 @@ class Session:
         is_resumed = t.state.global_step > self.steps.prior_steps
         if is_resumed and self.steps.current:
             fused_backward.check_resume(t.args, t.state.global_step)
-        if self._position.has_stopped and self.steps.current:  # reopened: as in transformers, callbacks start afresh
-            self._position.has_stopped = False
+        if (
+            self._epochs.position.has_stopped and self.steps.current
+        ):  # reopened: as in transformers, callbacks start afresh
+            self._epochs.position.has_stopped = False
             self._attributes.forget_callbacks()
             if not t.args.restore_callback_states_from_checkpoint:
                 self._counters.load_callbacks(self._fresh_callbacks)
-        with self._repeating("on_train_begin", num_groups) if is_resumed else nullcontext():
+        with self._epochs.repeating("on_train_begin", num_groups) if is_resumed else nullcontext():
             self._notify("on_train_begin")
         self._has_begun = True
         if is_resumed:
@@ -306,7 +279,7 @@ class Session:
 
     def _offer(self, step: Step) -> bool:
         """Prepare a step, and return whether the `Trainer` loop should run it. If it is an extra step, run it here."""
-        self._prepare(step)
+        self._epochs.prepare(step)
         if is_extra := self._is_extra(step):
             self._step_outside_loop(step)
         return not is_extra
@@ -332,58 +305,9 @@ class Session:
         t.model.zero_grad()
         if not is_extra:  # the trainer's loop has ended, but this group has since loaded a slower peer's state
             t.state.global_step += 1
-            if "metrics" not in inspect.signature(t.lr_scheduler.step).parameters:
+            needs_metric = "metrics" in inspect.signature(t.lr_scheduler.step).parameters
+            if not needs_metric and not t.accelerator.optimizer_step_was_skipped:
                 t.lr_scheduler.step()
-
-    def _prepare(self, step: Step) -> None:
-        """Run the epoch-start hooks if this process is new to the step's epoch, and restore loaded user attributes."""
-        epoch, start = self.steps.locate(step)[0], self._position.epoch_start
-        if epoch != self._epoch:
-            if start.get("epoch") == epoch or (not start and self._trainer.state.global_step > self.steps.prior_steps):
-                self._repeat_epoch_start(epoch)
-            else:
-                self._attributes.restore()
-                self._begin_epoch(epoch)
-        self._attributes.restore()
-
-    def _begin_epoch(self, epoch: int) -> None:
-        t = self._trainer
-        start = {
-            "epoch": epoch,
-            "state": [t.state.global_step, t.state.epoch],
-            "attributes": self._attributes.scalars(),
-        }
-        start["parameter groups"] = len(t.optimizer.param_groups)
-        self._position.epoch_start = start | {"first batch": self._call_epoch_hooks(epoch)}
-
-    def _repeat_epoch_start(self, epoch: int) -> None:
-        """Rerun `on_epoch_begin` and `set_epoch` after a mid-epoch resume, to recreate effects that aren't saved."""
-        t, start = self._trainer, self._position.epoch_start  # empty in checkpoints of earlier versions
-        counters, control = (t.state.global_step, t.state.epoch), copy.copy(t.control)
-        with self._repeating("on_epoch_begin", start.get("parameter groups", len(t.optimizer.param_groups))):
-            self._attributes.rewind(start.get("attributes", {}))
-            t.state.global_step, t.state.epoch = start.get("state", counters)
-            found = self._call_epoch_hooks(epoch)
-        (t.state.global_step, t.state.epoch), t.control = counters, control
-        expected = start.get("first batch")
-        if found and expected and found != expected and t._run_options.get("check", True):
-            raise DataError(
-                f"the first batch of epoch {epoch} differs from the one before the restart: make set_epoch and "
-                "on_epoch_begin derive the data from the epoch number alone, or accept the changed data with "
-                "survive(trainer, check=False)"
-            )
-
-    def _call_epoch_hooks(self, epoch: int) -> str | None:
-        """Call `on_epoch_begin` and `set_epoch`. Return a hash of the first batch, if user code may have changed it."""
-        t, steps, self._epoch = self._trainer, self.steps, epoch
-        rng = RngState(t.args.device)
-        seed_all(xxhash.xxh3_64_intdigest(f"epoch {epoch}".encode(), seed=t.args.seed % 2**64), t.args.device)
-        self._notify("on_epoch_begin")
-        steps.start_epoch(epoch)
-        rng.restore()
-        if not any(map(self._has_hook, ("on_epoch_begin", "on_epoch_end"))) and not hasattr(steps.dataset, "set_epoch"):
-            return None
-        return FingerprintEntries({"batch": steps.batches[epoch * steps.length]}).entries["batch"]
 
     def _end_substep(self, control: Any) -> Any:
         step = self.steps.current

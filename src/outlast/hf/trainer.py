@@ -65,7 +65,6 @@ def _check_supported(trainer: Any) -> None:
     launch = f"outlast launch --ranks-per-group {args.n_gpu}"
     unsupported = {
         "survive was already called on this trainer": isinstance(trainer, FaultTolerantMixin),
-        "fp16=True uses dynamic loss scaling, which isn't supported: expected bf16=True, or neither": args.fp16,
         "auto_find_batch_size=True lets each group find a different batch size: set per_device_train_batch_size": (
             args.auto_find_batch_size
         ),
@@ -74,12 +73,6 @@ def _check_supported(trainer: Any) -> None:
         ),
         "DeepSpeed isn't supported: use fsdp=True to shard the model": trainer.is_deepspeed_enabled,
     }
-    data = trainer.train_dataset
-    if data is not None and not (hasattr(data, "__len__") and hasattr(data, "__getitem__")):
-        unsupported[
-            "its dataset can only be read in order, but groups read batches by index: use a map-style dataset (load "
-            "it without streaming=True, or store it with `datasets.Dataset.from_generator`)"
-        ] = True
     if reasons := [reason for reason, applies in unsupported.items() if applies]:
         raise ConfigError(f"survive({type(trainer).__name__}): {reasons[0]}")
 
@@ -113,6 +106,10 @@ class FaultTolerantMixin(TrainerOverrides):
             self._session = session = Session(self, starting_point, bool(resume_from_checkpoint), stack)
             try:
                 return super().train(starting_point.checkpoint, *args, **kwargs)
+            except UserError as e:
+                if session.run:  # the run reports it, and tells its peers
+                    raise
+                raise exit_for_error(e) from None
             finally:
                 self._session = None
                 self._num_runs += session.run is not None

@@ -18,11 +18,10 @@ from paths import SUPPORT
 from outlast.errors import EXIT_REFUSED
 from outlast.storage import checkpoint_files
 
-REJECTED = ("iterable", "renamed_method")
-QUICK = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", *REJECTED)
+QUICK = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", "renamed_method")
 MORE = (
     *("causal", "causal-ranks", "masked", "t5", "classified", "vision", "by_epochs", "reported", "pushed"),
-    *("sft", "dpo", "dpo-lora", "reward", "grpo"),
+    *("sft", "dpo", "dpo-lora", "reward", "grpo", "streamed", "streamed-ranks", "packed"),
 )
 """Cases of `hf_trainer.py`. With the suffix `-ranks`, each group has two ranks."""
 
@@ -73,25 +72,19 @@ def events(run: Path, kind: str) -> list[dict[str, Any]]:
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
-def test_training_matches_the_plain_trainer(run_case: Run) -> None:
+@pytest.mark.parametrize("case", ["sft", *(pytest.param(c, marks=pytest.mark.full) for c in ("streamed", "packed"))])
+def test_training_matches_the_plain_trainer(run_case: Run, case: str) -> None:
     """Dropout and shuffling are off, because outlast draws different random numbers than the plain trainer."""
-    wrapped, plain = (history(run_case("sft-steady") / mode) for mode in ("alone", "plain"))
+    wrapped, plain = (history(run_case(f"{case}-steady") / mode) for mode in ("alone", "plain"))
     assert len(wrapped) == len(plain) == 5
     for line, expected in zip(wrapped, plain, strict=True):
         assert line == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.parametrize(
-    ("case", "message"),
-    [
-        ("iterable", "its dataset can only be read in order"),
-        ("renamed_method", "has no Trainer._maybe_log_save_evaluate"),
-    ],
-)
-def test_an_unsupported_trainer_is_rejected_in_one_line(run_case: Run, case: str, message: str) -> None:
-    out = (run_case(case) / "alone/out.txt").read_text()
-    assert (run_case(case) / "alone/code").read_text() == str(EXIT_REFUSED)
-    assert "Traceback" not in out and message in out.splitlines()[-1]
+def test_an_unsupported_trainer_is_rejected_in_one_line(run_case: Run) -> None:
+    out = (run_case("renamed_method") / "alone/out.txt").read_text()
+    assert (run_case("renamed_method") / "alone/code").read_text() == str(EXIT_REFUSED)
+    assert "Traceback" not in out and "has no Trainer._maybe_log_save_evaluate" in out.splitlines()[-1]
 
 
 def test_a_group_that_becomes_leader_after_the_last_step_can_finish(run_case: Run) -> None:
@@ -134,6 +127,15 @@ def test_a_sharded_model_is_saved_like_an_unsharded_one(run_case: Run) -> None:
     for subdir in ("final", "out/checkpoint-12"):
         sharded = weights(groups, subdir)
         assert all(weight.equal(sharded[name]) for name, weight in weights(alone, subdir).items())
+
+
+@pytest.mark.full
+def test_a_sharded_model_trains_on_leftover_batches_like_an_unsharded_one(run_case: Run) -> None:
+    """Dropout is off, because the leftover batches belong to other microbatches there."""
+    alone, groups = run_case("sharded_stream-ranks-even") / "alone", run_case("sharded_stream-ranks-even") / "groups"
+    assert "2 groups, 2 restarts" in output_of(groups)
+    for line, expected in zip(history(groups), history(alone), strict=True):
+        assert line == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.full

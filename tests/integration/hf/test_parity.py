@@ -1,6 +1,7 @@
 """`survive(Trainer)` computes and logs what the plain Trainer does, and restarts are bitwise identical."""
 
 import json
+import math
 import multiprocessing
 import threading
 from pathlib import Path
@@ -13,9 +14,12 @@ from accelerate import Accelerator
 from forked import outlast as command
 from hf_programs import (
     PROGRAMS,
+    SHORT_EPOCHS,
     Recorder,
     Regressor,
     Shifting,
+    SizedStream,
+    Stream,
     Trainer,
     bert,
     flag,
@@ -34,14 +38,15 @@ import outlast
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.hf import survive
 from outlast.hf.state import LogHistory
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 
-QUICK = ("tokens", "custom step", "hooks", "optimizer modes")
+QUICK = ("tokens", "custom step", "hooks", "optimizer modes", "stream", "batch norm", "loss scaling")
 NAMES = [name if name in QUICK else pytest.param(name, marks=pytest.mark.full) for name in PROGRAMS]
 
 
 def trained(name: str, directory: Path, *callbacks: Any, plain: bool = False) -> tuple[Any, list[dict[str, Any]]]:
     """Train a program, and return its trainer and the events that a callback saw."""
-    trainer, recorder = PROGRAMS[name](directory), Recorder()
+    trainer, recorder = (PROGRAMS | SHORT_EPOCHS)[name](directory), Recorder()
     for callback in (recorder, *callbacks):
         trainer.add_callback(callback)
     (trainer if plain else survive(trainer)).train()
@@ -50,6 +55,10 @@ def trained(name: str, directory: Path, *callbacks: Any, plain: bool = False) ->
 
 def assert_weights(found: Any, expected: Any, tolerance: float = 1e-5) -> None:
     torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=tolerance, atol=tolerance)
+
+
+def untimed(line: dict[str, Any]) -> dict[str, Any]:
+    return {k: v for k, v in line.items() if not k.endswith(("runtime", "per_second"))}
 
 
 def exit_code(trainer: Any, **kwargs: Any) -> Any:
@@ -77,19 +86,91 @@ def test_training_matches_the_plain_trainer_and_restarts_are_bitwise_identical(n
         assert seen[:-2] == events[:-2] and seen[-2]["train_loss"] == events[-2]["train_loss"]
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("name", [*QUICK, "epoch stop", "stop in a step", "new group", "adaptive entropy"])
-def test_a_healed_group_is_bitwise_identical(name: str, tmp_path: Path) -> None:
-    def untimed(history: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        return [{k: v for k, v in line.items() if not k.endswith(("runtime", "per_second"))} for line in history]
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.full] * (i > 1)) for i, name in enumerate(SHORT_EPOCHS)]
+)
+def test_leftover_batches_count_toward_the_next_epochs_first_step(name: str, tmp_path: Path) -> None:
+    def progress(events: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
+        """Omit the events of single batches, which the leftover ones don't get."""
+        kept = [event for event in events if event["event"] not in ("on_step_begin", "on_substep_end")]
+        return [(event["event"], event["global_step"], event["epoch"]) for event in kept]
 
+    plain, expected = trained(name, tmp_path / "plain", plain=True)
+    uninterrupted, events = trained(name, tmp_path / "uninterrupted")
+    assert progress(events) == progress(expected)
+    assert_weights(uninterrupted, plain)
+    for line, wanted in zip(uninterrupted.state.log_history[:-1], plain.state.log_history[:-1], strict=True):
+        assert untimed(line) == pytest.approx(untimed(wanted), rel=1e-4)
+
+    for step in (2, 3):  # with a leftover, and just after it
+        with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            trained(name, tmp_path / "resumed", terminate(step))
+    for _ in range(2):
+        assert_weights(trained(name, tmp_path / "resumed")[0], uninterrupted, 0.0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ignores_skip", [False, True])
+@pytest.mark.parametrize(
+    ("data", "step"),
+    [(Stream(points(24)), 2), (Stream(points()), 2), (Stream(points()), 5), (SizedStream(points()), 4)],
+)
+def test_a_stream_continues_from_a_transformers_checkpoint_as_in_the_plain_trainer(
+    data: Any, step: int, ignores_skip: bool, tmp_path: Path
+) -> None:
+    options = {"data": data, "max_steps": 8, "ignore_data_skip": ignores_skip}
+    make(tmp_path / "first", **options, save_strategy="steps", save_steps=step).train()
+    plain, wrapped = make(tmp_path / "plain", **options), survive(make(tmp_path / "wrapped", **options))
+    for trainer in (plain, wrapped):
+        trainer.train(resume_from_checkpoint=str(tmp_path / f"first/checkpoint-{step}"))
+    assert_weights(wrapped, plain)
+    assert wrapped.state.global_step == plain.state.global_step
+
+
+def test_training_stops_at_an_empty_epoch(tmp_path: Path) -> None:
+    class Once(Stream):
+        def __iter__(self) -> Any:
+            return iter([] if self.epoch else self.rows)
+
+    options = {"max_steps": 5, "accelerator_config": {"dispatch_batches": False}}  # the dispatcher would raise
+    plain, wrapped = (make(tmp_path / name, data=Once(points()), **options) for name in ("plain", "wrapped"))
+    assert survive(wrapped).train().global_step == plain.train().global_step == 2
+    assert_weights(wrapped, plain)
+
+
+def test_a_stream_that_is_shorter_than_a_step_is_rejected(tmp_path: Path, capfd: Any) -> None:
+    assert exit_code(survive(make(tmp_path, data=Stream(points(4)), max_steps=5))) == EXIT_REFUSED
+    assert "ends after 2 batches in epoch 0: expected at least the 3" in capfd.readouterr().err
+
+
+def test_the_loss_scale_overflows_in_some_steps(tmp_path: Path) -> None:
+    history = trained("loss scaling", tmp_path)[0].state.log_history[:-1]
+    assert 1 < sum(not math.isfinite(line["grad_norm"]) for line in history) < len(history) - 1
+
+
+def test_the_batch_multiplier_multiplies_the_accumulation_of_each_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
+) -> None:
+    monkeypatch.setenv(BATCH_MULTIPLIER, "3")
+    plain, wrapped = make(tmp_path / "plain"), survive(make(tmp_path, gradient_accumulation_steps=1))
+    assert [trainer.train().global_step for trainer in (plain, plain, wrapped, wrapped)] == [9] * 4
+    assert_weights(wrapped, plain)
+    assert "the global batch size is 6" in capfd.readouterr().out
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "name",
+    [*QUICK, *SHORT_EPOCHS, "epoch stop", "stop in a step", "new group", "adaptive entropy", "fused loss scaling"],
+)
+def test_a_healed_group_is_bitwise_identical(name: str, tmp_path: Path) -> None:
     alone, _ = trained(name, tmp_path / "alone")
     script, chaos = (SUPPORT / "hf_program_on_groups.py"), "kill g0 at step 2"
     done = command("launch", script, "--groups", "2", "--run-dir", "run", "--chaos", chaos, "--", name, cwd=tmp_path)
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     weights, history = torch.load(tmp_path / "result.pt")
     torch.testing.assert_close(weights, alone.model.state_dict(), rtol=0, atol=0)
-    assert untimed(history) == untimed(alone.state.log_history)
+    assert [*map(untimed, history)] == [*map(untimed, alone.state.log_history)]
 
 
 def test_a_mean_loss_that_transformers_sums_is_averaged_with_a_notice(tmp_path: Path, capfd: Any) -> None:

@@ -1,0 +1,136 @@
+"""The start of a `Trainer`'s epochs, whose hooks a process repeats if it resumes or rejoins in mid-epoch."""
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import xxhash
+from transformers import TrainerCallback
+
+from outlast.api.step import Step
+from outlast.errors import DataError
+from outlast.hf.attributes import UserAttributes
+from outlast.hf.data import Leftover, StepLoader, batch_digest
+from outlast.hf.hook_replay import RngState, preserved
+from outlast.numerics.rng import seed_all
+
+
+class EpochPosition:
+    """Checkpointed state that records where training is within its epochs, and whether it was stopped early.
+
+    Attributes:
+        epoch_start: What `on_epoch_begin` last saw, so that a process that starts in mid-epoch can repeat the call.
+        has_stopped: Whether a callback has ended the run.
+    """
+
+    _outlast_label = "Position"
+    compared = False  # the attributes in `epoch_start` may differ between groups
+    manages_accelerator = True
+
+    def __init__(self, steps: StepLoader) -> None:
+        self._steps, self.epoch_start, self.has_stopped = steps, dict[str, Any](), False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position in the data, the state at the start of the epoch, and whether training was stopped."""
+        state = {"offset": self._steps.offset, "epoch start": self.epoch_start, "stopped": self.has_stopped}
+        return state | ({"leftover": [*self._steps.leftover]} if self._steps.leftover else {})
+
+    def load_state_dict(self, values: Mapping[str, Any]) -> None:
+        """Restore the position in the data, the state at the start of the epoch, and whether training was stopped."""
+        self._steps.offset, self.epoch_start = values["offset"], values["epoch start"]
+        self._steps.leftover = Leftover(*values["leftover"]) if "leftover" in values else None
+        self.has_stopped = values["stopped"]
+
+
+class EpochHooks:
+    """Calls `on_epoch_begin` and `set_epoch` once per epoch and process, so that the state has their effects once.
+
+    Args:
+        trainer: The trainer that was passed to `survive`.
+        steps: The trainer's data.
+        attributes: The attributes that user code changes.
+        counters: Small stateful objects, besides the scheduler, that a repeated hook must not change.
+        notify: Calls the callbacks' hook of a given name.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        steps: StepLoader,
+        attributes: UserAttributes,
+        counters: Sequence[Any],
+        notify: Callable[[str], Any],
+    ) -> None:
+        self._trainer, self._steps, self._attributes = trainer, steps, attributes
+        self._counters, self._notify = counters, notify
+        self.position = EpochPosition(steps)
+        self._epoch: int | None = None
+        """The epoch whose `on_epoch_begin` this process has called last."""
+
+    def prepare(self, step: Step) -> None:
+        """Run the epoch-start hooks if this process is new to the step's epoch, and restore loaded user attributes."""
+        epoch, start = self._steps.locate(step)[0], self.position.epoch_start
+        if epoch != self._epoch:
+            is_resumed = self._trainer.state.global_step > self._steps.prior_steps
+            if start.get("epoch") == epoch or (not start and is_resumed):
+                self._repeat(epoch)
+            else:
+                self._attributes.restore()
+                self.begin(epoch)
+        self._attributes.restore()
+
+    def begin(self, epoch: int) -> None:
+        """Run the hooks of a new epoch, and record what a later process needs to repeat them."""
+        t = self._trainer
+        start = {
+            "epoch": epoch,
+            "state": [t.state.global_step, t.state.epoch],
+            "attributes": self._attributes.scalars(),
+        }
+        start["parameter groups"] = len(t.optimizer.param_groups)
+        self.position.epoch_start = start | {"first batch": self._call(epoch)}
+
+    def repeating(self, event: str, num_groups: int) -> AbstractContextManager[None]:
+        """Return a context manager for rerunning a callback hook, which undoes its changes to the training state."""
+        t = self._trainer
+        others = [t.lr_scheduler, *self._counters]
+        return preserved(t.model, t.optimizer, others, num_groups) if self._has_hook(event) else nullcontext()
+
+    def _has_hook(self, event: str) -> bool:
+        """Return whether any user-defined callback overrides the hook named `event`."""
+        default = getattr(TrainerCallback, event)
+        return any(getattr(getattr(c, event), "__func__", None) is not default for c in self._attributes.callbacks)
+
+    def _repeat(self, epoch: int) -> None:
+        """Rerun `on_epoch_begin` and `set_epoch` after a mid-epoch resume, to recreate effects that aren't saved."""
+        t, start = self._trainer, self.position.epoch_start  # empty in checkpoints of earlier versions
+        counters, control = (t.state.global_step, t.state.epoch), copy.copy(t.control)
+        with self.repeating("on_epoch_begin", start.get("parameter groups", len(t.optimizer.param_groups))):
+            self._attributes.rewind(start.get("attributes", {}))
+            t.state.global_step, t.state.epoch = start.get("state", counters)
+            found = self._call(epoch)
+        (t.state.global_step, t.state.epoch), t.control = counters, control
+        expected = start.get("first batch")
+        if found and expected and found != expected and t._run_options.get("check", True):
+            raise DataError(
+                f"the first batch of epoch {epoch} differs from the one before the restart: make set_epoch and "
+                "on_epoch_begin derive the data from the epoch number alone, or accept the changed data with "
+                "survive(trainer, check=False)"
+            )
+
+    def _call(self, epoch: int) -> str | None:
+        """Call `on_epoch_begin` and `set_epoch`. Return a hash of the first batch, if user code may have changed it.
+
+        A stream's first batch isn't hashed, because a process that starts in mid-epoch can't go back to it.
+        """
+        t, steps, self._epoch = self._trainer, self._steps, epoch
+        rng = RngState(t.args.device)
+        seed_all(xxhash.xxh3_64_intdigest(f"epoch {epoch}".encode(), seed=t.args.seed % 2**64), t.args.device)
+        self._notify("on_epoch_begin")
+        steps.start_epoch(epoch)
+        rng.restore()
+        may_change = any(map(self._has_hook, ("on_epoch_begin", "on_epoch_end"))) or hasattr(steps.dataset, "set_epoch")
+        if may_change and steps.source.is_indexed and steps.available(epoch, range(1)):
+            return batch_digest(steps.source.read(epoch, 0, {}))
+        return None
