@@ -23,6 +23,8 @@ from outlast.utils import bounded_json
 VERSION = 1
 HASH_BITS = 48
 """Width of a sample's hash in events, chosen so that the sum of 32,768 hashes fits in 63 bits."""
+OPEN_ENDED_STEPS = 99_000_000
+"""A run with at least this many steps has no known length: it lasts until the script ends it."""
 MAX_EVENT_BYTES = 8 << 20
 """The maximum length of an event's line. Readers skip longer lines without holding them in memory."""
 MAX_EVENT_DEPTH = 64

@@ -72,8 +72,6 @@ with outlast.run("run", model, *objects, **options, allow_change=["steps"]) as r
         average.update_parameters(model)
         if not step.skipped:
             run.state["best"] = min(run.state["best"], step.loss)
-        if case == "stops" and step == 3:
-            break
         if case == "sigterm" and step == 12:
             os.kill(os.getpid(), signal.SIGTERM)
         if case == "ctrl-c twice" and step == 12:

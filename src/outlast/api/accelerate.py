@@ -7,11 +7,13 @@ from typing import Any
 
 
 @contextmanager
-def without_accumulation(objects: Sequence[Any], log: Callable[[str], None]) -> Iterator[None]:
+def without_accumulation(objects: Sequence[Any], log: Callable[[str], None]) -> Iterator[int]:
     """Context manager that sets `gradient_accumulation_steps` to 1 in every `Accelerator`.
 
     Otherwise `accelerator.backward` divides a gradient that the run averages anyway, and `accelerator.accumulate` makes
     optimizers and schedulers skip their step depending on how many microbatches this process has computed.
+
+    It gives the original number of steps.
 
     Args:
         objects: The objects passed to `outlast.run`. Nothing is changed if one has a true `manages_accelerator`.
@@ -20,7 +22,7 @@ def without_accumulation(objects: Sequence[Any], log: Callable[[str], None]) -> 
     module = sys.modules.get("accelerate.state")
     is_managed = any(getattr(obj, "manages_accelerator", False) for obj in objects)
     if module is None or is_managed or not module.GradientState._shared_state:
-        yield
+        yield 1
         return
     state = module.GradientState()  # shared by all accelerators, optimizers and schedulers of the process
     settings, steps = state.plugin_kwargs, state.num_steps
@@ -31,6 +33,6 @@ def without_accumulation(objects: Sequence[Any], log: Callable[[str], None]) -> 
         )
     state.plugin_kwargs, state.sync_gradients = {**settings, "num_steps": 1}, True
     try:
-        yield
+        yield steps
     finally:
         state.plugin_kwargs = settings

@@ -11,7 +11,7 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -158,18 +158,13 @@ class DataCheck:
             self._loop.accumulator.clear()
         self._state.origin = {**origin, "command": self._command}
 
-    def _microbatches(self, step: Step, numbers: Sequence[int]) -> Iterator[Unit]:
-        self._driver.begin_microbatches()
+    def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Unit, None, None]:
+        self._driver.begin_microbatches(step)
         engine, accumulator, plan = self._engine, self._loop.accumulator, StepPlan(lambda _: iter(()))
         tasks = accumulator.rank_tasks(range(len(numbers)))
         for task in accumulate_locally(engine, plan, lambda: tasks, lambda: accumulator.settle(units=len(numbers))):
             with engine.coordinator.busy():
-                unit, factor = yield from self._driver.compute(numbers[task.index], task.is_padding, plan.is_redo)
-            if task.is_padding:
-                accumulator.add_padding()
-            else:
-                loss = torch.tensor(unit.loss, dtype=torch.float64)
-                accumulator.add(task.index, loss, unit.weight, 0, factor, unit.values | unit.records)
+                yield from self._driver.runner.accumulate(task, numbers[task.index], plan.is_redo)
         for number, loss in zip(numbers, accumulator.mean_losses(), strict=False):
             check_loss(self._state.origin, number, loss, self._machine(), engine.run_dir)
         self._driver.begin_update(step, plan.totals)

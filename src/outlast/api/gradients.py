@@ -46,6 +46,8 @@ class GradientManager:
         self._ranks, self._joined = ranks, joined
         self._loaded_ranges: dict[str, int] | None = {}
         """Fixed-point ranges from a checkpoint or peer, possibly for parameters that aren't accumulated yet."""
+        self._phase, self._phase_ranges = 0, dict[int, dict[str, int]]()
+        """The current phase of the step, and the fixed-point ranges of the other ones."""
         self._prior_grads: dict[str, tuple[Tensor, Tensor]] = {}
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
@@ -77,12 +79,34 @@ class GradientManager:
             self.accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks, self._joined)
 
     def state_dict(self) -> dict[str, int]:
-        """Return the fixed-point range in which each parameter's gradient is summed, as JSON."""
-        return self.accumulator.ranges.state_dict() if self._loaded_ranges is None else self._loaded_ranges
+        """Return the fixed-point range in which each parameter's gradient is summed, as JSON.
+
+        The keys of a step's later phases start with `#` and the phase's number, which also has a key of its own.
+        """
+        by_phase = self._phase_ranges | {self._phase: self._current_ranges()}
+        ranges = by_phase.pop(0)
+        for phase, limits in sorted(by_phase.items()):
+            ranges = ranges | {f"#{phase} {name}": limit for name, limit in ({"": 0} | limits).items()}
+        return ranges
 
     def load_state_dict(self, ranges: dict[str, int]) -> None:
         """Restore the fixed-point ranges of the gradient sums. They take effect when the next step begins."""
-        self._loaded_ranges = dict(ranges)
+        self._phase, self._phase_ranges = 0, {0: {}}
+        for key, limit in ranges.items():
+            phase, _, name = key[1:].partition(" ") if key.startswith("#") else ("0", "", key)
+            self._phase_ranges.setdefault(int(phase), {}).update({name: limit} if name else {})
+        self._loaded_ranges = self._phase_ranges.pop(0)
+
+    def _current_ranges(self) -> dict[str, int]:
+        return self.accumulator.ranges.state_dict() if self._loaded_ranges is None else self._loaded_ranges
+
+    def select_phase(self, phase: int) -> bool:
+        """Switch to the ranges of a step's phase, whose gradients have other magnitudes. Return whether it is new."""
+        if phase == self._phase:
+            return False
+        is_new, self._phase_ranges[self._phase] = phase not in self._phase_ranges, self._current_ranges()
+        self._phase, self._loaded_ranges = phase, self._phase_ranges.pop(phase, {})
+        return is_new
 
     def keep_flat_buffers(self) -> None:
         """Record each `p.grad` that the script has set to a view of one zeroed flat buffer, which it reads later."""
@@ -108,7 +132,7 @@ class GradientManager:
         """Rebuild the accumulator if the trained parameters have changed, and set aside their existing gradients."""
         (trained, self._untrained), self._aliases = self._objects.split_parameters(), set()
         if _signature(trained) != self._signature:
-            self._loaded_ranges = self.state_dict()
+            self._loaded_ranges = self._current_ranges()
             self._build(trained)
         if self._loaded_ranges is not None:
             self.accumulator.ranges.load_state_dict(self._loaded_ranges)

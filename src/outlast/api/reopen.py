@@ -24,7 +24,9 @@ REOPENED = "reopened.json"
 """The file in the run directory that records the revoked end. That step's checkpoint still marks the run as ended."""
 
 
-def reopen(config: Config, metadata: Mapping[str, Any], explicit: bool, log: Callable[[str], None]) -> bool:
+def reopen(
+    config: Config, metadata: Mapping[str, Any], explicit: bool | Callable[[], bool], log: Callable[[str], None]
+) -> bool:
     """Decide whether to continue a run that `run.end()` stopped early, and if so, mark it as unfinished.
 
     Return whether the run continues. Only rank 0 calls this.
@@ -32,7 +34,7 @@ def reopen(config: Config, metadata: Mapping[str, Any], explicit: bool, log: Cal
     Args:
         config: This process's config.
         metadata: The metadata of the checkpoint with which the run ended.
-        explicit: Whether the script passed `resume=True`.
+        explicit: The argument `resume` of `outlast.run`.
         log: Logs a line.
     """
     run_dir, step, steps = Path(config.job.run_dir), metadata["step"], config.training.steps
@@ -43,7 +45,7 @@ def reopen(config: Config, metadata: Mapping[str, Any], explicit: bool, log: Cal
         if bounded_json.load(run_dir / REOPENED) == end:
             return True
     if steps <= metadata["trajectory"]["steps"]:
-        if not explicit:
+        if not (explicit() if callable(explicit) else explicit):
             return False
         if config.fault_tolerance.enable and end["ended_at"] >= _job_start():
             if LAUNCHED_AT not in os.environ:

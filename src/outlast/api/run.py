@@ -9,9 +9,10 @@ with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatc
         scheduler.step()
 """
 
+import math
 import threading
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
@@ -22,16 +23,22 @@ import torch
 from torch import Tensor, nn
 
 from outlast.api.accelerate import without_accumulation
+from outlast.api.arguments import check_microbatches, check_sizes, either, recheck_rate
+from outlast.api.batch_feed import BatchFeed
 from outlast.api.data_check import DataCheck
+from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
-from outlast.api.step import Evaluation, Step, Unit
-from outlast.api.step_driver import END, EVALUATION, Check, StepDriver
+from outlast.api.microbatch_runner import Check, MicrobatchRunner
+from outlast.api.step import Evaluation, Step
+from outlast.api.step_driver import EVALUATION, StepDriver
+from outlast.api.step_sequence import Ended, StepSequence
+from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
-from outlast.config import Config, FaultTolerance, with_run_dir
+from outlast.config import Config, with_run_dir
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
 from outlast.config.validation import check_load_step
-from outlast.engine.step_plan import StepPlan
+from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
 from outlast.fingerprint.entries import FingerprintEntries
@@ -51,14 +58,8 @@ from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv, SchedulerTask
 from outlast.utils.signals import install_graceful_stop
 
-MAX_MICROBATCHES = 1_000_000
-"""Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""
 MAX_EVALUATION_MICROBATCHES = 10_000_000
 """Maximum microbatches of one evaluation, which keeps 24 bytes for each."""
-
-
-class Ended(SystemExit):
-    """Raised to skip the rest of the script when this group was asked to stop or its peers have finished the run."""
 
 
 class Run:
@@ -66,6 +67,7 @@ class Run:
 
     Attributes:
         group: This replica group's id.
+        microbatches: The number of microbatches per step, including any `--batch-multiplier`.
         state: A dictionary of plain values that is checkpointed and healed with the rest: `run.state["best"] = loss`.
     """
 
@@ -77,20 +79,35 @@ class Run:
     """Whether this process has called `outlast.run`."""
     finished: ClassVar[bool] = False
     """Whether this process's call of `outlast.run` has finished training."""
+    choose_final_leader: ClassVar[Callable[[Engine, bool], bool] | None] = None
+    """Set for an unmodified script. Given the engine and whether this group led the finished run, it returns whether
+    the group leads the rest of the script."""
     _threads: ClassVar[list[threading.Thread]] = []
     """The threads that are inside a run now."""
 
-    def __init__(self, loop: CustomLoop, changes: ScriptChanges | None, check: Check, check_data: bool) -> None:
+    def __init__(
+        self, loop: CustomLoop, changes: ScriptChanges | None, check: Check, check_data: bool, epochs: int | None = None
+    ) -> None:
         self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
         self.group: int = loop.engine.events.common["group"]
-        self.state: dict[str, Any] = next(o for o in reversed(loop.objects.others) if isinstance(o, UserValues))
-        self._unapplied = next(o for o in loop.objects.others if isinstance(o, UnappliedGradients))
-        self._driver = StepDriver(loop, self.state, self._unapplied, changes, check)
-        self._data_check = DataCheck(loop, self._driver, self.state, is_pure=check is True) if check_data else None
+        self.microbatches: int = loop.engine.config.training.global_batch_size
+        others = loop.objects.others
+        self.state: dict[str, Any] = next(o for o in reversed(others) if isinstance(o, UserValues))
+        self._unapplied = next(o for o in others if isinstance(o, UnappliedGradients))
+        self._feed = feed = next((o for o in others if isinstance(o, BatchFeed)), None)
+        self._runner = runner = MicrobatchRunner(loop, self.state, self._unapplied, changes, feed, check)
+        variables = [o for o in others if isinstance(o, ScriptVariables)]
+        for each in variables:
+            each.device, each.on_copies = self._ranks.device, self._warn_of_copies
+        runner.hooks += variables
+        run_variables = next((each for each in variables if not each.is_per_epoch), None)
+        self._driver = driver = StepDriver(loop, runner, self._unapplied, changes, feed, run_variables)
+        data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data else None
+        self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
+        self._epochs = feed and EpochLoop(loop, sequence, driver, feed, variables[-1], lambda: self.is_leader)
         if changes:
             changes.log = loop.engine.log
-        self._open_step: Step | None = None
-        self._is_checking_data = False
+        self._copied_variables = set[str]()
         self._until_exit = ExitStack()
         self._resumed_values: dict[str, Any] = {}
         self._leads_after_end: bool | None = None
@@ -104,7 +121,7 @@ class Run:
     @property
     def is_leader_group(self) -> bool:
         """Whether this process belongs to the leading group. Use it around collectives, such as a sharded export."""
-        if self._is_checking_data:
+        if self._sequence.is_checking_data or self._sequence.is_repeating:
             return False
         return self._engine.is_leader() if self._leads_after_end is None else self._leads_after_end
 
@@ -151,8 +168,10 @@ class Run:
                 f"run.evaluation({units}): expected at most {MAX_EVALUATION_MICROBATCHES:,} microbatches; use "
                 "larger ones"
             )
-        is_shared = self._open_step is not None and self._open_step.settled and not self._is_checking_data
-        return Evaluation(self._loop, units, partial(self._driver.seed, EVALUATION, self.step), is_shared)
+        step = self._sequence.current
+        is_shared = step is not None and step.settled and not self._sequence.is_checking_data
+        seed = partial(self._driver.seed, EVALUATION, self.step)
+        return Evaluation(self._loop, units, seed, is_shared, is_logged=not self._sequence.is_repeating)
 
     def end(self) -> None:
         """Stop early: end the run once the current step is committed.
@@ -160,74 +179,55 @@ class Run:
         All groups must call it in the same step, so decide by values that they share, such as `step.loss`.
         In semi-synchronous training, a call in any one group ends the run with the current round.
         """
-        if self._open_step is None:
+        if self._sequence.is_repeating:
+            return
+        if self._sequence.current is None:
             raise ConfigError("run.end() was called outside a step: expected a call inside the loop over the steps")
         if self._engine.sync.is_synchronous:
             self._loop.state.is_ending = True
-        elif not self._is_checking_data:
+        elif not self._sequence.is_checking_data:
             self._engine.sync.request_end()
 
     # The loop --------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Step]:
-        engine, state, data_check = self._engine, self._loop.state, self._data_check
+        self._begin_loop()
+        while (step := self._sequence.advance()) is not None:
+            yield step
+
+    def epochs(self, start: int = 0) -> Iterator[Epoch]:
+        """Yield the remaining epochs of a run that has `data`, numbered from `start`.
+
+        Example:
+            ```python
+            for epoch in run.epochs():
+                for i, step in epoch.steps():
+                    for x, y in step:
+                        F.cross_entropy(model(x), y).backward()
+                    optimizer.step()
+                scheduler.step()
+            ```
+        """
+        if not self._epochs:
+            raise ConfigError("run.epochs() has no data to count epochs of: call outlast.run(…, data=loader, epochs=N)")
+        self._begin_loop()
+        return self._epochs.epochs(start)
+
+    def _begin_loop(self) -> None:
         self.state.update(self._resumed_values)  # what the script has set by now are the values of a new run
-        state.begin()
-        state.gradients.keep_flat_buffers()
-        engine.clear_gradients()  # gradients from before the run would count again after each resume
-        if data_check and data_check.is_due:
-            self._is_checking_data = True
-            for self._open_step in data_check.first_step():
-                yield self._open_step
-            self._open_step, self._is_checking_data = None, False
-        for plan in engine:
-            if data_check:
-                data_check.before_step()
-            self._open_step = step = Step(plan.number)
-            step.is_extra = plan.is_extra
-            yield from self._driver.body(step, self._microbatches(step, plan))
-            self._open_step = None
-            if plan.is_inner:
-                state.capture_update()
-            elif plan.totals:  # otherwise a peer's state is loaded now
-                self._commit(plan)
-        if engine.step < engine.total_steps:
-            raise Ended(self._exit_code())
-        self.seed_end()
+        self._resumed_values = {}
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
-        self._driver.seed(self.step, END, *self._loop.state.end_salt)
+        self._sequence.seed_end()
 
-    def _microbatches(self, step: Step, plan: StepPlan) -> Iterator[Unit]:
-        """Yield this rank's microbatches of a step, then assign its gradient."""
-        yield from self._driver.microbatches(plan)
-        if not plan.totals and not plan.skipped:
-            raise Ended(self._exit_code())
-        step.skipped = plan.skipped or None
-        if plan.is_idle:
-            self._driver.begin_idle_update(step)
-            return
-        self._driver.begin_update(step, plan.totals)
-        if plan.totals:
-            self._driver.report(step, plan, plan.totals)
-            if self._data_check:
-                self._data_check.record(plan)
-
-    def _commit(self, plan: StepPlan) -> None:
-        """Commit a synchronous step, once the script has applied its update."""
-        engine, state = self._engine, self._loop.state
-        state.capture_update()
-        engine.advance()
-        state.hash_update(plan)
-        if state.is_ending:
-            engine.end_run()
-        if not plan.is_replay:
-            engine.coordinator.report_update(plan)
-            self._loop.after_commit()
-
-    def _exit_code(self) -> int:
-        return EXIT_OK if self._ranks.first(self._engine.is_done()) else EXIT_STOPPED
+    def _warn_of_copies(self, name: str) -> None:
+        if name not in self._copied_variables and self.microbatches > batch_multiplier() and self.is_leader:
+            self._copied_variables.add(name)
+            self._engine.log(
+                f"warning: each microbatch of a step has its own copy of {name}, and the update sees the last one; for "
+                "a total over the step, use step.loss or microbatch.values"
+            )
 
     # Start and end ---------------------------------------------------------------------------------
 
@@ -242,10 +242,16 @@ class Run:
                 lock.start_heartbeat()
             self._warn_if_concurrent()
             until_exit.callback(install_graceful_stop(engine.stop))
-            until_exit.enter_context(without_accumulation([objects.model, *objects.others], engine.log))
+            self._runner.accelerate_steps = until_exit.enter_context(
+                without_accumulation([objects.model, *objects.others], engine.log)
+            )
             until_exit.callback(self._unapplied.watch())
             if self._changes:
                 until_exit.enter_context(self._changes.structure.watch())
+                until_exit.enter_context(self._runner.watcher.installed())
+                until_exit.enter_context(self._runner.loss_scaling.watching_unregistered(engine.log))
+            if self._feed:
+                until_exit.callback(self._feed.source.close)
             engine.coordinator.__enter__()
             engine.resume()
             engine.checkpoints.check_disk_space(engine.tensors())
@@ -256,6 +262,8 @@ class Run:
             engine.coordinator.__exit__(type(e), e, None)
             raise self._reject(e) from None
         engine.emit_start("a script", 1, self._loop.gradients.params, config.training.steps)
+        if self._changes:  # an integration knows its batch size
+            self.report_batch_size(self._feed and self._feed.batch_size)
         return self
 
     def _warn_if_concurrent(self) -> None:
@@ -273,11 +281,17 @@ class Run:
     ) -> None:
         """Write the final checkpoint. Exceptions propagate; a `UserError` becomes one line and an exit code."""
         engine = self._engine
-        if kind is None and self._open_step:
-            error = UserError(
-                f"the loop over the steps was left in step {self._open_step} of {engine.total_steps}, so the steps "
-                "since the last checkpoint are lost: to stop early, call run.end() instead of break or return"
+        try:
+            if kind is None and self._sequence.current is not None:
+                self._leave_loop()
+        except (UserError, Ended, KeyboardInterrupt) as e:
+            error = e
+        if isinstance(error, NameError | RuntimeError) and self._runner.phase:
+            error.add_note(
+                "outlast: another group may have computed the step's earlier microbatch loop. Compute tensors with a "
+                "graph again in this loop, and list other values that it needs in outlast.run(variables=…)"
             )
+        self._sequence.close()
         try:
             if error is None or isinstance(error, Ended):
                 self._finish()
@@ -303,6 +317,20 @@ class Run:
         elif error:
             code, reason = EXIT_FAILED, f"{type(error).__name__}: {error}"
         self._close(code, reason)
+        if code == EXIT_OK and Run.choose_final_leader:
+            self._leads_after_end = Run.choose_final_leader(engine, self.is_leader_group)
+        if kind is None and isinstance(error, Ended):
+            raise error
+
+    def _leave_loop(self) -> None:
+        """End the run because the script has left the loop over the steps with `break` or `return`."""
+        engine = self._engine
+        if not self._changes or engine.stop.is_hurried:  # the script may have caught a KeyboardInterrupt
+            raise UserError(
+                f"the loop over the steps was interrupted in step {self._sequence.current} of {engine.total_steps}, so "
+                "the steps since the last checkpoint are lost"
+            )
+        self._sequence.leave()
 
     def _reject(self, error: UserError) -> SystemExit:
         """Close the run, and return an exit that prints the error without a traceback."""
@@ -329,7 +357,10 @@ def run(
     run_dir: str,
     model: nn.Module,
     *others: Any,
-    steps: int,
+    steps: int | None = None,
+    data: Any = None,
+    epochs: int | None = None,
+    variables: Callable[[], Any] | None = None,
     microbatches: int | None = None,
     seed: int = 0,
     checkpoint_every: int | None = None,
@@ -341,7 +372,7 @@ def run(
     store: str = "",
     deterministic: bool | None = None,
     load_step: int | None = None,
-    resume: bool = False,
+    resume: bool | Callable[[], bool] = False,
     check_data: bool = True,
     units: int | None = None,
     save_every: int | None = None,
@@ -354,8 +385,12 @@ def run(
         run_dir: The run directory. If it has checkpoints, the run resumes. `outlast launch --run-dir` overrides it.
         model: The model with its initial weights. Call `torch.manual_seed` before building it.
         others: The optimizer, and everything else that training changes and that has `state_dict` and
-            `load_state_dict`: schedulers, further modules, averaged weights.
-        steps: The number of optimizer steps.
+            `load_state_dict`: schedulers, further modules, averaged weights, a `GradScaler`. None is ignored.
+        steps: The number of optimizer steps. With `epochs`, it is an optional upper limit.
+        data: A `DataLoader`, a sequence of batches, or a stream. Iterating over a step then yields its batches.
+        epochs: The number of passes over `data`; see `Run.epochs`.
+        variables: A lambda that lists variables of the script, as in `lambda: (best_loss, lr)`. They are checkpointed
+            and healed, and a value that a microbatch assigns reaches all groups.
         microbatches: The number of microbatches per step, which the groups share. Default: 1.
         seed: The seed from which each microbatch's RNG state is derived.
         checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, which is 100.
@@ -372,32 +407,31 @@ def run(
         deterministic: Whether to restrict a GPU to deterministic kernels. False disables `check` and `recheck` there,
             and gives up bitwise reproducibility. Default: `training.deterministic`.
         load_step: Resume from this step's checkpoint instead of the newest; see `checkpoint.load_step`.
-        resume: Continue a run that `run.end()` ended early. Other runs always resume.
+        resume: Continue a run that `run.end()` ended early. Other runs always resume. A function is asked
+            once that run's state is loaded.
         check_data: Whether a resume may recompute the first step's losses, to verify that the data is the same.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """
     try:
-        microbatches = _either("microbatches", microbatches, "units", units, default=1)
-        if isinstance(steps, str | None) or isinstance(microbatches, str):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ConfigError(f"outlast.run(steps={steps!r}, microbatches={microbatches!r}): expected integers")
-        if steps < 1 or microbatches < 1:
-            raise ConfigError(f"outlast.run(steps={steps}, microbatches={microbatches}): expected at least 1 of each")
+        microbatches = either("microbatches", microbatches, "units", units, default=1)
+        check_sizes(steps, epochs, microbatches, has_data=data is not None)
+        others = tuple(o for o in others if o is not None)
         is_integration = any(isinstance(o, FingerprintEntries) for o in others)
         microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
-        if microbatches > MAX_MICROBATCHES:
-            raise ConfigError(
-                f"outlast.run(microbatches={microbatches}): expected at most {MAX_MICROBATCHES:,}; pass the number of "
-                "microbatches in one step, not in the whole run"
-            )
         config, incarnation = _process_config(str(run_dir))
         flag = config.checkpoint.interval
-        interval = _either("checkpoint_every", checkpoint_every, "save_every", save_every, default=flag)
+        interval = either("checkpoint_every", checkpoint_every, "save_every", save_every, default=flag)
         if flag not in (interval, Config().checkpoint.interval):
             logger.warning(f"warning: checkpoint_every={interval} overrides --checkpoint.interval={flag}")
         allow_change = [*config.checkpoint.allow_change, *allow_change]
         allow_change += ["units"] * ("microbatches" in allow_change)  # its key in the fingerprint
-        _check_semi_sync_share(microbatches, config.fault_tolerance)
+        allow_change += ["steps"] * ("epochs" in allow_change)
+        check_microbatches(microbatches, config.fault_tolerance)
+        is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
+        feed = None if data is None else BatchFeed(data, seed, microbatches, is_semi_sync)
+        if feed and epochs:
+            steps = min(feed.total_steps(epochs), steps or math.inf)
         training: dict[str, Any] = {
             "global_batch_size": microbatches,
             "local_batch_size": 1,
@@ -421,11 +455,12 @@ def run(
         )
         check_store("store", store)
         check_load_step(config.checkpoint)
-        recheck = _recheck_rate(recheck, config.fault_tolerance)
+        recheck = recheck_rate(recheck, config.fault_tolerance)
 
         changes = None if is_integration else ScriptChanges(model, others, config.checkpoint.allow_change)
         built_in = [UserValues(), UnappliedGradients(not is_integration), ModuleAttributes([model, *others])]
-        objects = StatefulObjects(model, [*others, *built_in, *(changes.states if changes else ())])
+        built_in += [*(changes.states if changes else ()), *_loop_objects(feed, epochs, variables)]
+        objects = StatefulObjects(model, [*others, *built_in])
         device = next(iter(objects.parameters().values())).device
         use_script_device(device, config.training.deterministic)
         if device.type != "cpu" and not config.training.deterministic:
@@ -438,39 +473,19 @@ def run(
         loop = CustomLoop(
             config, events, objects, ranks, may_reopen=resume, recheck_rate=recheck, recheck_after_heal=check is True
         )
-        return Run(loop, changes, check, check_data)
+        return Run(loop, changes, check, check_data, epochs)
     except UserError as e:
         raise exit_for_error(e) from None
 
 
-def _either(name: str, value: int | None, old_name: str, old_value: int | None, default: int) -> int:
-    """Return the value of an argument that has two names."""
-    if value is not None and old_value is not None:
-        raise ConfigError(f"outlast.run({name}={value}, {old_name}={old_value}): these are synonyms; pass only {name}")
-    return next(v for v in (value, old_value, default) if v is not None)
-
-
-def _check_semi_sync_share(microbatches: int, ft: FaultTolerance) -> None:
-    """Reject a step that leaves semi-synchronous groups without a microbatch, and warn if some are dropped."""
-    if not ft.semi_sync_method or microbatches % ft.groups == 0:
-        return
-    problem = f"a step has {microbatches} microbatches, which {ft.groups} semi-synchronous groups can't share evenly"
-    remedy = f"set microbatches (or the framework's gradient accumulation steps) to a multiple of {ft.groups}"
-    if microbatches < ft.groups:
-        raise ConfigError(f"{problem}: {remedy}")
-    logger.warning(f"warning: {problem}, so it trains on only {microbatches - microbatches % ft.groups}; {remedy}")
-
-
-def _recheck_rate(argument: float | None, ft: FaultTolerance) -> float:
-    """Return the fraction of microbatches that a second group recomputes to detect silent data corruption.
-
-    It is 0 unless the user sets it, because a script may count the microbatches that it computes.
-    """
-    if argument is None:
-        return 0.0 if ft.recheck == FaultTolerance.recheck else ft.recheck
-    if not 0 <= argument <= 1:
-        raise ConfigError(f"outlast.run(recheck={argument!r}): expected a fraction from 0 to 1")
-    return float(argument)
+def _loop_objects(feed: BatchFeed | None, epochs: int | None, variables: Callable[[], Any] | None) -> list[Any]:
+    """Return the stateful objects that `data`, `epochs` and `variables` need. Their order is a checkpoint format."""
+    objects: list[Any] = [ScriptVariables(variables)] if variables else []
+    settings = {"variables": objects[0].values()} if objects else {}
+    if feed:
+        objects += [feed, feed.source, ScriptVariables(is_per_epoch=True)]
+        settings |= {"epochs": epochs, "batch_size": feed.batch_size, "batches per epoch": feed.source.length}
+    return [*objects, FingerprintEntries({}, settings)] if objects else []
 
 
 def _process_config(run_dir: str) -> tuple[Config, str]:

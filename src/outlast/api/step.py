@@ -1,7 +1,7 @@
 """The objects that a custom loop iterates over: steps, their microbatches, and evaluations."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -16,14 +16,18 @@ from outlast.parallel.parallelize import reshard
 
 
 class Scaling:
-    """Records whether a script that calls `backward()` itself scales its loss first.
+    """Records how a script that calls `backward()` itself scales and reports its loss.
 
     A script that has read `microbatch.scale` is assumed to run backward on `loss * n * microbatch.scale`, where `n` is
     the number of targets. Any other script is assumed to run it on `loss`.
+
+    Attributes:
+        reports_losses: Whether its microbatches call `backward` or `count`. None until one has a loss.
     """
 
     was_read = False
     was_unscaled = False
+    reports_losses: bool | None = None
 
 
 class Unit:
@@ -131,6 +135,29 @@ class Unit:
             self.factor = factor
         self._add(float(loss.detach() if isinstance(loss, Tensor) else loss) if weight else 0.0, weight)
 
+    def count_unreported(self, losses: Sequence[Tensor], multiplier: float, scale: float) -> None:
+        """Count the losses of plain `loss.backward()` calls, if the script has reported none to this microbatch.
+
+        Args:
+            losses: The losses, which are added up.
+            multiplier: Converts their sum to this microbatch's term of the step's mean loss.
+            scale: As for `count`.
+
+        Raises:
+            UserError: Only some of the script's microbatches report their loss.
+        """
+        if not (self.weight if self.counted else losses):
+            return
+        if self._scaling.reports_losses not in (None, self.counted) or (self._scaling.was_read and not self.counted):
+            raise UserError(
+                f"microbatch {self.number} {'reported its loss' if self.counted else 'only called loss.backward()'}, "
+                "unlike the rest of the script: call microbatch.backward or microbatch.count for every microbatch or "
+                "for none"
+            )
+        self._scaling.reports_losses = self.counted
+        if not self.counted:
+            self.count(sum(map(float, losses)) * multiplier, 1, scale)
+
     def close(self) -> float:
         """End the microbatch, and return the factor with which its gradients are accumulated.
 
@@ -139,8 +166,8 @@ class Unit:
         """
         if not self.counted:
             raise UserError(
-                f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) for every "
-                "microbatch"
+                f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) or "
+                "loss.backward() in every microbatch"
             )
         self._is_closed = True
         return (self.factor or 0.0) if self._scale else 0.0
@@ -187,13 +214,15 @@ class Step(int):
     """One optimizer step. It is also an `int`: the step's number, counted from 1.
 
     Iterate over it for the microbatches that this process has to compute. After that loop, each `p.grad` is the mean
-    over all of the step's microbatches, bitwise identical on all groups, and the attributes are set.
+    over all of the step's microbatches, bitwise identical on all groups, and the attributes are set. If the run has
+    `data`, the loop yields the microbatches' batches instead. A further loop computes a new gradient in the same way.
 
     Attributes:
         loss: The mean loss over the step's targets.
         weight: The number of targets.
         values: The `microbatch.values` of all microbatches, in order, whichever group computed them.
         skipped: The reason why this step's update is skipped, or None.
+        microbatch: The microbatch that is being computed.
         is_extra: Whether this is an extra step of semi-synchronous training, which makes up for an absent group. It
             repeats a step number, and schedulers ignore it.
     """
@@ -204,17 +233,20 @@ class Step(int):
     skipped: str | None = None
     is_extra: bool = False
     settled: bool = False
-    units: Iterator[Unit]
+    has_begun: bool = False
+    is_replaced: bool = False
+    microbatch: Unit
+    units: Generator[Unit, None, None]
     _loop: CustomLoop
+    _iterate: Callable[["Step"], Iterator[Any]]
     values: Sequence[dict[str, Any]] = ()
 
-    def __iter__(self) -> Iterator[Unit]:
-        if self.settled:
-            raise UserError(
-                f"step {self} has a second loop over its microbatches: expected one. To train two networks in turn, "
-                "give each phase a step of its own (`if step % 2`), or compute both gradients in one loop"
-            )
-        return self.units
+    def __iter__(self) -> Iterator[Any]:
+        return self._iterate(self)
+
+    def close(self) -> None:
+        """Abandon the microbatch that is being computed, if any."""
+        self.units.close()
 
     @property
     def grad_norm(self) -> float:
@@ -254,11 +286,13 @@ class Evaluation:
         loss: The mean over all targets. NaN until the loop has ended.
     """
 
-    def __init__(self, loop: CustomLoop, microbatches: int, seed: Callable[[int], None], is_shared: bool) -> None:
+    def __init__(
+        self, loop: CustomLoop, microbatches: int, seed: Callable[[int], None], is_shared: bool, is_logged: bool = True
+    ) -> None:
         if microbatches < 1:
             raise UserError(f"run.evaluation({microbatches}): expected at least 1 microbatch")
         self.loss, self._loop, self._microbatches = math.nan, loop, microbatches
-        self._seed = seed
+        self._is_logged, self._seed = is_logged, seed
         """Seeds the RNGs for a microbatch, or with -1 for the code after the evaluation."""
         self._is_shared = is_shared
         """Whether all groups reach this evaluation in the same step."""
@@ -282,7 +316,8 @@ class Evaluation:
         self._seed(-1)
         state.evaluation_losses.append(self.loss)
         as_json = self.loss if math.isfinite(self.loss) else None
-        engine.events.emit("validation", step=engine.step + 1, loss=as_json, samples=self._microbatches)
+        if self._is_logged:
+            engine.events.emit("validation", step=engine.step + 1, loss=as_json, samples=self._microbatches)
 
     def _compute(self, indices: Sequence[int]) -> Iterator[Unit]:
         """Yield the given evaluation microbatches to the script, and return their results summed over the ranks.

@@ -1,5 +1,7 @@
 """The adapter through which the engine drives a custom training loop."""
 
+from collections.abc import Callable
+
 from outlast.api.loop_state import CustomLoopState
 from outlast.config import Config
 from outlast.engine.core import Engine
@@ -34,7 +36,7 @@ class CustomLoop(Workload):
         objects: StatefulObjects,
         ranks: Ranks,
         *,
-        may_reopen: bool = False,
+        may_reopen: bool | Callable[[], bool] = False,
         recheck_rate: float = 0.0,
         recheck_after_heal: bool = False,
     ) -> None:

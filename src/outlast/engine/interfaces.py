@@ -84,6 +84,13 @@ class Coordinator(Protocol):
         """
         ...
 
+    def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
+        """Run `work`, which communicates with the groups of `position`, between two steps. Return None if that fails.
+
+        `microbatches` is as for `all_reduce`.
+        """
+        ...
+
     def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
         """Run a function that communicates with peers in the background. Return its future, or None without peers."""
         ...

@@ -51,6 +51,9 @@ class LocalCoordinator:
     def all_reduce(self, tensor: Tensor, microbatches: int) -> bool:
         return True
 
+    def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
+        return None
+
     def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
         return None
 

@@ -147,6 +147,19 @@ class PeerCollectives:
                 has_failed = True
         return not self._ranks.any(has_failed)
 
+    def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
+        """Run `work`, which communicates with the connected groups. Return None if it fails on any rank."""
+        timeouts, arrival_s, result = self._timeouts, self.deadlines.arrival_s(microbatches), None
+        with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
+            try:
+                result = work(TimedExchange(self._transport, self._heartbeat, timeouts, arrival_s))
+            except (TransportError, IncompleteStepError):
+                self.disconnect()  # before the ranks agree, because a peer's rank may be waiting for this one
+            has_failed = self._ranks.any(result is None)
+        if has_failed:
+            self.disconnect()
+        return None if has_failed else result
+
     def barrier(self, plan: Attempt) -> None:
         """Wait until all groups have arrived, or one of them is gone."""
         if self._transport.size > 1:

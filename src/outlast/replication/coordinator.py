@@ -190,6 +190,9 @@ class ReplicatedCoordinator:
     def all_reduce(self, tensor: Tensor, microbatches: int) -> bool:
         return self.collectives.all_reduce(tensor, microbatches)
 
+    def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
+        return self.collectives.exchange(work, microbatches)
+
     def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
         plan = self._attempt
         return self.collectives.submit(work, plan) if plan and plan.exchange else None

@@ -63,14 +63,18 @@ class UnappliedGradients:
 
         A gradient that was applied but not cleared gets a placeholder of zeros.
         """
-        params = objects.parameters() if self._grads or self._applied else {}
-        for name, grad in self._grads.items():
-            p = params[name]
-            p.grad = grad.to(p.device, copy=True) if grad.is_sparse else torch.empty_like(p).copy_(grad)
-        self._placeholders = []
+        self.assign_kept(objects)
+        params, self._placeholders = objects.parameters() if self._applied else {}, []
         for p in (params[name] for name in self._applied if name in params):
             p.grad = torch.zeros_like(p)
             self._placeholders.append((p, p.grad, p.grad._version))
+
+    def assign_kept(self, objects: StatefulObjects) -> None:
+        """Set `p.grad` to the gradients that `collect` has kept."""
+        params = objects.parameters() if self._grads else {}
+        for name, grad in self._grads.items():
+            p = params[name]
+            p.grad = grad.to(p.device, copy=True) if grad.is_sparse else torch.empty_like(p).copy_(grad)
 
     def remove_placeholders(self) -> bool:
         """Remove the zero gradients that `assign` put in place of applied ones, unless the script wrote to them.

@@ -185,6 +185,7 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
     def stop(number: int, frame: FrameType | None) -> None:
         nonlocal announced
         if key_presses.is_repeated_press(number, time.monotonic()):
+            token.is_hurried = True
             raise KeyboardInterrupt
         token.request()
         if not announced:

@@ -13,11 +13,13 @@ class StopToken:
         grace_s: The time between the request and the deadline.
         requested: Whether a stop was requested.
         deadline: When the process must have exited, on the `time.monotonic` clock.
+        is_hurried: Whether a second Ctrl-C has raised `KeyboardInterrupt`.
     """
 
     grace_s: float
     requested: bool = False
     deadline: float = math.inf
+    is_hurried: bool = False
 
     def request(self) -> None:
         """Request a stop. A repeated request doesn't extend the deadline."""

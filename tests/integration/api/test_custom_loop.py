@@ -132,7 +132,6 @@ def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
         ("counter", "expected a pure function of microbatch.number"),
         ("skips", "microbatch 8 was skipped"),
         ("breaks", "step 3: the loop over its microbatches was left early"),
-        ("stops", "the loop over the steps was left in step 3"),
         ("forgotten", "AdamW has a scheduler that wasn't given"),
     ],
 )

@@ -110,20 +110,12 @@ def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
     assert all(a.equal(b) for a, b in zip(seen, expected, strict=True))
 
 
-def test_a_second_microbatch_loop_and_unfreezing_inside_one_are_rejected(tmp_path: Path, capsys: Any):
+def test_unfreezing_inside_a_microbatch_is_rejected(tmp_path: Path, capsys: Any):
     model = linear()
-
-    def twice() -> None:
-        with outlast.run(str(tmp_path / "a"), model, torch.optim.SGD(model.parameters(), 0.1), steps=1) as run:
-            for step in run:
-                for _ in range(2):
-                    for unit in step:
-                        unit.backward(loss_of(model, 0))
 
     def unfreeze(unit: Any) -> None:
         unit.backward(loss_of(model.requires_grad_(), 0))
 
-    assert "second loop" in rejection(capsys, twice)
     model.bias.requires_grad_(False)
     assert "bias was unfrozen" in rejection(capsys, lambda: one_step(tmp_path / "b", model, unfreeze))
 

@@ -1,0 +1,62 @@
+"""Validation of the arguments of `outlast.run`."""
+
+from outlast.config import FaultTolerance
+from outlast.errors import ConfigError
+from outlast.log import logger
+
+MAX_MICROBATCHES = 1_000_000
+"""Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""
+MAX_EPOCHS = 900_000
+"""Maximum epochs of a custom loop. A run of unknown length encodes them in its number of steps."""
+
+
+def check_sizes(steps: object, epochs: object, microbatches: object, has_data: bool) -> None:
+    """Reject a length of the run or a number of microbatches that isn't a positive number."""
+    if epochs is not None and not has_data:
+        raise ConfigError(f"outlast.run(epochs={epochs!r}) has no data to count epochs of: pass data=loader too")
+    if steps is None and epochs is None:
+        raise ConfigError("outlast.run was given no length: expected steps=, or data= and epochs=")
+    for name, value in (("steps", steps), ("epochs", epochs), ("microbatches", microbatches)):
+        if isinstance(value, str):
+            raise ConfigError(f"outlast.run({name}={value!r}): expected integers")
+        if value is not None and value < 1:  # pyright: ignore[reportOperatorIssue]
+            raise ConfigError(f"outlast.run({name}={value}): expected at least 1")
+    if isinstance(epochs, float) or (isinstance(epochs, int) and epochs > MAX_EPOCHS):
+        raise ConfigError(
+            f"outlast.run(epochs={epochs}): expected an integer of at most {MAX_EPOCHS:,}; use steps= otherwise"
+        )
+
+
+def check_microbatches(microbatches: int, ft: FaultTolerance) -> None:
+    """Reject too many microbatches, or too few for semi-synchronous groups. Warn if those groups drop some."""
+    if microbatches > MAX_MICROBATCHES:
+        raise ConfigError(
+            f"outlast.run(microbatches={microbatches}): expected at most {MAX_MICROBATCHES:,}; pass the number of "
+            "microbatches in one step, not in the whole run"
+        )
+    if not ft.semi_sync_method or microbatches % ft.groups == 0:
+        return
+    problem = f"a step has {microbatches} microbatches, which {ft.groups} semi-synchronous groups can't share evenly"
+    remedy = f"set microbatches (or the framework's gradient accumulation steps) to a multiple of {ft.groups}"
+    if microbatches < ft.groups:
+        raise ConfigError(f"{problem}: {remedy}")
+    logger.warning(f"warning: {problem}, so it trains on only {microbatches - microbatches % ft.groups}; {remedy}")
+
+
+def recheck_rate(argument: float | None, ft: FaultTolerance) -> float:
+    """Return the fraction of microbatches that a second group recomputes to detect silent data corruption.
+
+    It is 0 unless the user sets it, because a script may count the microbatches that it computes.
+    """
+    if argument is None:
+        return 0.0 if ft.recheck == FaultTolerance.recheck else ft.recheck
+    if not 0 <= argument <= 1:
+        raise ConfigError(f"outlast.run(recheck={argument!r}): expected a fraction from 0 to 1")
+    return float(argument)
+
+
+def either(name: str, value: int | None, old_name: str, old_value: int | None, default: int) -> int:
+    """Return the value of an argument that has two names."""
+    if value is not None and old_value is not None:
+        raise ConfigError(f"outlast.run({name}={value}, {old_name}={old_value}): these are synonyms; pass only {name}")
+    return next(v for v in (value, old_value, default) if v is not None)

@@ -1,0 +1,145 @@
+"""The batches of `outlast.run(data=…)`: which ones each step trains on, and where the epochs end."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import BatchSampler
+
+from outlast.data.batch_source import BatchSource
+from outlast.data.open_source import open_source
+from outlast.errors import ConfigError, DataError
+from outlast.events import OPEN_ENDED_STEPS
+
+
+@dataclass(frozen=True)
+class BatchSpan:
+    """The batches of one step: `count` of them, from index `start` of an epoch."""
+
+    epoch: int
+    start: int
+    count: int
+
+
+class BatchFeed:
+    """A stateful object and `MicrobatchHook` that gives each step the next batches of a loader.
+
+    A step never spans two epochs, so the last step of an epoch may have fewer batches than microbatches.
+
+    Args:
+        data: The user's loader.
+        seed: The seed of the sample orders and of random augmentation.
+        microbatches: The number of batches in a full step.
+        is_semi_sync: Whether step numbers only measure progress, and microbatch numbers select the batches.
+
+    Attributes:
+        span: The batches of the current step.
+
+    Raises:
+        UserError: The data isn't supported.
+    """
+
+    _outlast_label = "DataPosition"
+    key = "outlast.data"
+
+    def __init__(self, data: Any, seed: int, microbatches: int, is_semi_sync: bool) -> None:
+        self.source: BatchSource = open_source(data, seed)
+        self.microbatches, self._is_semi_sync = microbatches, is_semi_sync
+        sampler = getattr(data, "batch_sampler", None)
+        has_exact_length = self.source.is_indexed and (sampler is None or type(sampler) is BatchSampler)
+        self._epoch_steps = -(-(self.source.length or 0) // microbatches) if has_exact_length else 0
+        self.batch_size: int | None = getattr(sampler or data, "batch_size", None)
+        if is_semi_sync and not self._epoch_steps:
+            raise ConfigError(
+                "semi-synchronous groups read batches by number, but this loader's epochs have no fixed length: use a "
+                "map-style dataset with batch_size=, or train synchronously"
+            )
+        self.span = BatchSpan(0, 0, 0)
+        self._epoch = self._index = 0
+        self._refreshed_epoch: int | None = None
+        self._is_selected = False
+        self._record: dict[str, Any] = {}
+        self._records: Sequence[Mapping[str, Any]] | None = None
+
+    def total_steps(self, epochs: int) -> int:
+        """Return the number of steps in some epochs. If that is unknown, return a bound that grows with `epochs`."""
+        return epochs * self._epoch_steps or OPEN_ENDED_STEPS + epochs
+
+    def state_dict(self) -> dict[str, int]:
+        """Return the position of the next step's first batch."""
+        return {"epoch": self._epoch, "index": self._index}
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        """Restore the position of the next step's first batch."""
+        self._epoch, self._index, self._records = state["epoch"], state["index"], None
+        self._is_selected = False
+
+    # Steps -----------------------------------------------------------------------------------------
+
+    def position(self, step: int) -> tuple[int, int]:
+        """Return the epoch and the index of the first batch of the step that begins next, which has this number."""
+        if not self._is_semi_sync:
+            return self._epoch, self._index
+        epoch, steps = divmod(step - 1, self._epoch_steps)
+        return epoch, steps * self.microbatches
+
+    def begin_step(self, step: int) -> None:
+        """Select a step's batches. A stream may have to be read up to them first.
+
+        Raises:
+            DataError: The epoch has no batches.
+        """
+        (epoch, start), self._is_selected = self.position(step), True
+        if epoch != self._refreshed_epoch:
+            self._refreshed_epoch = epoch
+            self.source.refresh()
+        self.span = BatchSpan(epoch, start, self.source.available(epoch, start, self.microbatches))
+        if not self.span.count:
+            raise DataError(
+                f"the data has no batch number {start} in epoch {epoch}: expected a loader that can be iterated once "
+                "per epoch, and the same data as before a restart"
+            )
+
+    def finish_step(self) -> bool:
+        """Move past the step's batches, if they were trained on. Return whether that has ended the epoch."""
+        (records, self._records), span = (self._records, None), self.span
+        if records is not None:
+            stop = span.start + span.count
+            self.source.commit(span.epoch, stop, records[: span.count])
+            self._epoch, self._index = span.epoch, stop
+            if not self.source.available(span.epoch, stop, 1):
+                self.skip_to(span.epoch + 1)
+        return self._epoch > span.epoch
+
+    def skip_to(self, epoch: int) -> None:
+        """Make the next step the first of an epoch."""
+        self._epoch, self._index = epoch, 0
+
+    # Microbatches ----------------------------------------------------------------------------------
+
+    def span_of(self, number: int) -> BatchSpan:
+        """Return the batches of the step to which a microbatch belongs."""
+        if not self._is_semi_sync:
+            return self.span
+        epoch, start = self.position(number // self.microbatches + 1)
+        return BatchSpan(epoch, start, self.source.available(epoch, start, self.microbatches))
+
+    def has_batch(self, number: int) -> bool:
+        """Return whether a microbatch has a batch, which the last ones of an epoch may not."""
+        return number % self.microbatches < self.span_of(number).count
+
+    def read(self, number: int) -> Any:
+        """Return a microbatch's batch, or its step's first if it has none."""
+        span = self.span_of(number)
+        offset = number % self.microbatches if self.has_batch(number) else 0
+        return self.source.read(span.epoch, span.start + offset, self._record)
+
+    @contextmanager
+    def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:
+        self._record = record
+        yield
+
+    def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
+        if self._is_selected:  # not in a later phase, nor in a step that the script has left
+            self._records, self._is_selected = records, False

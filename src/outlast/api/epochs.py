@@ -1,0 +1,127 @@
+"""The epoch loop of a script: `for epoch in run.epochs()` and `for i, step in epoch.steps()`.
+
+An epoch's body has a *head* before its step loop and a *tail* after it. The head is the top of the epoch's first step,
+and the tail is the end of its last update. A process that loads a state from the middle of an epoch has to pass through
+a head, and perhaps a tail, that the state already includes. Their changes to the training state are undone.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from outlast.api.batch_feed import BatchFeed
+from outlast.api.step import Step
+from outlast.api.step_driver import EPOCH, TOP, StepDriver
+from outlast.api.step_sequence import StepSequence
+from outlast.api.variables import ScriptVariables
+from outlast.api.workload import CustomLoop
+from outlast.checkpoint.state_dict import StoredState
+from outlast.errors import UserError
+
+
+class Epoch(int):
+    """One pass over the data. It is also an `int`: the epoch's number."""
+
+    _loop: "EpochLoop"
+
+    def steps(self, variables: Callable[[], Any] | None = None) -> Iterator[tuple[int, Step]]:
+        """Yield the epoch's remaining steps, each with its index in the epoch, which counts from 0.
+
+        Args:
+            variables: Like `variables` of `outlast.run`, for variables that the script initializes in each epoch:
+                `lambda: (hidden, total_loss)`.
+        """
+        return self._loop.steps(variables)
+
+    @property
+    def is_leader(self) -> bool:
+        """The same as `run.is_leader`."""
+        return self._loop.is_leader()
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        """Copy and serialize an epoch as a plain integer."""
+        return int, (int(self),)
+
+
+class EpochLoop:
+    """Divides a run's steps into epochs.
+
+    Args:
+        loop: The run's workload.
+        sequence: The run's steps.
+        driver: Drives the steps.
+        feed: The run's data.
+        variables: Holds the variables of the current epoch.
+        is_leader: Returns `run.is_leader`.
+    """
+
+    def __init__(
+        self,
+        loop: CustomLoop,
+        sequence: StepSequence,
+        driver: StepDriver,
+        feed: BatchFeed,
+        variables: ScriptVariables,
+        is_leader: Callable[[], bool],
+    ) -> None:
+        self._loop, self._sequence, self._driver, self._feed = loop, sequence, driver, feed
+        self._variables, self.is_leader = variables, is_leader
+        self._saved: StoredState | None = None
+        self._number, self._has_jumped, self._has_steps = -1, False, False
+
+    def epochs(self, start: int) -> Iterator[Epoch]:
+        """Yield the remaining epochs, numbered from `start`."""
+        feed, sequence = self._feed, self._sequence
+        step = sequence.advance()
+        while step is not None:
+            previous, (self._number, index) = self._number, feed.position(step)
+            if sequence.is_past_last_epoch(self._number):
+                sequence.leave()
+                break
+            if index and not (step.is_extra and self._number == previous):  # extra steps may follow the last tail
+                self._save()
+            else:
+                self._restore()
+                self._variables.forget()
+            self._driver.seed(EPOCH, self._number)
+            epoch = Epoch(self._number + start)
+            epoch._loop, self._has_jumped, self._has_steps = self, False, True
+            yield epoch
+            step = sequence.current if self._has_jumped else self._end_epoch()
+        self._restore()
+
+    def steps(self, variables: Callable[[], Any] | None) -> Iterator[tuple[int, Step]]:
+        """Yield the remaining steps of the current epoch, each with its index."""
+        feed, sequence = self._feed, self._sequence
+        if not self._has_steps:
+            raise UserError("epoch.steps() was called twice in one epoch: expected one loop over its steps")
+        self._has_steps, step = False, sequence.current
+        self._restore()
+        while step is not None:
+            self._variables.bind(variables)
+            self._driver.seed(step, TOP)
+            yield feed.position(step)[1] // feed.microbatches, step
+            if sequence.is_last_of_epoch():
+                return
+            step = sequence.advance()
+            if step is not None and feed.position(step)[0] != self._number:
+                break
+        self._has_jumped = True
+        self._save()
+
+    def _end_epoch(self) -> Step | None:
+        """Move to the first step of the next epoch. If the script left a step before training on it, that is reused."""
+        self._restore()
+        self._variables.forget()
+        step = self._sequence.end_epoch(self._number)
+        return self._sequence.advance() if step is None else step
+
+    def _save(self) -> None:
+        if self._saved is None:
+            self._saved, self._sequence.is_repeating = self._loop.state.snapshot(), True
+
+    def _restore(self) -> None:
+        saved, self._saved = self._saved, None
+        if saved is not None:
+            self._loop.state.load(saved)
+            self._sequence.is_repeating = False
+            self._driver.assign_loaded(in_step=self._sequence.current is not None)

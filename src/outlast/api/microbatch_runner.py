@@ -1,0 +1,184 @@
+"""Yields single microbatches to a custom loop, with their RNG state, and checks that they are reproducible."""
+
+import copy
+import struct
+from collections import defaultdict
+from collections.abc import Generator
+from contextlib import ExitStack, nullcontext
+from typing import Any, Literal
+
+import torch
+import xxhash
+
+from outlast.api.batch_feed import BatchFeed
+from outlast.api.forward_buffers import ForwardBuffers
+from outlast.api.loss_scaling import LossScaling
+from outlast.api.microbatch_hook import MicrobatchHook
+from outlast.api.plain_backward import BackwardWatcher
+from outlast.api.step import Scaling, Unit
+from outlast.api.workload import CustomLoop
+from outlast.numerics.microbatch_check import check_repeated, check_unchanged, module_hashes
+from outlast.numerics.rng import seed_all
+from outlast.optim.rank_accumulator import ShardedModelAccumulator
+from outlast.state.script_changes import ScriptChanges
+from outlast.state.unapplied_gradients import UnappliedGradients
+from outlast.tasks import Task
+from outlast.utils.batch_multiplier import batch_multiplier
+
+FIRST_MICROBATCH_WAIT_S = 1.0
+"""How long peers wait for a group that is checking its first microbatch."""
+CLEARED = "outlast.cleared"
+"""The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
+
+Check = bool | Literal["buffers"]
+
+
+def seed_section(loop: CustomLoop, *section: int) -> None:
+    """Seed the global RNGs for a section of the run, identically on every group."""
+    key = struct.pack(f"<{len(section)}q", *section)
+    seed_all(xxhash.xxh3_64_intdigest(key, seed=loop.engine.config.training.seed), loop.engine.ranks.device)
+
+
+class MicrobatchRunner:
+    """Has the script compute one microbatch at a time.
+
+    Args:
+        loop: Gives access to the engine, the model and its gradients.
+        user_values: The script's `run.state` dictionary, which a repeated microbatch must not change.
+        unapplied: The gradients that earlier steps have left.
+        changes: Tracks attributes, layers and hooks that the script changes. None for transformers and Lightning.
+        feed: The run's data, if it was passed to `outlast.run`.
+        check: Whether to verify that this process's first microbatch is reproducible; see `outlast.run`.
+
+    Attributes:
+        hooks: Record the side effects of each microbatch.
+        phase: How many loops over the current step's microbatches have ended.
+        is_skipping: Whether microbatches are counted as empty without being yielded.
+        accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast.
+    """
+
+    def __init__(
+        self,
+        loop: CustomLoop,
+        user_values: dict[str, Any],
+        unapplied: UnappliedGradients,
+        changes: ScriptChanges | None,
+        feed: BatchFeed | None,
+        check: Check,
+    ) -> None:
+        self._loop, self._engine, self._changes, self._feed = loop, loop.engine, changes, feed
+        self._user_values, self._unapplied, self._check = user_values, unapplied, check
+        self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
+        self.hooks: list[MicrobatchHook] = [ForwardBuffers(loop), self.loss_scaling, *([feed] if feed else [])]
+        self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
+        self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
+        self._multiplier, self._warned_of_graph = batch_multiplier(), False
+
+    def check_first(self, slot: int, number: int) -> Generator[Unit, None, dict[str, int] | None]:
+        """If this is the process's first microbatch of its phase, compute it twice and compare the results.
+
+        Returns:
+            In that case, the hashes of the modules, which no microbatch may change.
+        """
+        if not self._check or self.phase in self._checked_phases or self.is_skipping:
+            return None
+        self._checked_phases.add(self.phase)
+        with self._engine.coordinator.busy("computing its first microbatch", FIRST_MICROBATCH_WAIT_S):
+            before = module_hashes(self._loop.objects.modules())
+            if self._check != "buffers":
+                with self._changes.finding_counters() if self._changes and not self.phase else nullcontext():
+                    first = yield from self.trial(slot, number, before)
+                    second = yield from self.trial(slot, number, before)
+                check_repeated(number, first, second)
+        return before
+
+    def trial(
+        self, slot: int, number: int, before: dict[str, int] | None
+    ) -> Generator[Unit, None, tuple[float, int, int]]:
+        """Compute a microbatch on all ranks without accumulating it. Return its loss, target count and gradient hash.
+
+        If the modules' hashes from `before` are given, check that it leaves them unchanged.
+        """
+        loop = self._loop
+        with loop.gradients.discarding():
+            loop.gradients.start_hash()
+            unit, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
+            if before is not None:
+                check_unchanged(loop.objects.modules(), before, number)
+            result = unit.loss, unit.weight, loop.gradients.finish_hash()
+            self._engine.clear_gradients()
+        return result
+
+    def compute(
+        self, slot: int, number: int, is_padding: bool, is_repeat: bool, before: dict[str, int] | None = None
+    ) -> Generator[Unit, None, tuple[Unit, float, dict[str, Any]]]:
+        """Compute a microbatch that counts. Return it with the multiplier for its gradients, and its side values.
+
+        `before` is the result of `check_first`.
+        """
+        if slot == 0 and not is_padding:
+            self._unapplied.mark(self._loop.gradients.set_aside)
+        unit, factor = yield from self._compute(slot, number, is_padding, is_repeat)
+        if before is not None and self._check == "buffers":
+            check_unchanged(self._loop.objects.modules(), before, number)
+        cleared = self._unapplied.cleared()
+        return unit, factor, unit.values | unit.records | ({CLEARED: cleared} if cleared else {})
+
+    def accumulate(self, task: Task, number: int, is_repeat: bool) -> Generator[Unit, None, None]:
+        """Compute a microbatch that the protocol doesn't know of, and add it to slot `task.index` of the sums."""
+        unit, factor, values = yield from self.compute(task.index, number, task.is_padding, is_repeat)
+        if task.is_padding:
+            self._loop.accumulator.add_padding()
+        else:
+            loss = torch.tensor(unit.loss, dtype=torch.float64)
+            self._loop.accumulator.add(task.index, loss, unit.weight, 0, factor, values)
+
+    def _compute(
+        self, slot: int, number: int, is_padding: bool, is_repeat: bool
+    ) -> Generator[Unit, None, tuple[Unit, float]]:
+        loop, user_values = self._loop, self._user_values
+        is_sharded = isinstance(loop.accumulator, ShardedModelAccumulator)
+        is_empty = self.is_skipping or (self._feed is not None and not self._feed.has_batch(number))
+        if is_empty and is_sharded and not self.is_skipping:  # all ranks must run a sharded model together
+            yield from self._yield_to_script(slot, Unit(number, 0.0, loop, self._scalings[self.phase], True))
+        unit = Unit(number, 0.0 if is_padding else loop.accumulator.scale, loop, self._scalings[self.phase], is_repeat)
+        if is_empty:
+            unit.count(0.0, 0)
+            return unit, unit.close()
+        saved_values = copy.deepcopy(dict(user_values)) if is_repeat else None
+        yield from self._yield_to_script(slot, unit)
+        factor = unit.close()
+        loop.gradients.check_untrained(number)
+        if not self._warned_of_graph and any(grad.requires_grad for grad in loop.gradients.assigned()):
+            self._warned_of_graph = True
+            self._engine.log(
+                "warning: backward ran with create_graph=True, but p.grad has no graph after the microbatch loop: "
+                "compute Hessian-vector products inside the microbatch"
+            )
+        if saved_values is not None and repr(saved_values) != repr(dict(user_values)):
+            user_values.clear()
+            user_values.update(saved_values)
+        return unit, factor
+
+    def _yield_to_script(self, slot: int, unit: Unit) -> Generator[Unit, None, None]:
+        """Seed the RNGs, yield a microbatch to the script, and record its side effects."""
+        loop, changes, terms = self._loop, self._changes, self._summed_losses(unit.number)
+        seed_section(loop, unit.number, *([self.phase, 0, 0, 0] if self.phase else []))
+        records = {hook.key: dict[str, Any]() for hook in self.hooks}
+        if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
+            unit.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
+        with changes.repeating() if changes and unit.is_repeat else nullcontext(), ExitStack() as stack:
+            for hook in self.hooks:
+                stack.enter_context(hook.recording(slot, records[hook.key]))
+            with self.watcher.collecting() as losses:
+                yield unit
+            unit.count_unreported(losses, terms / self.loss_scaling.scale if losses else 1.0, 1 / terms)
+        unit.records = {key: record for key, record in records.items() if record}
+
+    def _summed_losses(self, number: int) -> float:
+        """Return the factor that turns the mean of a step's plain losses into what the script alone would add up.
+
+        The losses of its own accumulation are added, and those that the batch multiplier adds are averaged, as by DDP.
+        """
+        count = self._feed.span_of(number).count if self._feed else self._engine.config.training.global_batch_size
+        return -(-count // self._multiplier) / self.accelerate_steps

@@ -1,0 +1,182 @@
+"""The steps of a custom loop, in order: each is opened, yielded to the script, and committed when the next is due."""
+
+from collections.abc import Generator
+
+from outlast.api.batch_feed import BatchFeed
+from outlast.api.data_check import DataCheck
+from outlast.api.step import Step, Unit
+from outlast.api.step_driver import END, StepDriver
+from outlast.api.workload import CustomLoop
+from outlast.engine.step_plan import StepPlan
+from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
+
+
+class Ended(SystemExit):
+    """Raised to skip the rest of the script when this group was asked to stop or its peers have finished the run."""
+
+
+class StepSequence:
+    """Opens and commits the steps of a run. It outlives the script's loops, so that they can be left with `break`.
+
+    Args:
+        loop: The run's workload.
+        driver: Drives each step.
+        data_check: Recomputes the first step on a resume, if enabled.
+        feed: The run's data, if it was passed to `outlast.run`.
+        epochs: The number of epochs after which the run ends, if any.
+
+    Attributes:
+        current: The step that is open.
+        is_checking_data: Whether `current` is the run's first step again, recomputed to check the data.
+        is_repeating: Whether the script is running code whose effects the loaded state already includes.
+    """
+
+    def __init__(
+        self,
+        loop: CustomLoop,
+        driver: StepDriver,
+        data_check: DataCheck | None,
+        feed: BatchFeed | None,
+        epochs: int | None,
+    ) -> None:
+        self._loop, self._engine, self._driver, self._data_check = loop, loop.engine, driver, data_check
+        self._feed, self._epochs = feed, epochs
+        self.current: Step | None = None
+        self.is_checking_data = self.is_repeating = False
+        self._steps = self._generate()
+
+    def advance(self) -> Step | None:
+        """Commit the open step, if any, and open the next. Return None once the run is finished."""
+        return next(self._steps, None)
+
+    def close(self) -> None:
+        """Abandon the open step, if any."""
+        if self.current is not None:
+            self.current.close()
+        self._steps.close()
+
+    def _generate(self) -> Generator[Step, None, None]:
+        engine, state, data_check = self._engine, self._loop.state, self._data_check
+        state.begin()
+        state.gradients.keep_flat_buffers()
+        engine.clear_gradients()  # gradients from before the run would count again after each resume
+        if data_check and data_check.is_due:
+            self.is_checking_data = True
+            for self.current in data_check.first_step():
+                yield self.current
+            self.current, self.is_checking_data = None, False
+        for plan in engine:
+            if data_check:
+                data_check.before_step()
+            self.current = step = Step(plan.number)
+            step.is_extra = plan.is_extra
+            yield from self._driver.body(step, self._microbatches(step, plan))
+            self.current = None
+            if plan.is_inner:
+                state.capture_update()
+            elif plan.totals:  # otherwise a peer's state is loaded now
+                self._commit(plan)
+        if engine.step < engine.total_steps:
+            raise Ended(self._exit_code())
+        self._driver.assign_loaded(in_step=False)
+        self.seed_end()
+
+    def seed_end(self) -> None:
+        """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
+        self._driver.seed(self._engine.step, END, *self._loop.state.end_salt)
+
+    def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Unit, None, None]:
+        """Yield this rank's microbatches of a step, then assign its gradient."""
+        yield from self._driver.microbatches(step, plan)
+        if not plan.totals and not plan.skipped:
+            raise Ended(self._exit_code())
+        step.skipped = plan.skipped or None
+        if plan.is_idle:
+            self._driver.begin_idle_update(step)
+            return
+        self._driver.begin_update(step, plan.totals)
+        if plan.totals:
+            self._driver.report(step, plan, plan.totals)
+            if self._data_check:
+                self._data_check.record(plan)
+
+    def _commit(self, plan: StepPlan) -> None:
+        """Commit a synchronous step, once the script has applied its update."""
+        engine, state = self._engine, self._loop.state
+        if self._feed and engine.step + 1 < engine.total_steps:
+            state.is_ending |= self.is_past_last_epoch(self._feed.position(engine.step + 2)[0])
+        state.capture_update()
+        engine.advance()
+        state.hash_update(plan)
+        if state.is_ending:
+            engine.end_run()
+        if not plan.is_replay:
+            engine.coordinator.report_update(plan)
+            self._loop.after_commit()
+
+    def _exit_code(self) -> int:
+        return EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED
+
+    # Epochs ----------------------------------------------------------------------------------------
+
+    def is_past_last_epoch(self, epoch: int) -> bool:
+        """Return whether an epoch, counted from 0, is beyond those that the script asked for."""
+        return self._epochs is not None and epoch >= self._epochs
+
+    def is_last_of_epoch(self) -> bool:
+        """Return whether the step whose body has just ended is the last of its epoch, or of the run."""
+        step, feed, engine = self.current, self._feed, self._engine
+        assert step is not None and feed
+        if self.is_checking_data or step.is_extra or not step.settled or step.is_replaced:
+            return False
+        if not engine.sync.is_synchronous:
+            return step == engine.total_steps or feed.position(step + 1)[0] > feed.position(step)[0]
+        return feed.finish_step() or step == engine.total_steps or self._loop.state.is_ending
+
+    def end_epoch(self, epoch: int) -> Step | None:
+        """Skip the rest of an epoch. Return the open step if the script hasn't trained on it, so that it is reused.
+
+        Raises:
+            UserError: Semi-synchronous training can't skip batches.
+        """
+        step, feed = self.current, self._feed
+        assert step is not None and feed
+        if not self._engine.sync.is_synchronous:
+            if not self.is_last_of_epoch():
+                raise UserError(
+                    f"the loop over an epoch's steps was left in step {step}, but semi-synchronous groups can't skip "
+                    "batches: shorten the loader, or stop with run.end()"
+                )
+            return None
+        feed.finish_step()
+        if step.has_begun and (step == self._engine.total_steps or self._loop.state.is_ending):
+            return None  # a longer run continues in mid-epoch
+        feed.skip_to(epoch + 1)
+        return None if step.has_begun else step
+
+    # Leaving ---------------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """End the run with the open step, because the script has left its loop.
+
+        Raises:
+            UserError: The step can't be committed.
+            StorageError: The run continues, which only a new process can do.
+        """
+        step, engine = self.current, self._engine
+        assert step is not None
+        if not engine.sync.is_synchronous or (step.has_begun and not step.settled):
+            where = "its microbatch loop" if engine.sync.is_synchronous else "semi-synchronous training"
+            raise UserError(
+                f"the loop over the steps was left in step {step} of {engine.total_steps}, in {where}, so the steps "
+                "since the last checkpoint are lost: to stop early, call run.end() instead of break or return"
+            )
+        if not self.is_repeating:
+            if not step.has_begun:
+                self._driver.skip_step(step)
+            self._loop.state.is_ending |= step < engine.total_steps
+            if self.advance() is None:
+                return
+        raise StorageError(
+            f"the script left its loop in step {step}, but the run isn't finished: it continues after a restart"
+        )

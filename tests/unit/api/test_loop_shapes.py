@@ -1,0 +1,112 @@
+"""Loops with epochs, phases, carried variables, loss scaling and `break` match plain PyTorch, and resume exactly."""
+
+import os
+import signal
+
+import loop_shapes
+import pytest
+import torch
+from loop_shapes import SHAPES, setup
+from torch import nn
+
+import outlast
+
+
+def assert_same(found, expected, atol=0.0):
+    torch.testing.assert_close(found, expected, atol=atol, rtol=0.0)
+
+
+def stop_after(number):
+    return lambda step: step == number and os.kill(os.getpid(), signal.SIGTERM)
+
+
+def rejection(capsys, function):
+    with pytest.raises(SystemExit) as exit_info:
+        function()
+    assert exit_info.value.code == 2
+    return capsys.readouterr().err
+
+
+@pytest.fixture(autouse=True)
+def default_dtype():
+    yield
+    torch.set_default_dtype(torch.float32)
+
+
+@pytest.mark.parametrize("name", SHAPES)
+def test_a_loop_matches_plain_pytorch_and_resumes_from_any_step(tmp_path, name):
+    shape, is_half = SHAPES[name], name == "half_precision"
+    torch.set_default_dtype(torch.float32 if is_half else torch.float64)
+    expected = shape(tmp_path / "calm")
+    assert_same(expected, shape(), atol=2e-3 if is_half else 1e-10)
+    for number in range(1, 9):
+        with pytest.raises(SystemExit) as exit_info:
+            shape(tmp_path / "stopped", stop_after(number), check_data=False)
+        assert exit_info.value.code == 143
+    assert_same(shape(tmp_path / "stopped"), expected)
+    assert_same(shape(tmp_path / "stopped"), expected)  # a finished run restores its variables too
+
+
+def test_the_loss_scale_overflows_in_the_half_precision_loop():
+    assert (loop_shapes.half_precision()["scales"].diff() < 0).sum() >= 5
+
+
+def test_a_run_continues_with_more_epochs_only_if_that_is_allowed(tmp_path, capsys):
+    loop_shapes.epochs(tmp_path, count=2)
+    assert "epochs" in rejection(capsys, lambda: loop_shapes.epochs(tmp_path, count=3))
+    assert_same(loop_shapes.epochs(tmp_path, count=3, allow_change=["epochs"]), loop_shapes.epochs(), atol=1e-5)
+
+
+def test_the_batch_multiplier_averages_plain_gradients_and_gives_each_microbatch_its_variables(tmp_path, monkeypatch):
+    monkeypatch.setenv("OUTLAST_BATCH_MULTIPLIER", "2")
+    weight, total = nn.Linear(1, 1, bias=False), 0.0
+    gradients, totals = [], []
+    with outlast.run(tmp_path, weight, data=[1.0, 2.0, 10.0, 20.0, 100.0], epochs=1, variables=lambda: total) as run:
+        for step in run:
+            for x in step:
+                (weight.weight * x).sum().backward()
+                total += x
+            gradients.append(weight.weight.grad.item())
+            totals.append(total)
+    assert gradients == [1.5, 15.0, 100.0]
+    assert totals == [2.0, 22.0, 111.0]
+
+
+def test_a_graph_from_an_earlier_phase_is_rejected(tmp_path, capsys):
+    def train():
+        (model, loader), output = setup(), None
+        with outlast.run(tmp_path, model, data=loader, epochs=1, variables=lambda: output) as run:
+            for step in run:
+                for x, _ in step:
+                    output = model(x)
+                    output.sum().backward(retain_graph=True)
+                for _ in step:
+                    (output * model[0].bias.sum()).sum().backward()
+
+    assert "backward reached output" in rejection(capsys, train)
+
+
+def test_reporting_only_some_losses_is_rejected(tmp_path, capsys):
+    def train():
+        model, _ = setup()
+        with outlast.run(tmp_path, model, steps=2, microbatches=2) as run:
+            for step in run:
+                for microbatch in step:
+                    loss = model(torch.randn(3, 4)).sum()
+                    loss.backward() if microbatch.number else microbatch.backward(loss, 3)
+
+    assert "for every microbatch or for none" in rejection(capsys, train)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "expected steps=, or data= and epochs="),
+        ({"epochs": 2}, "pass data=loader"),
+        ({"data": [1], "epochs": 10**7}, "at most 900,000"),
+        ({"steps": 1, "variables": lambda: os.sep}, "only lists plain names"),
+        ({"steps": 1, "variables": ["best"]}, "only lists plain names"),
+    ],
+)
+def test_bad_arguments_get_one_line(tmp_path, capsys, options, message):
+    assert message in rejection(capsys, lambda: outlast.run(tmp_path, nn.Linear(1, 1), **options))
