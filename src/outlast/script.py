@@ -5,6 +5,7 @@
     python -m outlast.script SCRIPT.py|-m MODULE [--section.key=value …] [-- the script's own arguments]
 """
 
+import dataclasses
 import functools
 import json
 import os
@@ -34,8 +35,11 @@ from outlast.errors import (
 )
 from outlast.log import logger
 from outlast.parallel import first_line
-from outlast.parallel.devices import pick_device, restrict_visible_gpu
-from outlast.unmodified.trainer_hooks import TrainerHooks
+from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
+from outlast.storage import checkpoint_files
+from outlast.storage.script_start import fix_options
+from outlast.unmodified.after_training import AfterTraining
+from outlast.unmodified.supervision import prepare_script
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.parent_death import die_with_parent
@@ -72,26 +76,39 @@ def _run(config: Config, incarnation: str, program: Program) -> int:
         elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
             pick_device("auto", rank_env.local_rank)
         store = _set_up_rendezvous(rank_env, config)
-    _install_hooks(config)
     try:
-        _run_with_threads(program)
-    except Exception as e:
-        if not Run.finished:
-            if isinstance(e, RuntimeError) and is_collective_error(e):
-                raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
-            raise
-        traceback.print_exc()
-        return EXIT_FAILED_AFTER_TRAINING
+        code = _complete(program, prepare_script(program, config, ScriptOptions.from_env()))
     finally:
         del store  # the rendezvous store had to stay alive until here
     if not Run.begun:
         raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
-    return EXIT_OK
+    return code
 
 
-def _install_hooks(config: Config) -> None:
-    if (arguments := ScriptOptions.from_env().survive_arguments()) is not None:
-        TrainerHooks(config, arguments, announces=RankEnv.from_env().rank == 0).install()
+def _complete(program: Program, after_training: AfterTraining) -> int:
+    """Run a program, and return the exit code, which tells a failure after training from one during it."""
+    code = EXIT_OK
+    try:
+        _run_with_threads(program)
+    except SystemExit as e:
+        if not after_training.is_chosen or e.code == EXIT_STOPPED:
+            raise
+        if isinstance(e.code, str):
+            report_exit(e.code)
+        code = EXIT_FAILED_AFTER_TRAINING if e.code else EXIT_OK
+    except Exception as e:
+        if not Run.finished:
+            if isinstance(e, RuntimeError) and is_collective_error(e):
+                raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
+            if message := nondeterminism_message(e):
+                raise UserError(message) from None
+            raise
+        traceback.print_exc()
+        if message := nondeterminism_message(e):
+            report_exit(message)
+        code = EXIT_FAILED_AFTER_TRAINING
+    after_training.finish()
+    return code
 
 
 def _run_with_threads(program: Program) -> None:
@@ -198,6 +215,14 @@ def _read_program(args: Sequence[str]) -> tuple[Program, list[str]]:
     return program, settings
 
 
+def _fix_options(options: ScriptOptions, config: Config) -> ScriptOptions:
+    """Return a group's options under torchrun. The default seed is 0, as groups may have separate run directories."""
+    if not config.job.run_dir:
+        return dataclasses.replace(options, default_seed=options.default_seed or 0)
+    checkpoint_files.make_run_dir(config.job.run_dir, config.checkpoint.enable)
+    return fix_options(Path(config.job.run_dir), options, 0, is_only_user=False)
+
+
 def main(args: Sequence[str]) -> int:
     """Run a program under torchrun: as a replica group if fault tolerance is enabled, otherwise standalone."""
     ignore_output_errors()
@@ -209,14 +234,15 @@ def main(args: Sequence[str]) -> int:
         if number := os.environ.get(GROUP_ENV, ""):
             settings = ["--fault_tolerance.enable", f"--fault_tolerance.replica_id={number}", *settings]
         options, settings = take_script_options(settings)
-        options.export()
         settings = with_long_names(settings)
         config = load_config(None, settings, prog="outlast.script", check=False)
         if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
             logger.warning(warning)
         if config.fault_tolerance.enable:
+            _fix_options(options, config).export()
             return _run(config, new_incarnation_id(), program)
-        _install_hooks(config)
+        options.export()
+        prepare_script(program, config, options)
         _run_with_threads(program)
     except UserError as e:
         report_exit(str(e), e.exit_code)

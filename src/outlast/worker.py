@@ -13,10 +13,19 @@ import torch.distributed as dist
 
 from outlast.config import Config, FaultTolerance, host_and_port, lighthouse_address, with_run_dir
 from outlast.config.timeouts import Timeouts
-from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, report_exit
+from outlast.errors import (
+    EXIT_FAILED,
+    EXIT_OK,
+    EXIT_REFUSED,
+    EXIT_STOPPED,
+    ConfigError,
+    HurriedError,
+    UserError,
+    report_exit,
+)
 from outlast.events import EventLog, NullEventLog
 from outlast.parallel import Ranks, first_line
-from outlast.parallel.devices import pick_device, set_numerics
+from outlast.parallel.devices import nondeterminism_message, pick_device, set_numerics
 from outlast.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer_loader import load_trainer
@@ -89,9 +98,12 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         code, reason = hurried.exit_code, str(hurried)
         report_exit(reason, code)
     except RuntimeError as e:
-        if not is_collective_error(e):
+        if is_collective_error(e):
+            code, reason = EXIT_FAILED, f"another rank of this group exited or hangs: {first_line(e)}"
+        elif reason := nondeterminism_message(e):
+            code = EXIT_REFUSED
+        else:
             raise
-        code, reason = EXIT_FAILED, f"another rank of this group exited or hangs: {first_line(e)}"
         report_exit(reason, code)
     if trainer is not None:
         trainer.metrics.close()  # the metrics of a failed run are the most useful ones

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from outlast.api.gradients import GradientManager
 from outlast.api.reopen import reopen
+from outlast.api.unseeded_resume import UnseededResume
 from outlast.checkpoint.manager import StateSnapshot
 from outlast.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.engine.core import Engine
@@ -54,11 +55,12 @@ class CustomLoopState:
             `at_initial_state`. It is called on all ranks.
     """
 
-    def __init__(self, engine: Engine, objects: StatefulObjects, may_reopen: bool = False) -> None:
+    def __init__(self, engine: Engine, objects: StatefulObjects, may_reopen: bool | Callable[[], bool] = False) -> None:
         self._engine, self._ranks, self._may_reopen = engine, engine.ranks, may_reopen
         self.objects, objects.ranks = objects, engine.ranks
         config = engine.config
         self._fingerprint = script_fingerprint(config, objects, engine.ranks)
+        self._unseeded = UnseededResume(engine, objects, self._fingerprint)
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(
             config.training.accumulation, objects, config.own_units(), engine.ranks, engine.flush_microbatch_events
@@ -87,6 +89,8 @@ class CustomLoopState:
         """
         if self._is_loaded:
             restore_flags(self.objects, self._captured.structure["frozen"], self._captured.in_eval_mode)
+        else:
+            self._unseeded.begin()
         self._captured = self.objects.capture()
 
     def capture_update(self) -> None:
@@ -149,7 +153,7 @@ class CustomLoopState:
         stored = migrate(self.objects, stored, outer)
         metadata = stored.facts
         if _is_checkpoint(metadata):
-            if self.keep_initial(metadata) and self._initial is None:
+            if self.keep_initial(self._unseeded.for_data_check(metadata)) and self._initial is None:
                 self._initial = self.snapshot([*metadata["layout"]["registered"], *metadata["layout"]["constants"]])
             changed = {key: (old, new) for step, key, old, new in metadata["changes"] if step == metadata["step"]}
             plain = apply_changes(metadata["plain"], self._captured.plain, changed) if changed else metadata["plain"]

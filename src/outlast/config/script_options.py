@@ -26,16 +26,16 @@ class ScriptOptions:
     batch_multiplier: int | None = None
     """Multiply the microbatches of each step by N, as DDP's world size does, so that N groups can work on a script
     that has one microbatch per step. This multiplies the global batch size, and is fixed for the run. Default: 1."""
-    seed: int | None = None
+    default_seed: int | None = None
     """Seed of the global random number generators when the script starts. A seed that the script sets replaces it.
-    It is fixed for the run. Default: a random seed, or 0 if the groups may not share a run directory."""
+    It is fixed for the run. Default: a random seed, or 0 with --lighthouse or --checkpoint.store."""
     survive: str | None = None
     """Whether to call `survive` on the transformers or Lightning trainer of a script that doesn't call outlast
-    itself: true, false (run the script untouched), or arguments of `survive`, as in check=false,sequential=true.
+    itself: true, false (the same as --no-survive), or arguments of `survive`, as in check=false,sequential=true.
     Default: true."""
 
     def __post_init__(self) -> None:
-        for name, low, high in (("batch_multiplier", 1, MAX_BATCH_MULTIPLIER), ("seed", 0, MAX_SEED)):
+        for name, low, high in (("batch_multiplier", 1, MAX_BATCH_MULTIPLIER), ("default_seed", 0, MAX_SEED)):
             value = getattr(self, name)
             if value is not None and not (type(value) is int and low <= value <= high):
                 raise ConfigError(f"{flag_of(name)} {value}: expected an integer from {low} to {high}")

@@ -9,11 +9,13 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from outlast.api.run import Run
+from outlast.api.unseeded_resume import UnseededResume
 from outlast.config import Config
 from outlast.events import first_event
 from outlast.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
+from outlast.fingerprint.random_init import RandomInit
 from outlast.storage import checkpoint_files
-from outlast.storage.run_identity import differences
+from outlast.storage.run_identity import INITIAL_STATE, differences
 
 
 class Experiment:
@@ -39,6 +41,8 @@ class Experiment:
             training = replace(training, accumulation="exact" if exact else "float")
         model = model.module if isinstance(model, DistributedDataParallel) else model
         self._fingerprint = experiment_fingerprint(replace(config, training=training), model, others)
+        is_eligible = not Run.launched and not UnseededResume.has_run
+        self._random_init = RandomInit.of(model, others) if is_eligible else None
         self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}
 
     def differences(self, run_dir: str | Path) -> dict[str, list[Any]] | None:
@@ -50,6 +54,10 @@ class Experiment:
         if (stored := stored_fingerprint(Path(run_dir))) is None:
             return None
         found = differences(stored, self._fingerprint)
+        # Running an unseeded script again resumes its unfinished run, but repeats a finished one with other weights.
+        may_resume = INITIAL_STATE in found and not checkpoint_files.done_marker(run_dir)
+        if may_resume and self._random_init and self._random_init.matches(Path(run_dir), stored):
+            del found[INITIAL_STATE]
         return {key: values for key, values in found.items() if key not in self._allowed}
 
 

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from outlast.config import Config
 from outlast.config.custom_sections import union_members
+from outlast.config.script_options import ScriptOptions, flag_of
 from outlast.config.script_settings import applies_to_scripts
 from outlast.config.toml_writer import field_descriptions, toml_value
 
@@ -20,6 +21,7 @@ _SCRIPT_USAGE = """usage: outlast launch SCRIPT.py [OPTIONS] [--section.key=valu
        outlast launch -m MODULE [OPTIONS] [--section.key=value ...] [-- SCRIPT_ARGS]
 
 Run your training script on several replica groups on this host, and restart groups that fail.
+A transformers, TRL, sentence-transformers or Lightning script needs no changes; any other calls `outlast.run`.
 Arguments after `--` go to the script, as in `outlast launch train.py --groups 2 -- --lr 1e-3`."""
 _SCRIPT_FOOTER = """`outlast docs semi-sync` describes the other settings of semi-synchronous training.
 `outlast docs config` lists all settings. Those of the model, data, optimizer and number of steps
@@ -30,6 +32,7 @@ _METAVARS = {
     "lighthouse": "ADDRESS",
     "page": "HOST:PORT",
     "chaos": "SCHEDULE",
+    "survive": "true|false|NAME=VALUE,...",
 }
 _SET_BY_LAUNCHER = (
     "job.run_dir",
@@ -39,7 +42,9 @@ _SET_BY_LAUNCHER = (
     "fault_tolerance.group_size",
 )
 _SCRIPT_DESCRIPTIONS = {
-    "training.threads": "CPU threads per rank. 0: OUTLAST_THREADS, or 1. The number affects how sums are rounded."
+    "training.threads": "CPU threads per rank. 0: OUTLAST_THREADS, or 1. The number affects how sums are rounded.",
+    "training.deterministic": "Restrict GPUs to deterministic kernels. Set it to false if an operation has none; "
+    "the result then isn't bitwise reproducible.",
 }
 _BASIC_SEMI_SYNC = ("fault_tolerance.semi_sync_method", "fault_tolerance.sync_steps")
 
@@ -59,6 +64,8 @@ def format_help(options: type[Config], *, for_script: bool) -> str:
             value = "" if kind is bool else f" {_METAVARS.get(f.name) or _placeholder(kind)}"
             default = f.default if kind is not bool else None
             lines += _entry(f"--{f.name.replace('_', '-')}{value}", default, description)
+    for f, _, description in _described_fields(ScriptOptions) if for_script else ():
+        lines += _entry(f"{flag_of(f.name)} {_METAVARS.get(f.name, 'N')}", None, description)
     for section in sections:
         entries: list[str] = []
         for f, kind, description in _described_fields(type(getattr(defaults, section))):

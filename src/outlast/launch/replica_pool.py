@@ -82,6 +82,7 @@ class ReplicaPool:
         self._fork_server = fork_server
         self._exit_notifier = exit_notifier
         self._shown_errors: list[ExceptionInfo] = []
+        self._shown_notices: set[str] = set()
         self._fork_server_output = ProcessOutput(
             "forkserver", run_dir.log_path("template"), loop.screen.print_line, self._shown_errors
         )
@@ -131,7 +132,7 @@ class ReplicaPool:
             names = [f"g{number}", *(f"g{number}.{rank}" for rank in range(1, self._job.ranks))]
             printers = [self._loop.screen.print_line, *[None] * (len(names) - 1)]  # only rank 0 prints to the console
             outputs = [
-                ProcessOutput(name, self._run_dir.log_path(name), printer, self._shown_errors)
+                ProcessOutput(name, self._run_dir.log_path(name), printer, self._shown_errors, self._shown_notices)
                 for name, printer in zip(names, printers, strict=True)
             ]
             index = number - self._job.first

@@ -13,6 +13,7 @@ from outlast.launch.output_lines import LineSplitter
 from outlast.launch.restart_policy import FailureStreak, Outcome
 from outlast.launch.traceback_dedup import ExceptionInfo, TracebackDeduplicator
 from outlast.utils.process_handle import ProcessHandle
+from outlast.utils.startup_notices import is_startup_notice
 
 MAX_CAUSE_CHARS = 200
 """Maximum number of characters of a process's last line that are quoted as the cause of its failure."""
@@ -26,10 +27,16 @@ class ProcessOutput:
         log: The file to append to.
         print_line: Prints a line to the console. If None, output goes only to the log.
         shown: Exceptions whose tracebacks were already printed, shared by all outputs on one console.
+        notices: The startup notices that were already printed, shared likewise.
     """
 
     def __init__(
-        self, name: str, log: Path, print_line: Callable[[str], None] | None, shown: list[ExceptionInfo]
+        self,
+        name: str,
+        log: Path,
+        print_line: Callable[[str], None] | None,
+        shown: list[ExceptionInfo],
+        notices: set[str] | None = None,
     ) -> None:
         self.name = name
         self.log = log
@@ -38,6 +45,7 @@ class ProcessOutput:
         self.last = ""
         """The current process's last line, which after a failure is the error message."""
         self._print_line = print_line
+        self._notices = set[str]() if notices is None else notices
         self._lines = LineSplitter()
         self._tracebacks = TracebackDeduplicator(shown)
 
@@ -94,7 +102,10 @@ class ProcessOutput:
     def _show(self, lines: list[str]) -> None:
         if self._print_line:
             for line in lines:
-                self._print_line(f"[{self.name}] {line}")
+                if line not in self._notices:
+                    self._print_line(f"[{self.name}] {line}")
+                if is_startup_notice(line):
+                    self._notices.add(line)
 
 
 @dataclass

@@ -1,6 +1,7 @@
 """Device selection, determinism settings and CUDA stream helpers."""
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import takewhile
@@ -10,6 +11,8 @@ import torch
 from outlast.config import Training
 from outlast.errors import ConfigError
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
+
+_NO_DETERMINISTIC_KERNEL = re.compile(r"^(.+?) does not have a deterministic implementation", re.MULTILINE)
 
 
 def pick_device(requested: str, local_rank: int, nccl: bool = False) -> torch.device:
@@ -64,6 +67,18 @@ def _use_deterministic_kernels() -> None:
     torch.use_deterministic_algorithms(True)
     # Nothing reads uninitialized memory, and filling it takes time.
     setattr(torch.utils.deterministic, "fill_uninitialized_memory", False)  # noqa: B010
+
+
+def nondeterminism_message(error: BaseException) -> str:
+    """Return an explanation if torch raised `error` because an operation has no deterministic kernel, else ""."""
+    found = _NO_DETERMINISTIC_KERNEL.search(str(error)) if isinstance(error, RuntimeError) else None
+    if not found:
+        return ""
+    return (
+        f"{found[1].strip()} has no deterministic kernel, which bitwise identical recovery needs: replace the "
+        "operation, or turn determinism off with --training.deterministic=false (deterministic=False in outlast.run "
+        "or survive) and remove any request for it from the script"
+    )
 
 
 def restrict_visible_gpu(local_rank: int, nccl: bool = False) -> None:

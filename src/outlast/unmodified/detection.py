@@ -4,7 +4,7 @@ import sys
 from types import FunctionType, ModuleType
 
 from outlast.api.run import Run
-from outlast.utils.user_sources import user_sources
+from outlast.utils.user_sources import SourceFile, user_sources
 
 _ENTRY_POINTS = {"outlast.api.run": "run", "outlast.hf.trainer": "survive", "outlast.lightning.trainer": "survive"}
 """Module -> the name of its function through which a script trains with outlast."""
@@ -12,11 +12,13 @@ _ENTRY_POINTS = {"outlast.api.run": "run", "outlast.hf.trainer": "survive", "out
 
 def calls_outlast() -> bool:
     """Return whether the script has called `outlast.run` or `survive`, or contains a call that may still come."""
-    if Run.begun:
-        return True
-    sources = user_sources()
-    imports_outlast = [s for s in sources if any(name.partition(".")[0] == "outlast" for name in s.imports)]
-    return any(source.names & {*_ENTRY_POINTS.values(), "*"} for source in imports_outlast) or _is_used_by_a_package()
+    return Run.begun or any(map(has_outlast_call, user_sources())) or _is_used_by_a_package()
+
+
+def has_outlast_call(source: SourceFile) -> bool:
+    """Return whether a source file imports outlast and refers to `run` or `survive`."""
+    imports_outlast = any(name.partition(".")[0] == "outlast" for name in source.imports)
+    return imports_outlast and bool(source.names & {*_ENTRY_POINTS.values(), "*"})
 
 
 def _is_used_by_a_package() -> bool:

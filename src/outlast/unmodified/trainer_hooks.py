@@ -8,10 +8,11 @@ from typing import Any
 
 from outlast.api.run import Run
 from outlast.config import Checkpoint, Config
-from outlast.errors import ConfigError, exit_for_error
+from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.log import logger
 from outlast.unmodified.detection import calls_outlast
 from outlast.utils.import_hooks import when_imported
+from outlast.utils.startup_notices import SURVIVE_APPLIED
 
 _HF, _LIGHTNING = "outlast.hf", "outlast.lightning"
 TRAINER_MODULES = {
@@ -30,12 +31,16 @@ class TrainerHooks:
         config: This process's config.
         arguments: Keyword arguments for `survive`.
         announces: Whether this is the process that logs that `survive` was applied.
+        before_training: Called with the trainer just before `survive`.
 
     Attributes:
         trainer: The trainer on which `survive` was called, if any.
     """
 
-    def __init__(self, config: Config, arguments: Mapping[str, Any], announces: bool) -> None:
+    def __init__(
+        self, config: Config, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
+    ) -> None:
+        self._before_training = before_training
         self._config, self._arguments, self._announces = config, arguments, announces
         self._wrappers: set[Callable[..., Any]] = set()
         self.trainer: Any = None
@@ -88,9 +93,11 @@ class TrainerHooks:
             arguments["checkpoint_every"] = interval
         self.trainer = trainer
         if self._announces:
-            logger.info(
-                f"outlast: made {label} fault-tolerant with {integration}.survive (--no-survive turns this off)"
-            )
+            logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
+        try:
+            self._before_training(trainer)
+        except UserError as e:
+            raise exit_for_error(e) from None
         import_module(integration).survive(trainer, **arguments)
 
 

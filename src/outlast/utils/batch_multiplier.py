@@ -3,6 +3,7 @@
 import os
 
 from outlast.errors import ConfigError
+from outlast.utils.startup_notices import IDLE_GROUPS, MULTIPLIED_BATCH
 
 BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
 """Environment variable in which the launcher passes the multiplier to its ranks."""
@@ -31,11 +32,11 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int) -> 
     lines, multiplier = list[str](), batch_multiplier()
     if multiplier > 1:
         size = f" of {samples} samples: the global batch size is {microbatches * samples}" if samples else ""
-        lines.append(f"--batch-multiplier {multiplier}: each step has {microbatches} microbatches{size}")
+        lines.append(f"{MULTIPLIED_BATCH} {multiplier}: each step has {microbatches} microbatches{size}")
     if microbatches < workers:
         wanted = -(-workers // (microbatches // multiplier))
         lines.append(
-            f"warning: a step has {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
+            f"{IDLE_GROUPS} {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
             f"{workers - microbatches} of them will be idle spares; to use all, start a new run with "
             f"--batch-multiplier {wanted}, which multiplies the global batch size as DDP does"
         )

@@ -11,6 +11,7 @@ from pathlib import Path
 
 MAX_FILES = 2000
 """The largest number of source files that are read."""
+_SEEDING = {"manual_seed", "set_seed", "seed_everything", "enable_full_determinism", "LightningCLI"}
 
 
 @dataclass(frozen=True)
@@ -37,9 +38,14 @@ def user_sources() -> list[SourceFile]:
     found: dict[Path, SourceFile] = {}
     while pending and len(found) < MAX_FILES:
         if (file := pending.pop(0)) not in found:
-            found[file] = source = _read(file)
+            found[file] = source = read_source(file)
             pending += [each for name in source.imports for each in _local_files(name, file, roots)]
     return [*found.values()]
+
+
+def mentions_seeding() -> bool:
+    """Return whether the user's sources refer to a function that seeds PyTorch."""
+    return any(source.names & _SEEDING for source in user_sources())
 
 
 def is_installed(file: Path) -> bool:
@@ -72,7 +78,8 @@ def _local_files(name: str, importer: Path, roots: list[Path]) -> Iterator[Path]
 
 
 @cache
-def _read(file: Path) -> SourceFile:
+def read_source(file: Path) -> SourceFile:
+    """Return what a source file refers to, which is nothing if it can't be parsed."""
     imports, names = set[str](), set[str]()
     with suppress(OSError, SyntaxError, ValueError, RecursionError):
         for node in ast.walk(ast.parse(file.read_bytes())):

@@ -1,0 +1,58 @@
+"""Everything that a rank does around a script so that the script needs no changes."""
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from outlast.api.run import Run
+from outlast.config import Config
+from outlast.config.script_options import ScriptOptions
+from outlast.log import logger
+from outlast.storage.script_start import read_start
+from outlast.unmodified.after_training import AfterTraining
+from outlast.unmodified.default_seed import use_default_seed
+from outlast.unmodified.detection import calls_outlast, has_outlast_call
+from outlast.unmodified.name_clock import NameClock
+from outlast.unmodified.output_dirs import share_output_dirs
+from outlast.unmodified.plain_loop import stop_at_plain_step
+from outlast.unmodified.trainer_hooks import TrainerHooks
+from outlast.utils.rank_env import RankEnv
+from outlast.utils.user_program import LAUNCHED_AT, Program
+from outlast.utils.user_sources import read_source
+
+
+def prepare_script(program: Program, config: Config, options: ScriptOptions) -> AfterTraining:
+    """Seed this process, and install the hooks for a program that doesn't call outlast itself.
+
+    Returns:
+        The object to notify when the program has ended.
+    """
+    after_training = AfterTraining(float(os.environ.get(LAUNCHED_AT, time.time())))
+    is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
+    if options.default_seed is not None:
+        use_default_seed(options.default_seed, announces=is_first_rank)
+    arguments = options.survive_arguments()
+    if arguments is None or (not program.module_root and has_outlast_call(read_source(Path(program.target)))):
+        return after_training
+    run_dir = Path(config.job.run_dir).absolute() if is_replicated and config.job.run_dir else None
+    clock = NameClock(read_start(run_dir).time_s, lambda: not calls_outlast()) if run_dir else None
+
+    def before_training(trainer: Any) -> None:
+        if clock and run_dir:
+            clock.close()
+            share_output_dirs(trainer, run_dir)
+        elif is_replicated and is_first_rank:
+            logger.info(
+                "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
+                "not change between starts"
+            )
+        if is_replicated:
+            Run.choose_final_leader = after_training.choose
+
+    TrainerHooks(config, arguments, is_first_rank, before_training).install()
+    if clock:
+        clock.install()
+    if is_replicated:
+        stop_at_plain_step(Path(program.target).name)
+    return after_training
