@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import Any
 
 import torch
@@ -24,10 +25,13 @@ from outlast.api.step import Step, Unit
 from outlast.errors import UserError
 from outlast.lightning.attribute_snapshot import Node, describe, find_changes
 from outlast.lightning.attributes import UserAttributes
+from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
+from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, copy_batch
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
+from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import StagedWeights, Weights
 
 Gradients = list[tuple[Tensor, Tensor]]
@@ -43,10 +47,13 @@ class WindowContext:
 
     Attributes:
         trainer: Lightning's trainer.
-        data: The training batches.
+        data: The training data.
+        reader: Reads its batches.
         attributes: The tracked attributes.
         effects: Records and replays a batch's effects.
+        buffers: Records and applies a batch's writes to buffers.
         sharing: Decides whether a step is sequential.
+        clock: The training time on which the groups agree.
         notify: Logs a performance notice, once per text.
         has_batch_hooks: Whether code other than `training_step` reads the batches or their outputs.
         shared_steps: The number of this process's steps whose batches were shared with other groups.
@@ -54,15 +61,23 @@ class WindowContext:
 
     trainer: Any
     data: TrainingData
+    reader: BatchReader
     attributes: UserAttributes
     effects: BatchEffects
+    buffers: BatchBuffers
     sharing: BatchSharingPolicy
+    clock: SharedClock
     notify: Callable[[str], None]
     has_batch_hooks: bool = field(init=False)
     shared_steps: int = 0
 
     def __post_init__(self) -> None:
         self.has_batch_hooks = has_hook(self.trainer, *BATCH_HOOKS)
+
+    def attach(self, values: dict[str, Any], index: int) -> None:
+        """Add this group's clock reading, and its record of reading the batch at `index`, to side values."""
+        self.clock.attach(values)
+        self.reader.attach(values, index)
 
 
 @dataclass(frozen=True)
@@ -166,6 +181,7 @@ class Window:
         if not self._is_closed:
             self._is_closed = True
             self._exchange()
+            self._context.reader.receive(self._step.values)
             self._take_gradients()
 
     @contextmanager
@@ -199,6 +215,8 @@ class Window:
 
     def _finish(self) -> None:
         self._is_closed = True
+        self._context.reader.receive(self._step.values)
+        self._context.clock.tick(self._step.values)
         self._is_skipped = bool(self._step.skipped and self._shared)
         if self._is_skipped:
             self._take_gradients()
@@ -259,6 +277,7 @@ class Window:
             return
         loss, recordings = self._speculate(i)
         self._count(unit, loss)
+        self._context.attach(unit.values, self.span.indices[i])
         if record:
             self._record(unit.values, loss, recordings)
 
@@ -294,17 +313,18 @@ class Window:
         return self._context.data.transfer(self.span.load(self.span.indices[i]))
 
     def _forward_backward(self, i: int, batch: Any, backward: bool) -> tuple[Tensor | None, dict[str, Recording]]:
-        trainer, effects = self._trainer, self._context.effects
+        trainer, effects, buffers = self._trainer, self._context.effects, self._context.buffers
         kwargs = trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, self.span.indices[i])
         reseed(trainer, self.span.first_number + i)
-        with effects.record(batch, is_first=i == 0) as forward:
+        with effects.record(batch, is_first=i == 0) as forward, buffers.recording(forward.buffers):
             result = self._optimization._training_step(kwargs)
         extra = result.extra if self._context.has_batch_hooks else {}
         forward.add("the output of training_step", "result", (result.loss, extra))
         backward_fn = self._optimization._make_backward_fn(trainer.optimizers[0])
         with effects.record(batch, is_first=i == 0) as backward_recording:
             if backward and backward_fn and result.closure_loss is not None:
-                backward_fn(result.closure_loss)
+                with buffers.recording(backward_recording.buffers):
+                    backward_fn(result.closure_loss)
         return result.loss, {"forward": forward, "backward": backward_recording}
 
     @contextmanager
@@ -315,7 +335,7 @@ class Window:
         for counters in (progress.current, progress.total):
             counters.ready = counters.started = counters.ready + offset
             counters.processed = counters.completed = counters.ready - 1
-        progress.is_last_batch = index + 1 == self._context.data.length
+        progress.is_last_batch = self._context.reader.is_last(index)
         try:
             yield
         finally:
@@ -350,16 +370,25 @@ class LocalWindow(Window):
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         # The run checks that its first microbatch doesn't change the model, but this hook may.
         unit = None if i == 0 and self._has_zero_grad_hook else self._next_unit(i)
+        buffers, records = self._context.buffers, list[Mapping[str, Any]]()
+        consume = records.append if unit else buffers.apply
+        passes = (buffers.recorded(fn, consume) for fn in (closure._step_fn, closure._backward_fn))
         reseed(self._trainer, self.span.first_number + i)
-        result = run()
+        with _functions_replaced(closure, *passes):
+            result = run()
         if unit is None:
             gradients = self._take_gradients()
             unit = self._next_unit(i)
             _assign_gradients(gradients)
         self._count(unit, result.loss)
+        self._context.attach(unit.values, self.span.indices[i])
         self._computed = i + 1
         if self._computed == self._shared:
             self._exchange()
+        elif any(records):  # end the microbatch before the buffers change
+            self._microbatches = chain([next(self._microbatches)], self._microbatches)
+        for record in records:
+            buffers.apply(record)
         return result
 
     def _next_unit(self, i: int) -> Unit:
@@ -414,8 +443,8 @@ class ReplicatedWindow(Window):
                     if changed := weights.overwritten(signatures):
                         raise UserError(
                             f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
-                            "change the model, because each group computes different batches. Replace BatchNorm with "
-                            "GroupNorm or put it in eval mode; move other updates to on_train_batch_end"
+                            "change it, because each group computes different batches: move the update to "
+                            "on_train_batch_end"
                         )
         self._staging.commit()
         if self._shared and not self._step.values[0]:
@@ -439,8 +468,11 @@ class ReplicatedWindow(Window):
         obstacle = effects.obstacle(forward, self._start) or in_backward
         if obstacle:
             self._context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
-        step_fn = self._real_forward(i, closure._step_fn) if obstacle else lambda: self._replayed_forward(forward)
-        backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
+        buffers = self._context.buffers
+        real_forward = buffers.recorded(self._real_forward(i, closure._step_fn), buffers.apply)
+        step_fn = real_forward if obstacle else lambda: self._replayed_forward(forward)
+        real_backward = buffers.recorded(closure._backward_fn, buffers.apply)
+        backward_fn = real_backward if in_backward else lambda _: self._replay(backward)
         with _functions_replaced(closure, step_fn, backward_fn):
             result = run()
         if obstacle:
@@ -470,8 +502,12 @@ class ReplicatedWindow(Window):
 
         return forward
 
+    def _replay(self, recorded: Mapping[str, Any]) -> Any:
+        self._context.buffers.apply(recorded["buffers"])
+        return self._context.effects.replay(recorded)
+
     def _replayed_forward(self, recorded: Mapping[str, Any]) -> Any:
-        loss, extra = self._context.effects.replay(recorded)
+        loss, extra = self._replay(recorded)
         return self._optimization.output_result_cls(loss, extra=extra)
 
     def _check_loss(self, i: int, loss: Tensor | None, recorded: Mapping[str, Any], suspect: str) -> None:

@@ -60,20 +60,21 @@ class UserAttributes(DeferredState):
     compared = False
     """Not compared between groups: attributes may hold timings, or values that only the leader computes."""
 
-    def __init__(self, trainer: Any, root: str, loader: "DataLoader[Any]", registered: Sequence[Any]) -> None:
+    def __init__(self, trainer: Any, root: str, loader: Any, registered: Sequence[Any]) -> None:
         self._trainer, self._device = trainer, trainer.strategy.root_device
         module, callbacks = trainer.lightning_module, tracked_callbacks(trainer)
         self.roots = {"module": module, "datamodule": trainer.datamodule, **callbacks, "schedulers": []}
         lightning = import_module(root)
         always_opaque = (lightning.Trainer, lightning.loggers.Logger, DataLoader)
         untracked = [c for c in trainer.callbacks if not any(c is other for other in callbacks.values())]
+        dataset = getattr(loader, "dataset", loader)  # any iterable can serve as a loader
         self._scope = Scope(
             opaque_types=(*always_opaque, Dataset, Sampler),
-            opaque_ids={id(o) for o in (*registered, *untracked, loader.dataset)},
+            opaque_ids={id(o) for o in (*registered, *untracked, dataset)},
             registered_ids={id(module)},
             open_types=(lightning.Callback,),
         )
-        self._data = {"dataset": loader.dataset, "collate_fn": loader.collate_fn, "sampler": loader.sampler}
+        self._data = {"dataset": dataset} | {name: getattr(loader, name, None) for name in ("collate_fn", "sampler")}
         self._data_scope = Scope(
             opaque_types=(*always_opaque, lightning.LightningModule, lightning.LightningDataModule, lightning.Callback),
             open_types=(Dataset, Sampler),

@@ -27,12 +27,14 @@ class Recording:
     Attributes:
         obstacle: Why they can't be replayed, or an empty string.
         reads: The list attributes of the module that were read, and not only appended to.
+        buffers: The record of the writes to buffers, which `BatchBuffers` applies.
     """
 
     def __init__(self) -> None:
         self._events: list[Encoded] = []
         self.obstacle = ""
         self.reads: set[str] = set()
+        self.buffers: dict[str, Any] = {}
 
     def add(self, name: str, *event: Any) -> None:
         """Record a side effect. If it can't be serialized, record `name` as the reason that replay is impossible."""
@@ -55,7 +57,12 @@ class Recording:
     def side_values(self) -> dict[str, Any]:
         """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""
         events = join(["list"], [] if self.obstacle else self._events)
-        return {"events": tuple(events), "obstacle": self.obstacle, "reads": sorted(self.reads)}
+        return {
+            "events": tuple(events),
+            "obstacle": self.obstacle,
+            "reads": sorted(self.reads),
+            "buffers": self.buffers,
+        }
 
 
 class BatchEffects:

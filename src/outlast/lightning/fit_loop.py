@@ -11,6 +11,7 @@ from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.loop_mixins import Fetcher
+from outlast.lightning.multiplied_batches import set_up_multiplied
 from outlast.lightning.session import Session
 from outlast.lightning.state import preserved
 from outlast.log import logger
@@ -28,6 +29,20 @@ class FitLoop:
     """The session of the current `fit` call. None outside of `fit`, when the loops behave as Lightning's."""
     continues_epoch = False
     """Whether the loop is about to enter an epoch that has already begun."""
+
+    @property
+    def _data_fetcher(self) -> Any:
+        return vars(self)["_data_fetcher"]
+
+    @_data_fetcher.setter
+    def _data_fetcher(self, fetcher: Any) -> None:
+        if hasattr(fetcher, "prefetch_batches"):  # the fetcher is replaced, and must not take a stream's first batch
+            fetcher.prefetch_batches = 0
+        vars(self)["_data_fetcher"] = fetcher
+
+    def setup_data(self) -> None:
+        """Set up the training loader, and the limits that count its batches."""
+        set_up_multiplied(self, cast(Any, super()).setup_data)
 
     def run(self) -> None:
         """Run Lightning's fit loop inside `outlast.run`, reentering it whenever a saved or peer state is loaded."""
@@ -157,6 +172,7 @@ class FitLoop:
         loop, session = cast(Any, self), self.session
         if session and session.step is not None:
             session.close_window()
+            session.reader.release()
             is_stopping = loop.trainer.should_stop and loop._can_stop_early
             is_at_limit = 0 <= loop.max_steps <= loop.trainer.global_step
             if (is_stopping or is_at_limit) and not loop.epoch_loop._num_ready_batches_reached():
@@ -176,11 +192,6 @@ def _reopen_epoch(loop: Any, session: Session) -> None:
 
 def _check_module(loop: Any, fetcher: Any) -> None:
     module = loop.trainer.lightning_module
-    if not module.automatic_optimization:
-        raise ConfigError(
-            f"{type(module).__name__} has automatic_optimization = False, which survive() doesn't support: set it to "
-            "True, or write the loop with outlast.run instead"
-        )
     if isinstance(fetcher, import_module(f"{loop.root}.loops.fetchers")._DataLoaderIterDataFetcher):
         raise ConfigError(
             f"{type(module).__name__}.training_step takes dataloader_iter: expected a batch, so that groups can share "

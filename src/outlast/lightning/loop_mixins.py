@@ -1,17 +1,23 @@
 """Mixins that connect Lightning's inner loops to a `Session`. Uses private names of Lightning; tested with 2.6."""
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any, cast
 
 from outlast.errors import ConfigError
+from outlast.lightning.multiplied_batches import global_indices
 from outlast.lightning.session import Session
+from outlast.utils.batch_multiplier import batch_multiplier
 
 PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "loops.fit_loop._FitLoop": ("_data_fetcher", "_can_stop_early", "on_advance_start", "on_run_end", "on_run_start"),
-    "loops.training_epoch_loop._TrainingEpochLoop": ("_build_kwargs", "_num_ready_batches_reached", "_start_profiler"),
+    "loops.training_epoch_loop._TrainingEpochLoop": (
+        *("_build_kwargs", "_num_ready_batches_reached", "_start_profiler", "_should_check_val_fx"),
+        "_update_learning_rates",
+    ),
     "loops.optimization.automatic._AutomaticOptimization": (
         *("_make_backward_fn", "_make_closure", "_training_step", "_step_fn", "_backward_fn", "_zero_grad_fn"),
     ),
@@ -19,7 +25,10 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "trainer.connectors.logger_connector.logger_connector._LoggerConnector": (
         *("_callback_metrics", "_current_fx", "_first_loop_iter", "on_batch_start", "should_reset_tensors"),
     ),
-    "callbacks.model_checkpoint": ("_last_checkpoint_saved", "_last_global_step_saved", "file_exists"),
+    "callbacks.model_checkpoint": (
+        *("_last_checkpoint_saved", "_last_global_step_saved", "file_exists", "_last_time_checked"),
+    ),
+    "callbacks.timer": ("_duration", "_offset", "_start_time"),
     "plugins.precision.precision": ("_after_closure",),
     "loggers.utilities": ("_log_hyperparams",),
     "utilities.data": ("extract_batch_size",),
@@ -64,15 +73,15 @@ class Fetcher:
         return self
 
     def __next__(self) -> tuple[Any, int, int]:
-        index, length = self._loop.batch_progress.current.ready, self._session.data.length
-        if index >= length:
+        index, reader = self._loop.batch_progress.current.ready, self._session.reader
+        if not reader.reach(index):
             raise StopIteration
         self._loop._on_before_fetch()
         try:
             batch = self._session.fetch(index)
         finally:
             self._loop._on_after_fetch()
-        self.done = index + 1 == length
+        self.done = reader.is_last(index)
         return batch, index, 0
 
     def teardown(self) -> None:
@@ -80,7 +89,43 @@ class Fetcher:
 
 
 class EpochLoop:
-    """A mixin for Lightning's training epoch loop, which keeps its batch counters when resuming in mid-epoch."""
+    """A mixin for Lightning's training epoch loop, which can resume in mid-epoch, and counts global batches."""
+
+    _global_indices: tuple[int, int] | None = None
+
+    @property
+    def batch_idx(self) -> int:
+        """The index of the current batch in its epoch."""
+        return self._global_indices[0] if self._global_indices else cast(Any, super()).batch_idx
+
+    @property
+    def total_batch_idx(self) -> int:
+        """The index of the current batch across epochs."""
+        return self._global_indices[1] if self._global_indices else cast(Any, super()).total_batch_idx
+
+    @contextmanager
+    def _counting_global_batches(self) -> Iterator[None]:
+        self._global_indices = global_indices(self) if batch_multiplier() > 1 else None
+        try:
+            yield
+        finally:
+            self._global_indices = None
+
+    def _should_check_val_fx(self, *args: Any) -> bool:
+        loop = cast(Any, self)
+        is_complete = loop.batch_progress.current.ready % batch_multiplier() == 0 or loop._num_ready_batches_reached()
+        with self._counting_global_batches():
+            return cast(Any, super())._should_check_val_fx(*args) and (is_complete or loop.trainer.should_stop)
+
+    def _update_learning_rates(self, *args: Any, **kwargs: Any) -> None:
+        with self._counting_global_batches():  # for a scheduler's `frequency`
+            cast(Any, super())._update_learning_rates(*args, **kwargs)
+
+    def on_advance_end(self, *args: Any) -> None:
+        """Validate if that is due, and note which actions with a time interval have followed the batch."""
+        cast(Any, super()).on_advance_end(*args)
+        if session := cast(Any, self).trainer.fit_loop.session:
+            session.clock.after_batch()
 
     def reset(self) -> None:
         """Reset the epoch's batch counters, unless training is resuming in mid-epoch."""
@@ -103,6 +148,12 @@ class LoggerConnector:
 
 class Optimization:
     """A mixin for Lightning's automatic optimization loop, which routes each batch's closure through outlast."""
+
+    def _training_step(self, kwargs: Any) -> Any:
+        result, loop = cast(Any, super())._training_step(kwargs), cast(Any, self).trainer.fit_loop
+        if loop.session and result.closure_loss is not None and (factor := loop.session.loss_factor()) != 1:
+            result.closure_loss = result.closure_loss * factor
+        return result
 
     def _make_closure(self, kwargs: Any, optimizer: Any, batch_idx: int) -> Any:
         closure = cast(Any, super())._make_closure(kwargs, optimizer, batch_idx)

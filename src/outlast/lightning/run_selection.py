@@ -29,7 +29,7 @@ PROGRAM_FILE = "program.json"
 
 _TRAINER_SETTINGS = ("precision", "gradient_clip_val", "gradient_clip_algorithm", "overfit_batches")
 _STOP_SETTINGS = ("min_epochs", "min_steps", "val_check_interval", "check_val_every_n_epoch", "limit_val_batches")
-_LOADER_SETTINGS = ("batch_size", "drop_last")
+_LOADER_SETTINGS = ("batch_size", "drop_last", "sampler")
 _PRIVATE_SETTINGS = ("_swa_epoch_start", "_swa_lrs", "_annealing_epochs", "_annealing_strategy", "_use_buffers")
 
 
@@ -41,11 +41,12 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
         "module": _public(module, Mapping),
         "datamodule": {**_public(datamodule, int | float | str), **datamodule.hparams} if datamodule else {},
         "trainer": {name: getattr(trainer, name) for name in _TRAINER_SETTINGS},
-        "loader": {name: getattr(loader, name) for name in _LOADER_SETTINGS} | {"sampler": loader.sampler},
-        "batches in an epoch": data.length,
+        "loader": {name: getattr(loader, name, None) for name in _LOADER_SETTINGS},
+        "batches in an epoch": data.length if data.source.is_indexed else str(trainer.num_training_batches),
         "scheduler intervals": [f"{c.frequency} {c.interval}" for c in trainer.lr_scheduler_configs],
     }
-    return FingerprintEntries({"the module": module, "the first batch": data.batches[0]}, settings)
+    first_batch = data.batches[0] if data.source.available(0, 0, 1) else None
+    return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings)
 
 
 def _public(owner: Any, kinds: Any) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
+from math import ceil, inf
 from typing import Any
 
 import outlast
@@ -26,13 +27,18 @@ from outlast.lightning.accumulation_window import (
     WindowContext,
 )
 from outlast.lightning.attributes import UserAttributes
+from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects
+from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, batch_signature
 from outlast.lightning.hooks import Phase, has_hook, inherits, reseed, shadowed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.logged_metrics import LoggedMetrics
+from outlast.lightning.manual_optimization import NOTICE, ManualSteps
+from outlast.lightning.multiplied_batches import loss_factor
 from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries
+from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.log import logger
@@ -62,27 +68,30 @@ class Session:
         self.data = data = TrainingData(loop, options["seed"])
         cleanup.callback(lambda: data.batches.close())
         self._first_step, self._num_microbatches = trainer.global_step, trainer.accumulate_grad_batches
-        self._epochs = EpochLayout(data.length, self._num_microbatches, len(data.batches), self._first_step)
-        limits = [n for n in (trainer.max_steps, loop.max_epochs * self._epochs.steps) if n >= 0]
-        self._num_steps = max(1, min(limits) - self._first_step) if limits else UNLIMITED_STEPS
+        self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)
+        cleanup.enter_context(self.clock.driving_timers())
+        self._manual = None if trainer.lightning_module.automatic_optimization else ManualSteps(trainer)
+        self._is_semi_sync = bool(Run.launched and Run.launched[0].fault_tolerance.semi_sync_method)
+        if self._is_semi_sync:
+            _check_semi_sync(trainer, self.reader)
+            self._epochs = EpochLayout(data.length, self._num_microbatches, len(data.batches), self._first_step)
+        self._num_steps = _count_steps(loop, self.reader.length)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        registered = [*trainer.optimizers, *schedulers, *callback_models(trainer)]
+        registered = [*trainer.optimizers, *schedulers, *callback_models(trainer), *_loss_scalers(trainer)]
         self.progress, self.logged, callbacks = (
             LoopProgress(loop),
             LoggedMetrics(trainer, root),
-            CallbackStates(trainer),
+            CallbackStates(trainer, self.clock),
         )
         self.attributes = UserAttributes(trainer, root, data.loader, registered)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
-        self._is_semi_sync = bool(Run.launched and Run.launched[0].fault_tolerance.semi_sync_method)
-        keeps_gradients = has_hook(trainer, "optimizer_zero_grad") and not self._is_semi_sync
+        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not self._is_semi_sync)
         self._kept_gradients = [KeptGradients(trainer.lightning_module)] if keeps_gradients else []
-        self._states = (self.progress, self.logged, callbacks, self.attributes, sharing, *self._kept_gradients)
-        effects = BatchEffects(trainer, root, self.attributes)
-        self._context = WindowContext(trainer, data, self.attributes, effects, sharing, self._notify)
+        optional = [*self._kept_gradients, *filter(None, [self._manual, self.reader.is_streamed and self.reader])]
+        self._states = (self.progress, self.logged, callbacks, self.attributes, sharing, *optional)
         entries = fingerprint_entries(trainer, data)
         objects = (*registered, self.progress, self.logged, callbacks, leader_role, entries, self.attributes, sharing)
-        objects += tuple(self._kept_gradients)
+        objects += tuple(optional)
         self.allowed_changes = options["allow_change"]
         options |= {"steps": self._num_steps, "microbatches": self._num_microbatches, "check_data": False}
         options.setdefault("resume", bool(trainer.ckpt_path))
@@ -92,6 +101,14 @@ class Session:
             outlast.run(str(run_dir), trainer.lightning_module, *objects, **options)
         )
         record_program()
+        effects, buffers = BatchEffects(trainer, root, self.attributes), BatchBuffers(self._run)
+        self._context = WindowContext(
+            trainer, data, self.reader, self.attributes, effects, buffers, sharing, self.clock, self._notify
+        )
+        if self._manual:
+            cleanup.enter_context(self._manual.watching_losses())
+        else:
+            self._run.report_batch_size(_batch_size(data))
         _check_pruning(trainer, is_fresh=not Run.launched and self._run.step == 0)
         self._is_replicated = bool(Run.launched) or int(os.environ.get("WORLD_SIZE", 1)) > 1
         self._steps: Iterator[Step] = iter(self._run)
@@ -131,6 +148,8 @@ class Session:
         self._window_key: tuple[int, int] | None = None
         self._global_step = self._trainer.global_step
         self.step = next(self._steps, None)
+        self.clock.begin_step()
+        self.clock.before_batch()
         for kept in self._kept_gradients:
             kept.write(kept.state_dict())
         if self.step is not None:
@@ -145,6 +164,7 @@ class Session:
         if self.step is not None and not self.step.settled:
             self._window = self._window or self._new_window(range(0))
             self.close_window()
+        self.reader.release()
         for state in self._states:
             state.commit()
         self._next_step()
@@ -197,26 +217,40 @@ class Session:
             StateReplaced: The loop has to continue from another state, or to end.
         """
         trainer = self._trainer
-        if trainer.accumulate_grad_batches != self._num_microbatches:
+        if trainer.accumulate_grad_batches != self._num_microbatches and not self._loop._skip_backward:
             raise ConfigError(
                 f"accumulate_grad_batches was changed to {trainer.accumulate_grad_batches} during fit: expected "
                 f"{self._num_microbatches} for the entire run"
             )
         # If Lightning makes more steps than expected, they become part of the last one.
         has_more = self.step is not None and (self.step < self._num_steps or self._is_semi_sync)
-        if has_more and trainer.global_step != self._global_step:
+        is_complete = self.step and self.step.settled if self._manual else trainer.global_step != self._global_step
+        if has_more and is_complete:
             self.commit()
         if has_more and self._window is None:
             self._make_extra_steps()
             if self.step is None:
                 raise StateReplaced
+        self.clock.before_batch()
+        self.reader.reach(index)
+        self.reader.use(index)
+        if self._loop._skip_backward and self.step is not None:  # the epoch in which SWA only updates BatchNorm
+            self._window = self._window or self._new_window(range(0))
+            self.close_window()
         window = self._window if self._window_key == self._key(index) else None
         if window is None or window.needs_batch(index):
             self._last_batch = self._load(index)
-        if self._is_replicated and self._window is None and has_hook(trainer, "on_train_batch_start"):
+        if self._manual and self.step is not None and not self.step.settled:
+            self._notify(NOTICE)
+            self._manual.exchange(self._context, self.step, index)
+        elif self._is_replicated and self._window is None and has_hook(trainer, "on_train_batch_start"):
             self._stage_weights()
         reseed(trainer, self._number(index), Phase.BEFORE_BATCH)
         return self._last_batch
+
+    def loss_factor(self) -> float:
+        """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""
+        return 1.0 if self._is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
 
     def note_batch(self, batch: Any) -> None:
         """Record the state of a batch's tensors, to detect whether `on_train_batch_start` modifies them."""
@@ -225,8 +259,8 @@ class Session:
     def compute(self, closure: Any, run: Callable[[], Any], index: int, batch: Any) -> Any:
         """Process a batch as part of the current step, in place of Lightning's closure, which `run` calls."""
         if self._window is None and self.step is not None:
-            end = min(index - index % self._num_microbatches + self._num_microbatches, self.data.length)
-            self._window, self._window_key = self._new_window(range(index, end)), self._key(index)
+            end = min(index - index % self._num_microbatches + self._num_microbatches, self.reader.length)
+            self._window, self._window_key = self._new_window(range(index, int(end))), self._key(index)
         if self._window is None or self._window_key != self._key(index):
             self.close_window()
             reseed(self._trainer, self._number(index))
@@ -272,13 +306,15 @@ class Session:
     def _number(self, index: int) -> int:
         """Return a batch's number among the microbatches of the run."""
         step = self.step - 1 if self._is_semi_sync and self.step else self._trainer.global_step - self._first_step
+        if self._manual:  # `global_step` counts optimizer steps, of which a batch may have any number
+            step = self._loop.epoch_loop.batch_progress.total.ready
         return step * self._num_microbatches + index % self._num_microbatches
 
     def _load(self, index: int, epoch: int | None = None) -> Any:
         if self._is_semi_sync and self.step:  # this group makes only some of the run's steps
             epoch, indices = self._epochs.locate(self.step)
             index = indices[index % self._num_microbatches % len(indices)]
-        return self.data.load(self._trainer.current_epoch if epoch is None else epoch, index)
+        return self.reader.load(self._trainer.current_epoch if epoch is None else epoch, index)
 
     def _load_leased(self, number: int) -> Any:
         step, i = divmod(number, self._num_microbatches)
@@ -286,9 +322,46 @@ class Session:
         return self.data.load(epoch, indices[i]) if i < len(indices) else None
 
     def _notify(self, text: str) -> None:
-        if self._is_replicated and self._num_microbatches > 1 and self._run.is_leader and text not in self._notified:
+        could_share = self._is_replicated and (self._num_microbatches > 1 or self._manual)
+        if could_share and self._run.is_leader and text not in self._notified:
             self._notified.add(text)
             logger.info(f"outlast: {text}")
+
+
+def _count_steps(loop: Any, length: float) -> int:
+    """Return the most steps that the run can have, if an epoch has at most `length` batches."""
+    trainer, is_manual = loop.trainer, not loop.trainer.lightning_module.automatic_optimization
+    limits = [trainer.max_steps] if trainer.max_steps >= 0 and not is_manual else []
+    if loop.max_epochs >= 0 and length != inf:
+        limits.append(loop.max_epochs * ceil(length / trainer.accumulate_grad_batches))
+    done = loop.epoch_loop.batch_progress.total.completed if is_manual else trainer.global_step
+    return max(1, min(limits) - done) if limits else UNLIMITED_STEPS
+
+
+def _loss_scalers(trainer: Any) -> list[Any]:
+    """Return the `GradScaler` of fp16 training, if there is one."""
+    scaler = getattr(trainer.precision_plugin, "scaler", None)
+    return [scaler] if scaler is not None and scaler.is_enabled() else []
+
+
+def _batch_size(data: TrainingData) -> int | None:
+    """Return the number of samples in a batch, if there is one loader and it declares that number."""
+    owners = (data.loader, getattr(data.loader, "batch_sampler", None)) if len(data.loaders) == 1 else ()
+    return next(filter(None, (getattr(owner, "batch_size", None) for owner in owners)), None)
+
+
+def _check_semi_sync(trainer: Any, reader: BatchReader) -> None:
+    """Reject what semi-synchronous groups can't do, because each needs its own batches from anywhere in the data."""
+    if reader.is_streamed:
+        raise ConfigError(
+            "the training loader is a stream, but semi-synchronous groups read batches by index: use a map-style "
+            "dataset, or train synchronously"
+        )
+    if not trainer.lightning_module.automatic_optimization:
+        raise ConfigError(
+            f"{type(trainer.lightning_module).__name__}.automatic_optimization is False, but semi-synchronous "
+            "training needs automatic optimization: train synchronously"
+        )
 
 
 def _check_pruning(trainer: Any, is_fresh: bool) -> None:

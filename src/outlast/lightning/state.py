@@ -9,8 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from outlast.checkpoint.encoding_cache import SCALARS
+from outlast.lightning.shared_clock import SharedClock
 
 _PATIENCE = "configured patience"
+_CLOCK = "shared clock"
 
 
 class DeferredState:
@@ -74,13 +76,14 @@ class LoopProgress(DeferredState):
 
 
 class CallbackStates(DeferredState):
-    """Checkpoints the state dicts of Lightning's callbacks, such as best scores, patience and checkpoint paths."""
+    """Checkpoints the state dicts of Lightning's callbacks, such as best scores and paths, and the training time."""
 
     _outlast_label = "Callbacks"
     compared = False
-    """Not compared between groups, because checkpoint paths differ."""
+    """Not compared between groups, because checkpoint paths and times differ."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, clock: SharedClock) -> None:
+        self._clock = clock
         self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ != "Callback.state_dict"]
         self._patience = {c.state_key: c.patience for c in trainer.early_stopping_callbacks}
         """The configured patience by callback. If a resumed run changes it, it replaces the one in the state dict."""
@@ -89,10 +92,13 @@ class CallbackStates(DeferredState):
     def read(self) -> dict[str, Any]:
         """Return each callback's state dict under its `state_key`."""
         states = {callback.state_key: _pack(callback.state_dict()) for callback in self._callbacks}
+        states |= {_CLOCK: self._clock.state_dict()} if self._clock.is_used else {}
         return states | ({_PATIENCE: self._patience} if self._patience else {})
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Load the callbacks' state dicts, and keep writing Lightning checkpoints to the directory saved in them."""
+        if _CLOCK in values:
+            self._clock.load_state_dict(values[_CLOCK])
         for callback in self._callbacks:
             if state := _unpack(values.get(callback.state_key)):
                 if "dirpath" in state:
@@ -108,7 +114,7 @@ class CallbackStates(DeferredState):
 
 
 class KeptGradients(DeferredState):
-    """The gradients at the end of a step, which a custom `optimizer_zero_grad` may keep or fill with zeros."""
+    """The gradients at the end of a step, which manual optimization or a custom `optimizer_zero_grad` may keep."""
 
     _outlast_label = "KeptGradients"
 

@@ -1,0 +1,78 @@
+"""Manual optimization, in which `training_step` runs the backward passes and the optimizers itself."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor
+
+from outlast.api.step import Step
+from outlast.lightning.accumulation_window import StateReplaced, WindowContext
+from outlast.lightning.hooks import shadowed
+from outlast.lightning.state import DeferredState
+
+NOTICE = (
+    "automatic_optimization is False, so every group computes every batch: more groups add fault tolerance, but no "
+    "speed. A step is one batch, and its loss is the sum of the previous batch's manual_backward losses"
+)
+
+
+class ManualSteps(DeferredState):
+    """Makes each batch one step of the run, in which the whole `training_step` is a part of the update.
+
+    Graphs may cross optimizer steps there, so the work can't be divided. The step's only microbatch has no gradient.
+    It carries the side values, and the previous batch's loss for the run's log.
+
+    Args:
+        trainer: Lightning's trainer.
+    """
+
+    _outlast_label = "Manual"
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._loss: Tensor | float | None = None
+        super().__init__()
+
+    def read(self) -> dict[str, Any]:
+        """Return the sum of the last batch's losses, or None if there is no finite one."""
+        return {"loss": loss if self._loss is not None and math.isfinite(loss := float(self._loss)) else None}
+
+    def write(self, values: Mapping[str, Any]) -> None:
+        """Restore the last batch's loss."""
+        self._loss = values["loss"]
+
+    @contextmanager
+    def watching_losses(self) -> Iterator[None]:
+        """Context manager that adds up the losses that are passed to `manual_backward`."""
+        plugin = self._trainer.precision_plugin
+        original: Callable[..., Tensor] = plugin.pre_backward
+
+        def pre_backward(tensor: Tensor, module: Any) -> Tensor:
+            self._loss = tensor.detach().float().mean() + (0.0 if self._loss is None else self._loss)
+            return original(tensor, module)
+
+        with shadowed(plugin, "pre_backward", pre_backward):
+            yield
+
+    def exchange(self, context: WindowContext, step: Step, index: int) -> None:
+        """Agree with the other groups on the step of the batch at `index`, before any hook has seen the batch.
+
+        Raises:
+            StateReplaced: This group has left the step to its peers.
+        """
+        loss, self._loss = self.state_dict()["loss"], None
+        gradients = {p: p.grad for p in self._trainer.lightning_module.parameters()}
+        for p in gradients:
+            p.grad = None
+        for unit in step:
+            unit.count(loss or 0.0, int(loss is not None))
+            unit.values["index"] = index
+            context.attach(unit.values, index)
+        for p, gradient in gradients.items():
+            p.grad = gradient
+        if not step.values[0]:
+            raise StateReplaced
+        context.reader.receive(step.values)
+        context.clock.tick(step.values)
