@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +14,10 @@ import torch
 import torch.nn.functional as F
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import Logger
+from lightning.pytorch.plugins import MixedPrecision
 from struck import inject_fault
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchmetrics import MeanSquaredError, MetricCollection, PearsonCorrCoef
 
 from outlast.api.run import Run
@@ -38,6 +39,16 @@ class Rows(Dataset[Any]):
         return self.x[index] * self.scale, self.x[index].sum(0, keepdim=True)
 
 
+class RowStream(IterableDataset[Any]):
+    """The same rows as a stream, in an order that depends on `epoch`."""
+
+    epoch = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        rows = Rows()
+        return (rows[(i + 5 * self.epoch) % len(rows)] for i in range(len(rows)))
+
+
 class Plain(L.LightningModule):
     """The base program, which the others vary."""
 
@@ -49,6 +60,9 @@ class Plain(L.LightningModule):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.head(self.backbone(x).tanh())
+
+    def loader(self) -> Any:
+        return DataLoader(Rows(), 4)
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
         loss = F.mse_loss(self(batch[0]), batch[1]) * self.weight
@@ -209,6 +223,139 @@ class KeepsGradients(Plain):
                 p.grad.mul_(0.5)
 
 
+class Normalizes(Plain):
+    """Has BatchNorm, and validates between the batches of a step."""
+
+    settings: Any = {"val_check_interval": 2}  # noqa: RUF012
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.norm, self.history = nn.BatchNorm1d(4), list[float]()
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.head(self.norm(self.backbone(x).tanh()))
+
+    def on_validation_end(self) -> None:
+        self.history.append(float(self.trainer.callback_metrics["val"]))
+
+    def on_train_epoch_end(self) -> None:
+        self.log("all validations", sum(self.history))
+
+
+class NormalizesLate(Normalizes, LateCounter):
+    """Has BatchNorm in batches that are computed again, and an output that can't be sent."""
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        return {"loss": super().training_step(batch, batch_idx), "handle": object() if batch_idx == 4 else None}
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.log("mean", self.norm.get_buffer("running_mean").sum(), on_epoch=True, batch_size=1)
+
+
+class AveragesNormalized(Normalizes, Averages):
+    """Ends with the epoch in which weight averaging recomputes BatchNorm's statistics."""
+
+    settings: Any = {}  # noqa: RUF012
+
+
+class Half(Plain):
+    """Trains in fp16, with a loss scale that overflows at first and whenever it has grown."""
+
+    @property
+    def settings(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
+        scaler = torch.amp.GradScaler("cpu", init_scale=2.0**16, growth_factor=8.0, growth_interval=2)
+        return {"plugins": [MixedPrecision("16-mixed", "cpu", scaler=scaler)], "gradient_clip_val": 2.0}
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        scaler: Any = self.trainer.scaler
+        self.log("scale", torch.tensor(scaler.get_scale()).log2(), on_epoch=True, reduce_fx="sum")
+
+
+class Adversarial(Normalizes):
+    """A GAN, in which the generator's graph crosses the discriminator's step."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+        self.critic = nn.Sequential(nn.Linear(1, 3), nn.Tanh(), nn.BatchNorm1d(3), nn.Linear(3, 1))
+
+    def training_step(self, batch: Any, batch_idx: int) -> None:
+        generator, critic = self.optimizers()  # pyright: ignore
+        fake = self(batch[0])
+        self.toggle_optimizer(critic)
+        loss = F.softplus(self.critic(fake.detach())).mean() + F.softplus(-self.critic(batch[1])).mean()
+        critic.zero_grad()
+        self.manual_backward(loss)
+        critic.step()
+        self.untoggle_optimizer(critic)
+        self.manual_backward(F.softplus(-self.critic(fake)).mean())
+        self.log("critic", loss, on_epoch=True)
+        if batch_idx % 3 == 1:  # gradients are kept across batches and epochs
+            generator.step()
+            generator.zero_grad()
+            self.lr_schedulers().step()  # pyright: ignore
+
+    def configure_optimizers(self) -> Any:
+        generator = torch.optim.SGD([*self.backbone.parameters(), *self.head.parameters()], 0.05, momentum=0.5)
+        critic = torch.optim.Adam(self.critic.parameters(), 0.01)
+        return [generator, critic], [torch.optim.lr_scheduler.StepLR(generator, 1, 0.9)]
+
+
+class HalfAdversarial(Half, Adversarial):
+    """A GAN in fp16."""
+
+    @property
+    def settings(self) -> Any:
+        return {"plugins": super().settings["plugins"]}
+
+
+class Streams(Plain):
+    """Reads a stream without a length."""
+
+    def loader(self) -> Any:
+        return DataLoader(RowStream(), 4)
+
+    def on_train_epoch_start(self) -> None:
+        self.trainer.train_dataloader.dataset.epoch = self.current_epoch
+
+
+class StreamsEndlessly(Plain):
+    """Reads a stream that keeps its position and never ends."""
+
+    settings: Any = {"max_steps": 20, "val_check_interval": 5}  # noqa: RUF012
+
+    def loader(self) -> Any:
+        return DataLoader(EndlessRows(), 4)
+
+
+class EndlessRows(IterableDataset[Any]):
+    """An endless stream with `state_dict`."""
+
+    def __init__(self) -> None:
+        self.position = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        rows = Rows()
+        while True:
+            self.position += 1
+            yield rows[self.position % len(rows)]
+
+    def state_dict(self) -> dict[str, int]:
+        return {"position": self.position}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.position = state["position"]
+
+
+class Overestimates(Streams):
+    """Reads a stream that ends before its declared length."""
+
+    settings: Any = {"max_epochs": 5, "val_check_interval": 4}  # noqa: RUF012
+
+    def loader(self) -> Any:
+        return DataLoader(type("Estimated", (RowStream,), {"__len__": lambda _: 40})(), 4)
+
+
 class Baseline(Plain):
     """Reads the list that it fills."""
 
@@ -227,6 +374,8 @@ PROGRAMS = {
     for kind in (
         *(Plain, Collects, EpochHooks, Counts, LateSchedule, LateCounter),
         *(Teacher, Clamps, Finetunes, Averages, Closure, KeepsGradients),
+        *(Normalizes, NormalizesLate, AveragesNormalized, Half, Adversarial, HalfAdversarial),
+        *(Streams, StreamsEndlessly, Overestimates),
     )
 }
 
@@ -280,15 +429,15 @@ def fit(
     module = module()
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     settings = {"max_epochs": 4, "log_every_n_steps": 1, **quiet, **module.settings, **settings}
+    settings.setdefault("accumulate_grad_batches", k if module.automatic_optimization else 1)
     trainer = L.Trainer(
         default_root_dir=directory,
-        accumulate_grad_batches=k,
         accelerator="cpu",
         enable_model_summary=False,
         callbacks=[*extra],
         **settings,
     )
-    wrap(trainer).fit(module, DataLoader(Rows(), 4), DataLoader(Rows(), 26))
+    wrap(trainer).fit(module, module.loader(), DataLoader(Rows(), 26))
     return trainer
 
 

@@ -32,7 +32,6 @@ class Model(L.LightningModule):
         self.save_hyperparameters()
         self.net = nn.Sequential(nn.Linear(10, width), nn.ReLU(), nn.Dropout(0.1), nn.Linear(width, 3))
         self.accuracy = MulticlassAccuracy(3, average="micro")
-        self.automatic_optimization = case != "manual"
 
     def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor:
         x, y = batch
@@ -82,7 +81,7 @@ best = ModelCheckpoint(monitor="held out", save_top_k=2)
 trainer = L.Trainer(
     accelerator="cpu",
     max_epochs=int(os.environ.get("EPOCHS", 8)),
-    accumulate_grad_batches=1 if case == "manual" else 4,
+    accumulate_grad_batches=4,
     val_check_interval=13,
     log_every_n_steps=3,
     logger=CSVLogger("."),

@@ -114,8 +114,9 @@ class EpochLoop:
     def _should_check_val_fx(self, *args: Any) -> bool:
         loop = cast(Any, self)
         is_complete = loop.batch_progress.current.ready % batch_multiplier() == 0 or loop._num_ready_batches_reached()
+        is_stopping = loop.trainer.should_stop and loop.trainer.fit_loop._can_stop_early
         with self._counting_global_batches():
-            return cast(Any, super())._should_check_val_fx(*args) and (is_complete or loop.trainer.should_stop)
+            return (is_complete or is_stopping) and cast(Any, super())._should_check_val_fx(*args)
 
     def _update_learning_rates(self, *args: Any, **kwargs: Any) -> None:
         with self._counting_global_batches():  # for a scheduler's `frequency`

@@ -53,16 +53,19 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
     drops_last = all(getattr(loader, "drop_last", False) for loader in loop._combined_loader.flattened)
     count = loop.max_batches // multiplier if drops_last else ceil(loop.max_batches / multiplier)
     count = count if isinstance(limit, int) else int(count * limit)
-    if not count and limit:
+    interval = trainer.val_check_interval
+    counts_in_epoch = isinstance(interval, int) and trainer.check_val_every_n_epoch and trainer.enable_validation
+    if count < (needed := interval if counts_in_epoch else 1):
+        setting = f"val_check_interval={interval}" if needed > 1 else "the batch size"
         raise exit_for_error(
             ConfigError(
-                f"--batch-multiplier {multiplier} leaves no global batch in an epoch of {loop.max_batches} batches: "
-                "expected at least one; lower the multiplier or the batch size"
+                f"--batch-multiplier {multiplier} leaves {count} global batches in an epoch: expected at least "
+                f"{needed}; lower the multiplier or {setting}"
             )
         )
     loop.max_batches = min(loop.max_batches, count * multiplier)
-    if isinstance(trainer.val_check_interval, float) and trainer.val_check_batch is not None:
-        trainer.val_check_batch = max(1, int(count * trainer.val_check_interval))
+    if isinstance(interval, float) and trainer.val_check_batch is not None:
+        trainer.val_check_batch = max(1, int(count * interval))
 
 
 def global_indices(epoch_loop: Any) -> tuple[int, int]:

@@ -17,7 +17,6 @@ from outlast.storage import checkpoint_files
 SCRIPT = str(SUPPORT / "lightning_trainer.py")
 MOMENTS = "1:5:unit 0:14:reduced 1:22:validation"
 REJECTED = {
-    "manual": "Model has automatic_optimization = False",
     "moved": "has no lightning.pytorch.loops.fit_loop._FitLoop._old_name",
 }
 """The expected part of the error message for each case."""
