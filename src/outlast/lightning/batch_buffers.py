@@ -18,7 +18,7 @@ class BatchBuffers:
     """
 
     def __init__(self, run: Run) -> None:
-        hooks = run._driver.hooks
+        hooks = run._driver.runner.hooks
         self._hook = next(hook for hook in hooks if isinstance(hook, ForwardBuffers))
         hooks.remove(self._hook)
 
