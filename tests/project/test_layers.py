@@ -42,8 +42,10 @@ LAYERS = (
 """Top-level packages and modules, lowest layer first. Each may import only itself and strictly lower layers."""
 COMPATIBILITY_MODULES = ("_compat", "_aliases")
 """They redirect old import paths to every layer."""
-LAZY_PUBLIC_IMPORTS = {("outlast", "outlast.api.run"), ("outlast", "outlast.data.indexed_loader")}
-"""The imports behind `outlast.run` and `outlast.batches`."""
+LAZY_PUBLIC_IMPORTS = {
+    ("outlast", f"outlast.{name}") for name in ("api.run", "data.indexed_loader", "data.fixed_shards")
+}
+"""The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""
 DISTRIBUTED = ("protocol", "transport", "replication", "semisync")
 """The packages that coordinate replica groups."""
 

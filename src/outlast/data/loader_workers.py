@@ -78,11 +78,12 @@ def pin_batch(batch: Any) -> Any:
     """Return a batch in pinned memory, as a loader with `pin_memory=True` would."""
     if not torch.accelerator.is_available():
         return batch
-    (batch,) = DataLoader([batch], None, collate_fn=_identity, pin_memory=True, generator=torch.Generator())  # pyright: ignore
+    (batch,) = DataLoader([batch], None, collate_fn=identity, pin_memory=True, generator=torch.Generator())  # pyright: ignore
     return batch
 
 
-def _identity(batch: Any) -> Any:
+def identity(batch: Any) -> Any:
+    """Return a batch as it is: the `collate_fn` of a loader whose items are batches."""
     return batch
 
 
@@ -199,7 +200,7 @@ class _Reader:
         self._options: dict[str, Any] = {
             "dataset": _RequestDataset(loader.dataset, loader.collate_fn),
             "batch_size": None,
-            "collate_fn": _identity,
+            "collate_fn": identity,
             "num_workers": 1,
             "persistent_workers": True,
             "timeout": loader.timeout,

@@ -1,42 +1,93 @@
 """The choice of a `BatchSource` for a user's training data."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, IterDataPipe
 
 from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
+from outlast.data.fixed_shards import Shards
 from outlast.data.indexed_source import IndexedSource
-from outlast.data.prepared_loader import PreparedLoader
+from outlast.data.loader_workers import pin_batch
+from outlast.data.prepared_loader import PreparedLoader, worker_options
+from outlast.data.sample_orders import derive_seed
+from outlast.data.sharded_source import ShardedSource
+from outlast.data.stream_reader import StreamReader
+from outlast.data.stream_worker import Stream, is_hf_stream
 from outlast.data.streamed_source import StreamedSource
 from outlast.errors import DataError
 
 
 def open_source(data: Any, seed: int) -> BatchSource:
-    """Return the batches of a `DataLoader`, of a sequence of batches, or of anything that can be iterated repeatedly.
+    """Return the batches of a `DataLoader`, of a sequence of batches, or of anything else that can be iterated.
 
     Raises:
         DataError: The data can't be read identically by all groups.
     """
     prepared = PreparedLoader(data)
     data, seed = prepared.plain, seed % 2**64
-    if isinstance(data, DataLoader):
-        if not isinstance(data.dataset, IterableDataset) and _length(data) is not None:
-            return IndexedSource(data, prepared, seed)
-    elif _is_sequence(data):
-        return IndexedSource(DataLoader(data, batch_size=None, collate_fn=copy_batch), prepared, seed)
-    elif isinstance(data, Iterator | Mapping | str) or not isinstance(data, Iterable):
+    is_loader = isinstance(data, DataLoader)
+    dataset = data.dataset if is_loader else data
+    if is_loader and not isinstance(dataset, IterableDataset) and _length(data) is not None:
+        return IndexedSource(data, prepared, seed)
+    if isinstance(data, Mapping | str) or not (isinstance(data, Iterable) or _is_sequence(data)):
         raise DataError(
-            f"the training data is a {type(data).__name__}: expected a DataLoader, a sequence of batches, or an object "
-            "whose __iter__ starts from the beginning each time"
+            f"the training data is a {type(data).__name__}: expected a DataLoader, or a sequence or iterable of batches"
         )
-    return StreamedSource(data, seed, _length(data), prepared.to_device)
+    if _is_sequence(data):
+        return IndexedSource(DataLoader(data, batch_size=None, collate_fn=copy_batch), prepared, seed)
+    loaders = [data, *(dataset.parts if isinstance(dataset, Shards) else ())]
+    pins = any(getattr(loader, "pin_memory", False) is True for loader in loaders)
+
+    def deliver(batch: Any) -> Any:
+        return prepared.to_device(pin_batch(batch) if pins else batch)
+
+    if isinstance(dataset, Shards) and (not is_loader or _has_standard_iteration(data)):
+        outer = data if is_loader else None
+        readers = [_shard_reader(part, outer, derive_seed(seed, i)) for i, part in enumerate(dataset.parts)]
+        return ShardedSource(readers, deliver, prepared.enter)
+    _check_unsplit(dataset)
+    return StreamedSource(_reader(data, seed), lambda: _length(data), deliver, prepared.enter)
+
+
+def _reader(data: Any, seed: int) -> StreamReader:
+    if not _has_standard_iteration(data):
+        return StreamReader(Stream(data), seed, {})
+    stream = Stream(data.dataset, data.batch_size, data.drop_last, data.collate_fn)
+    return StreamReader(stream, seed, worker_options(data))
+
+
+def _shard_reader(part: Any, loader: "DataLoader[Any] | None", seed: int) -> StreamReader:
+    if loader is None:
+        return _reader(part, seed)
+    options = worker_options(loader) | {"num_workers": min(1, loader.num_workers)}
+    return StreamReader(Stream(part, loader.batch_size, loader.drop_last, loader.collate_fn), seed, options)
+
+
+def _has_standard_iteration(data: Any) -> bool:
+    """Return whether a loader only batches an iterable dataset, so that reading the dataset gives the same batches."""
+    return (
+        isinstance(data, DataLoader)
+        and isinstance(data.dataset, IterableDataset)
+        and not isinstance(data.dataset, IterDataPipe)  # the loader configures its sharding and shuffling
+        and type(data).__iter__.__module__.startswith(("torch.", "torchdata."))
+        and getattr(data, "next_iter_state", None) is None  # a state that was loaded into a StatefulDataLoader
+    )
+
+
+def _check_unsplit(dataset: Any) -> None:
+    split = getattr(dataset, "_distributed", None) if is_hf_stream(dataset) else None
+    if split and split.world_size > 1:
+        raise DataError(
+            f"the dataset is split among {split.world_size} ranks: expected the entire dataset, because outlast "
+            "divides the batches among groups and ranks itself; remove split_dataset_by_node, or use outlast.shards"
+        )
 
 
 def _is_sequence(data: Any) -> bool:
     is_indexed = hasattr(data, "__getitem__") and hasattr(data, "__len__")
-    return is_indexed and not isinstance(data, IterableDataset | Mapping | str)
+    return is_indexed and not isinstance(data, IterableDataset) and not is_hf_stream(data)
 
 
 def _length(data: Any) -> int | None:

@@ -1,77 +1,90 @@
 """A `BatchSource` over a stream, which every group reads in full."""
 
-from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-import xxhash
-
-from outlast.data.batch_contents import copy_batch, hash_batch
-from outlast.data.loader_workers import CPU, isolated_rng
-from outlast.data.sample_orders import derive_seed
+from outlast.data.batch_contents import copy_batch
+from outlast.data.stream_cursor import REMEDY, StreamCursor
+from outlast.data.stream_position import StreamPosition
+from outlast.data.stream_reader import StreamReader
 from outlast.errors import DataError
-from outlast.numerics.rng import seed_all
+
+RECORD_KEY = "stream"
 
 
 class StreamedSource:
-    """The batches of anything that can be iterated once per epoch."""
+    """The batches of anything that can be iterated once per epoch. See `BatchSource` for the methods.
+
+    Loading a state reads nothing: the next `available` moves the stream, after the script has called `set_epoch`.
+
+    Args:
+        reader: Makes the passes over the stream.
+        length: Returns the number of batches that the loader declares.
+        deliver: Pins a batch and moves it to its device.
+        enter: Called with the epoch before its batches are read.
+    """
 
     is_indexed = False
-    compared = False
+    compared = False  # equal positions may have different snapshots; `commit` compares the batches instead
 
-    def __init__(self, data: Any, seed: int, length: int | None, deliver: Any) -> None:
-        self._data, self._seed, self.length, self._deliver = data, seed, length, deliver
-        self._state = {"epoch": 0, "index": 0, "hash": 0}
-        self._iterator: Iterator[Any] | None = None
-        self._epoch, self._first, self._hash = -1, 0, 0
-        self._window = deque[tuple[Any, int]]()
+    def __init__(
+        self,
+        reader: StreamReader,
+        length: Callable[[], int | None],
+        deliver: Callable[[Any], Any],
+        enter: Callable[[int], None],
+    ) -> None:
+        self._name, self._cursor = reader.name, StreamCursor(reader)
+        self._length, self._deliver, self._enter = length, deliver, enter
+        self._committed = self._at = StreamPosition()
+
+    @property
+    def length(self) -> int | None:
+        return self._length()
 
     def available(self, epoch: int, start: int, limit: int) -> int:
-        if self._epoch != epoch or self._first > start:
-            self._iterator, self._epoch, self._first, self._hash = None, epoch, 0, 0
-            self._window.clear()
-        while self._first < start and (self._window or self._pull()):
-            self._drop()
-        if start and (self._first, self._hash) != (start, self._state["hash"]):
-            raise DataError("the stream isn't reproducible")
-        while len(self._window) < limit and self._pull():
-            pass
-        return min(limit, len(self._window))
-
-    def _pull(self) -> bool:
-        with isolated_rng():
-            seed_all(derive_seed(self._seed, self._epoch, self._first + len(self._window)), CPU)
-            self._iterator = iter(self._data) if self._iterator is None else self._iterator
-            for batch in self._iterator:
-                self._window.append((copy_batch(batch), hash_batch(batch)))
-                return True
-        self._iterator = iter(())
-        return False
-
-    def _drop(self) -> None:
-        self._first += 1
-        self._hash = xxhash.xxh3_64_intdigest(str(self._window.popleft()[1]).encode(), self._hash) >> 1
+        if epoch != self._at.epoch or start < self._at.index:
+            self._at = self._cursor.leave(self._at, epoch)
+        self._enter(epoch)
+        while self._at.index < start:  # a run that begins in mid-epoch
+            if not (entries := self._cursor.look(self._at, 1)):
+                return 0
+            self._at = self._at.after(entries[0].hash, entries[0].snapshot)
+        return len(self._cursor.look(self._at, limit))
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
-        batch, record["stream"] = self._window[index - self._first]
-        return self._deliver(copy_batch(batch))
+        entry = self._cursor.peek(epoch, index)
+        assert entry, f"batch {index} of epoch {epoch} is outside the current step"
+        record[RECORD_KEY] = entry.hash
+        return self._deliver(copy_batch(entry.batch))
 
     def commit(self, epoch: int, stop: int, records: Sequence[Mapping[str, Any]]) -> None:
-        start = self._state["index"] if self._state["epoch"] == epoch else 0
-        self.available(epoch, start, stop - start)
-        while self._first < stop:
-            self._drop()
-        self._state = {"epoch": epoch, "index": stop, "hash": self._hash}
+        start = self._at.index if epoch == self._at.epoch else 0
+        # A front end that trusts the length never finds the end, but the dataset may run code there.
+        self.available(epoch, start, stop - start + (stop == self.length))
+        at = self._at
+        for entry in self._cursor.look(at, stop - start):
+            if 0 <= (i := at.index - stop + len(records)) < len(records):
+                check_hash(self._name, at, entry.hash, records[i].get(RECORD_KEY, entry.hash))
+            at = at.after(entry.hash, entry.snapshot)
+        self._committed = self._at = replace(at, requests=self._cursor.requests(at))
+        self._cursor.look(at, 0)  # frees the used batches
 
     def refresh(self) -> None:
-        if not self._first:
-            self.close()
+        self._cursor.refresh()
 
     def state_dict(self) -> dict[str, Any]:
-        return dict(self._state)
+        return self._committed.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._state = dict(state)
+        self._committed = self._at = StreamPosition.from_state_dict(state)
 
     def close(self) -> None:
-        self._iterator, self._epoch = None, -1
+        self._cursor.close()
+
+
+def check_hash(name: str, at: StreamPosition, own: int, used: int) -> None:
+    """Raise a `DataError` if the batch after a position isn't the one that another process trained on."""
+    if own != used:
+        raise DataError(f"batch {at.index} of {name} in epoch {at.epoch} differs between groups or ranks: {REMEDY}")

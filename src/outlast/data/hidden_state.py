@@ -1,0 +1,131 @@
+"""The state that a stream keeps outside any `state_dict`: random number generators, and attributes such as counters."""
+
+import functools
+import itertools
+import logging
+import random
+import types
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from outlast.data.batch_contents import hash_batch
+
+MAX_OBJECTS = 5000
+"""How many objects a search visits."""
+MAX_ITEMS = 64
+"""How many items of a container a search visits. A longer one holds data, not state."""
+
+_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+_SCALARS = (bool, int, float, str, bytes, type(None))
+_OPAQUE = (type, types.ModuleType, logging.Logger, torch.nn.Module, torch.Tensor, np.ndarray, *_SCALARS, *_GENERATORS)
+
+
+def global_generators() -> dict[str, Any]:
+    """Return the global CPU generators of Python, NumPy and torch, by name."""
+    python, numpy = random.random.__self__, np.random.random.__self__  # pyright: ignore
+    return {"random": python, "numpy": numpy, "torch": torch.default_generator}
+
+
+def find_generators(*roots: Any) -> dict[str, Any]:
+    """Return the generators that objects or functions refer to, except the global ones, by the path to each."""
+    shared = [*map(id, global_generators().values())]
+    return {
+        path: value
+        for path, value in reachable(*roots)
+        if isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom) and id(value) not in shared
+    }
+
+
+def generator_states(generators: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of each generator's state."""
+    states = {}
+    for name, generator in generators.items():
+        if isinstance(generator, np.random.Generator):
+            states[name] = generator.bit_generator.state
+        else:
+            states[name] = generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
+    return states
+
+
+def load_generator_states(generators: Mapping[str, Any], states: Mapping[str, Any]) -> None:
+    """Load the result of `generator_states`.
+
+    Raises:
+        KeyError: A generator is missing.
+    """
+    for generator, state in [(generators[name], state) for name, state in states.items()]:
+        if isinstance(generator, np.random.Generator):
+            generator.bit_generator.state = state
+        elif isinstance(generator, random.Random):
+            generator.setstate(state)
+        else:
+            generator.set_state(state)
+
+
+def hash_attributes(dataset: Any) -> int | None:
+    """Hash a sample of the attributes of a dataset and of those that it wraps.
+
+    Returns:
+        None if the dataset reads from an iterator that outlives an epoch, whose position can't be seen.
+    """
+    values, pending, seen = list[Any](), [dataset], {id(dataset)}
+    while pending and len(seen) < MAX_OBJECTS:
+        if isinstance(owner := pending.pop(), Iterator):
+            return None
+        for _, value in _children(owner):
+            if isinstance(value, torch.Tensor | np.ndarray):
+                values.append(value[:MAX_ITEMS] if value.ndim == 1 else value if value.ndim == 0 else value.shape)
+            elif isinstance(value, _SCALARS):
+                values.append(value[:1000] if isinstance(value, str | bytes) else value)
+            elif hasattr(type(value), "__iter__") and id(value) not in seen:
+                seen.add(id(value))
+                pending.append(value)
+                values.append(len(value) if isinstance(value, list | dict | set | deque) else None)
+    return hash_batch(values)
+
+
+def reachable(*roots: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the nearest objects that the roots refer to through attributes, items and closures, with their paths."""
+    pending, seen = deque((str(i), root) for i, root in enumerate(roots)), {id(root) for root in roots}
+    for _ in range(MAX_OBJECTS):
+        if not pending:
+            return
+        path, owner = pending.popleft()
+        yield path, owner
+        for name, value in _children(owner):
+            if not isinstance(value, _SCALARS) and id(value) not in seen:
+                seen.add(id(value))
+                pending.append((f"{path}.{name}", value))
+
+
+def _children(owner: Any) -> list[tuple[Any, Any]]:
+    if isinstance(owner, _OPAQUE):
+        return []
+    if isinstance(owner, dict):
+        return [*itertools.islice(owner.items(), MAX_ITEMS)]
+    if isinstance(owner, list | tuple | deque):
+        return [*enumerate(itertools.islice(owner, MAX_ITEMS))]
+    if isinstance(owner, types.MethodType):
+        return [("self", owner.__self__), ("function", owner.__func__)]
+    if isinstance(owner, functools.partial):
+        return [("function", owner.func), ("args", owner.args), ("keywords", owner.keywords)]
+    if isinstance(owner, types.FunctionType):
+        return _variables(owner)
+    methods = [(name, vars(type(owner)).get(name)) for name in ("__iter__", "__call__")]
+    return [*getattr(owner, "__dict__", {}).items(), *methods]
+
+
+def _variables(function: types.FunctionType) -> list[tuple[Any, Any]]:
+    """Return a function's closure, its defaults, and the global generators that it names."""
+    found = [(name, function.__globals__.get(name)) for name in function.__code__.co_names]
+    found = [(name, value) for name, value in found if isinstance(value, _GENERATORS)]
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        try:
+            found.append((name, cell.cell_contents))
+        except ValueError:  # not assigned yet
+            continue
+    return [*found, ("defaults", function.__defaults__)]

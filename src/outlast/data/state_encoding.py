@@ -1,0 +1,67 @@
+"""Conversion of a dataset's state to bytes and back, without pickle."""
+
+import base64
+import json
+import zlib
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+_SCALARS = (bool, int, float, str, type(None))
+_COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
+
+
+def encode_state(state: Any) -> bytes:
+    """Return nested containers of numbers, strings, bytes, tensors and arrays as compressed JSON.
+
+    Raises:
+        TypeError: The state has a value of another type.
+    """
+    return zlib.compress(json.dumps(_encode(state)).encode(), 1)
+
+
+def decode_state(encoded: bytes) -> Any:
+    """Rebuild the state that `encode_state` was given."""
+    return json.loads(zlib.decompress(encoded), object_hook=_decode)
+
+
+def _encode(value: Any) -> Any:
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, list):
+        return [item if type(item) in _SCALARS else _encode(item) for item in value]
+    if isinstance(value, Mapping):
+        return {"dict": [[_encode(key), _encode(item)] for key, item in value.items()]}
+    if type(value) in _COLLECTIONS.values():
+        return {type(value).__name__: _encode(list(value))}
+    if isinstance(value, deque):
+        return {"deque": [_encode(list(value)), value.maxlen]}
+    if isinstance(value, bytes):
+        return {"bytes": base64.b64encode(value).decode()}
+    if isinstance(value, torch.Tensor):
+        return {"tensor": _encode(value.detach().numpy())}
+    if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject and not value.dtype.fields:
+        shape = value.shape if isinstance(value, np.ndarray) else None
+        return {"array": [_encode(value.tobytes()), value.dtype.str, shape]}
+    raise TypeError(f"a {type(value).__name__} can't be saved")
+
+
+def _decode(node: dict[str, Any]) -> Any:
+    ((kind, content),) = node.items()
+    match kind:
+        case "dict":
+            return dict(content)
+        case "deque":
+            return deque(*content)
+        case "bytes":
+            return base64.b64decode(content)
+        case "tensor":
+            return torch.from_numpy(content)
+        case "array":
+            data, dtype, shape = content
+            array = np.frombuffer(data, dtype)
+            return array[0] if shape is None else array.reshape(shape).copy()
+    return _COLLECTIONS[kind](content)

@@ -1,0 +1,200 @@
+"""Passes over a stream, in this process or in a loader's workers, isolated from the script's random numbers."""
+
+import multiprocessing
+import os
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, nullcontext, suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from pickle import PicklingError
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+from outlast.data.hidden_state import generator_states, global_generators, load_generator_states
+from outlast.data.loader_workers import CPU, identity, isolated_rng
+from outlast.data.sample_orders import derive_seed
+from outlast.data.stream_worker import (
+    Stream,
+    WorkerOutput,
+    WorkerState,
+    forget_loaded_states,
+    is_hf_stream,
+    is_stateful,
+    read_pass,
+)
+from outlast.errors import DataError
+from outlast.log import logger
+from outlast.numerics.rng import seed_all
+from outlast.utils.parent_death import die_with_parent
+from outlast.utils.signals import block_stop_signals, shield_loader_workers
+
+
+class StreamReader:
+    """Reads a stream's batches in the order of a `DataLoader`, one pass at a time.
+
+    Args:
+        stream: The dataset, and how it is batched.
+        seed: The seed of the global generators, as the dataset and the collate function see them.
+        options: The `DataLoader` arguments that configure worker processes.
+    """
+
+    def __init__(self, stream: Stream, seed: int, options: Mapping[str, Any]) -> None:
+        self._stream, self._seed, dataset = stream, seed, stream.dataset
+        self.name = type(dataset).__name__
+        self.num_workers: int = options.get("num_workers", 0)
+        has_epochs = hasattr(dataset, "set_epoch")
+        # A restarted group's workers would see set_epoch, while persistent ones wouldn't.
+        self._is_persistent = bool(options.get("persistent_workers")) and not has_epochs
+        self._options = {**options, "persistent_workers": self._is_persistent, "pin_memory": False}
+        is_set_by_epoch = has_epochs and is_stateful(dataset) and not is_hf_stream(dataset)
+        self.can_carry_over = self._is_persistent or not (self.num_workers or is_set_by_epoch)
+        """Whether an epoch can depend on what earlier passes have done to the dataset."""
+        self._changed = dict[int, bool]()
+        self._loader: DataLoader[Any] | None = None
+        self._outputs: Any = None
+        self._saved: tuple[dict[str, Any], list[Any]] = {}, []
+        self._has_warned = False
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the latest pass has changed the dataset in a way that may affect the next."""
+        return self.can_carry_over and any(self._changed.values())
+
+    def read(
+        self, epoch: int, start: Sequence[WorkerState] = ()
+    ) -> Generator[tuple[Any, list[WorkerState] | None], None, None]:
+        """Yield an epoch's batches. Each comes with the workers' states just before it, if those were saved.
+
+        Args:
+            epoch: The epoch, which determines the seeds.
+            start: States that an earlier pass yielded. By default the pass starts at the beginning.
+        """
+        states = list(start or [WorkerState()] * max(1, self.num_workers))
+        counts, self._changed = [state.num_batches for state in states], {}
+        seed, read = derive_seed(self._seed, epoch), self._read_workers if self.num_workers else self._read_here
+        with closing(read(seed, list(states))) as outputs:
+            for output in outputs:
+                i, self._changed[output.worker] = output.worker, output.has_changed
+                if output.is_end:
+                    states[i] = states[i]._replace(is_finished=True)
+                    continue
+                # Resumed workers take turns from the first, so they all must have made the same number of batches.
+                is_aligned = all(
+                    state.is_finished or state.num_batches == count == counts[i]
+                    for state, count in zip(states, counts, strict=True)
+                )
+                before = list(states) if is_aligned and counts[i] else None
+                counts[i], states[i] = counts[i] + 1, output.state or states[i]
+                if output.problem:
+                    self.warn_of_replay(f"can't be saved ({output.problem})")
+                yield output.batch, before
+
+    def mark(self) -> None:
+        """Remember the state of the dataset and of its generators, for `reset`."""
+        if self.num_workers:
+            return
+        dataset, states = self._stream.dataset, []
+        if is_stateful(dataset) and not is_hf_stream(dataset):
+            with isolated_rng(), suppress(Exception):  # some have no state before their first pass
+                states = [deepcopy(dataset.state_dict())]
+        self._saved = generator_states(self._stream.generators()), states
+
+    def reset(self) -> None:
+        """Undo the passes since `mark`, as far as the dataset's state covers them. Close the current pass first."""
+        self.close()
+        if self.num_workers:
+            return
+        generators, states = self._saved
+        for state in states:
+            self._stream.dataset.load_state_dict(deepcopy(state))
+            forget_loaded_states(self._stream.dataset)
+        found = self._stream.generators()
+        load_generator_states(found, {name: state for name, state in generators.items() if name in found})
+
+    def warn_of_replay(self, reason: str) -> None:
+        """Log once that the dataset's state is of no use."""
+        if not self._has_warned:
+            logger.warning(f"warning: the state of {self.name} {reason}, so a restarted group replays the stream")
+        self._has_warned = True
+
+    def close(self) -> None:
+        """Stop the worker processes."""
+        outputs, self._outputs, self._loader = self._outputs, None, None
+        if outputs is not None:
+            outputs._shutdown_workers()  # DataLoader has no public way to do so
+
+    def _read_here(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
+        generators, states, output = global_generators(), None, None
+        with closing(read_pass(self._stream, 0, start[0])) as outputs:
+            while not (output and output.is_end):
+                with isolated_rng():
+                    seed_all(seed, CPU) if states is None else load_generator_states(generators, states)
+                    output = next(outputs)
+                    states = generator_states(generators)
+                yield output
+
+    def _read_workers(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
+        if self._loader is None or any(state != WorkerState() for state in start):
+            self.close()
+            self._loader = self._new_loader(seed, start)
+        loader: Any = self._loader
+        loader.dataset.seed[0] = seed >> 1
+        # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
+        is_forked = loader.multiprocessing_context.get_start_method() == "fork"
+        try:
+            with block_stop_signals() if is_forked else nullcontext():
+                self._outputs = iter(loader)
+        except (TypeError, AttributeError, PicklingError) as e:
+            raise DataError(
+                f"the dataset can't be sent to a worker process ({e}): make it picklable, or pass "
+                'multiprocessing_context="fork"'
+            ) from None
+        try:
+            yield from self._outputs
+        finally:
+            if not self._is_persistent:
+                self.close()
+
+    def _new_loader(self, seed: int, start: list[WorkerState]) -> "DataLoader[Any]":
+        context = self._options["multiprocessing_context"] or multiprocessing.get_context("fork")  # no main guard
+        parent = 0 if context.get_start_method() == "forkserver" else os.getpid()
+        dataset = _WorkerDataset(self._stream, start, self._is_persistent)
+        shield_loader_workers(dataset)
+        options = self._options | {
+            "multiprocessing_context": context,
+            "worker_init_fn": _WorkerInit(parent, self._options["worker_init_fn"]),
+            "generator": torch.Generator().manual_seed(self._seed if self._is_persistent else seed),
+        }
+        return DataLoader(dataset, batch_size=None, collate_fn=identity, **options)
+
+
+class _WorkerDataset(IterableDataset[WorkerOutput]):
+    """The dataset of a worker process: iterating over it makes one pass over the user's dataset."""
+
+    def __init__(self, stream: Stream, start: list[WorkerState], is_persistent: bool) -> None:
+        self.stream, self._start, self._is_persistent = stream, start, is_persistent
+        self.seed = torch.zeros(1, dtype=torch.int64, device=CPU).share_memory_()
+
+    def __iter__(self) -> Iterator[WorkerOutput]:
+        info: Any = get_worker_info()
+        start, self._start[info.id] = self._start[info.id], WorkerState()
+        if self._is_persistent:  # otherwise DataLoader has just seeded this process
+            seed_all(int(self.seed) + info.id, CPU)
+        return read_pass(self.stream, info.id, start)
+
+
+@dataclass
+class _WorkerInit:
+    """A `worker_init_fn` that hides `_WorkerDataset` from the user's code, and ties the worker to its parent."""
+
+    parent: int
+    user_init_fn: Callable[[int], None] | None
+
+    def __call__(self, worker: int) -> None:
+        die_with_parent(self.parent or os.getppid())
+        info: Any = get_worker_info()
+        object.__setattr__(info, "dataset", info.dataset.stream.dataset)  # WorkerInfo is frozen
+        if self.user_init_fn:
+            self.user_init_fn(worker)
