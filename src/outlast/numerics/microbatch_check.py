@@ -34,21 +34,10 @@ def check_unchanged(modules: Sequence[nn.Module], before: dict[str, int], number
 
 def buffer_change_error(name: str, where: str) -> UserError:
     """Build the error to raise when a parameter or buffer has changed outside the optimizer step."""
-    if name.endswith(("running_mean", "running_var", "num_batches_tracked")):
-        remedy = "replace BatchNorm with GroupNorm or LayerNorm, or put it into eval mode for fine-tuning"
-    elif name.endswith(("weight_u", "weight_v", "._u", "._v")):
-        remedy = (
-            "keep the spectral_norm layer in eval mode, and after each optimizer step run its power iteration with "
-            "one forward pass in training mode under torch.no_grad()"
-        )
-    else:
-        remedy = (
-            "change it together with the optimizer step, or, if a library's layer changes it only in training mode, "
-            "keep that layer in eval mode"
-        )
     return UserError(
         f"{name} changed during {where}: expected only the update to change the model, because each group computes "
-        f"different microbatches; {remedy}"
+        "different microbatches; change it together with the optimizer step, or, if a library's layer changes it only "
+        "in training mode, keep that layer in eval mode"
     )
 
 

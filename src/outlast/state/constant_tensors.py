@@ -41,7 +41,7 @@ class ConstantTensors:
 
     def before_forward(self, buffers: Mapping[str, Tensor]) -> None:
         """Record the versions of the non-persistent buffers at the start of a step's microbatches."""
-        self._before_forward = {name: _version_of(t) for name, t in buffers.items()}
+        self._before_forward = {name: version_of(t) for name, t in buffers.items()}
 
     def after_forward(self, buffers: Mapping[str, Tensor]) -> None:
         """Record which non-persistent buffers the step's forward passes changed.
@@ -50,7 +50,7 @@ class ConstantTensors:
         """
         before, self._before_forward = self._before_forward, None
         if before is not None:
-            self._caches |= {name for name, t in buffers.items() if before.get(name) != _version_of(t)}
+            self._caches |= {name for name, t in buffers.items() if before.get(name) != version_of(t)}
 
     def is_cache(self, name: str) -> bool:
         """Return whether this process has seen a forward pass change the buffer."""
@@ -74,5 +74,6 @@ class ConstantTensors:
         }
 
 
-def _version_of(t: Tensor) -> tuple[int, int]:
+def version_of(t: Tensor) -> tuple[int, int]:
+    """Return what changes when a tensor is replaced or written in place, except through `.data`."""
     return id(t), 0 if t.is_inference() else t._version

@@ -7,6 +7,8 @@ from typing import Any
 
 from torch import nn
 
+from outlast.state.buffer_writes import BufferWrites
+from outlast.state.changing_caches import ChangingCaches
 from outlast.state.running_statistics import STATISTICS, RunningStatistics, tracks_statistics
 from outlast.state.tensor_inventory import submodules
 
@@ -18,28 +20,48 @@ class BufferRecorder:
         roots: The modules, by the names to show in messages.
         num_ranks: The number of ranks in this replica group.
         log: Receives the warnings.
+
+    Attributes:
+        records_writes: Whether persistent buffers other than running statistics are recorded. Otherwise microbatches
+            write them directly, which is right only if this process computes all of them, once each.
+        watches_caches: Whether to warn about non-persistent buffers that keep changing.
     """
 
     def __init__(self, roots: Mapping[str, nn.Module], num_ranks: int, log: Callable[[str], None]) -> None:
         self._roots, self._log, self._warned = roots, log, set[str]()
-        self._statistics = RunningStatistics(num_ranks, self._warn)
+        self._statistics, self._writes = RunningStatistics(num_ranks, self._warn), BufferWrites(self._warn)
+        self._caches = ChangingCaches(self._warn)
+        self.records_writes = self.watches_caches = True
 
     @contextmanager
     def recording(self, record: dict[str, Any]) -> Iterator[None]:
-        """Context manager for one microbatch, which leaves the persistent buffers as they were and fills `record`."""
+        """Context manager for one microbatch, which leaves the persistent buffers as they were and fills `record`.
+
+        Raises:
+            UserError: The microbatch changed a buffer in a way that can't be recorded.
+        """
+        modules = submodules(self._roots)
         with ExitStack() as stack:
-            if layers := _norm_layers(submodules(self._roots)):
+            if layers := _norm_layers(modules):
                 stack.enter_context(self._statistics.recording(layers, record))
+            if self.records_writes:
+                stack.enter_context(self._writes.recording(modules, layers, record))
+            if self.watches_caches:
+                stack.enter_context(self._caches.watching(modules))
             yield
 
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
-        """Apply the records of a step's microbatches.
+        """Apply records in order: all those of a step, or a few at a time.
 
         Raises:
             UserError: The writes can't be combined.
         """
-        if statistics := [record for record in records if "statistics" in record]:
-            self._statistics.apply(_norm_layers(submodules(self._roots)), statistics)
+        if not any(records):
+            return
+        modules = submodules(self._roots)
+        if statistics := [record for record in records if "offsets" in record]:
+            self._statistics.apply(_norm_layers(modules), statistics)
+        self._writes.apply(modules, records)
 
     def _warn(self, text: str) -> None:
         if text not in self._warned:
@@ -49,7 +71,7 @@ class BufferRecorder:
 
 def _norm_layers(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
     """Return the layers with running statistics, except those that share these tensors with another layer."""
-    layers = {name: module for name, module in modules.items() if module._buffers and tracks_statistics(module)}
+    layers = {name: module for name, module in modules.items() if tracks_statistics(module)}
     uses = Counter(id(layer._buffers[name]) for layer in layers.values() for name in STATISTICS)
     if len(uses) == len(STATISTICS) * len(layers):
         return layers

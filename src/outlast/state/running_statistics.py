@@ -1,7 +1,8 @@
 """The running statistics of BatchNorm and InstanceNorm, as sequential PyTorch computes them.
 
-A microbatch maps the statistics `r` to `decay * r + b`, where `b` depends only on its data. Each microbatch starts from
-the step's `r0`, and reports its result and its decay. From those, every group composes the maps in order.
+A microbatch maps the statistics `r` to `decay * r + offset`, where the offset depends only on its data. So it can run
+on the step's initial statistics and report that map, and every group composes the maps in order. With `momentum=None`
+the map is `(n * r + offset) / (n + calls)`, where `n` counts the earlier calls.
 """
 
 import math
@@ -11,10 +12,13 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from outlast.errors import UserError
 from outlast.state.scratch_buffers import ScratchMemory, is_swappable
+
+Array = NDArray[Any]
 
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
@@ -44,7 +48,7 @@ class RunningStatistics:
     """
 
     def __init__(self, num_ranks: int, warn: Callable[[str], None]) -> None:
-        self._num_ranks, self._warn, self._scratch = num_ranks, warn, ScratchMemory()
+        self._warn, self._scratch = warn, ScratchMemory()
         self._calls: dict[int, list[float | None]] = {}
         """The momentum of each training-mode call in the open microbatch, by the layer's id."""
         self._evaluated = set[int]()
@@ -93,53 +97,65 @@ class RunningStatistics:
                     "microbatch: expected running statistics of a fixed shape; change the layer between steps"
                 )
         (before, old_counts), (after, new_counts) = _to_host(committed), _to_host(written)
-        starts = np.cumsum([0, *(len(t) for t in committed[: len(layers)])])[:-1]
-        differs = ((before != after) & ~(np.isnan(before) & np.isnan(after))).any(axis=0)
-        changed, counts = np.logical_or.reduceat(differs, starts).tolist(), (new_counts - old_counts).tolist()
-        if not any(changed) and not any(counts):
+        sizes, counts = [len(t) for t in committed[: len(layers)]], new_counts - old_counts
+        changed = _per_layer((before != after) & ~(np.isnan(before) & np.isnan(after)), sizes) > 0
+        if not changed.any() and not counts.any():
             return
         rows = [
             (*_decay(layer, count, self._calls.get(id(layer), []), is_changed), id(layer) in self._evaluated)
-            for layer, count, is_changed in zip(layers.values(), counts, changed, strict=True)
+            for layer, count, is_changed in zip(layers.values(), counts.tolist(), changed.tolist(), strict=True)
         ]
-        record["statistics"] = torch.from_numpy(after)
-        record["layers"] = torch.tensor(rows, dtype=torch.float64)
+        table = np.column_stack([np.array(rows, np.float64), _checksums(before, sizes)])
+        weight, divisor = _coefficients(table[:, 0], table[:, 1], old_counts, sizes)
+        with np.errstate(all="ignore"):
+            record["offsets"] = torch.from_numpy(after * divisor - weight * before)
+        record["layers"] = torch.from_numpy(table)
 
     def apply(self, layers: Mapping[str, Any], records: Sequence[Mapping[str, Any]]) -> None:
-        """Update the layers' statistics with the records of a step, in order. Non-finite statistics are ignored.
+        """Update the layers' statistics with some records, in order. Non-finite statistics are ignored.
 
         Raises:
-            UserError: Several microbatches changed statistics, and one did so other than by calling the layer.
+            UserError: A microbatch assigned statistics that an earlier one had changed.
         """
         tensors, names = _tensors(layers), list(layers)
-        initial, initial_counts = _to_host(tensors)
-        initial, sizes = initial.astype(np.float64), [len(t) for t in tensors[: len(layers)]]
-        current, counts, is_updated = initial, initial_counts, np.zeros(len(layers), bool)
+        (current, counts), sizes = _to_host(tensors), [len(t) for t in tensors[: len(layers)]]
         for record in records:
-            result = record["statistics"].numpy().astype(np.float64)
-            decay, count, is_changed, was_evaluated = record["layers"].numpy().T
-            for i in np.flatnonzero(is_updated & np.isnan(decay))[:1]:
+            decay, calls, is_changed, was_evaluated, checksums = record["layers"].numpy().T
+            is_stale = checksums != _checksums(current, sizes)
+            if (assigned := np.flatnonzero(is_stale & np.isnan(decay))).size:
                 raise UserError(
-                    f"{names[i]}.running_mean was reset or assigned in a microbatch: expected only the layer's forward "
-                    "pass to change it there; do this between steps, or use one microbatch per step"
+                    f"{names[assigned[0]]}.running_mean was reset or assigned in a microbatch: expected only the "
+                    "layer's forward pass to change it there; do this between steps, or use one microbatch per step"
                 )
-            if (stale := np.flatnonzero(is_updated & (was_evaluated > 0))).size:
+            if (evaluated := np.flatnonzero(is_stale & (was_evaluated > 0))).size:
                 self._warn(
-                    f"warning: {names[stale[0]]} runs in both training and eval mode within a step. In eval mode it "
-                    "doesn't see the running statistics of the step's earlier microbatches, unlike in plain PyTorch"
+                    f"warning: {names[evaluated[0]]} runs in both training and eval mode within a step. In eval mode "
+                    "it doesn't see the running statistics of the step's earlier microbatches, unlike in plain PyTorch"
                 )
-            total = np.maximum(counts + count, 1)
-            weight, initial_weight = (
-                np.repeat(np.where(decay == _CUMULATIVE, n / total, np.nan_to_num(decay)), sizes)
-                for n in (counts, initial_counts)
-            )
+            weight, divisor = _coefficients(decay, calls, counts, sizes)
             with np.errstate(all="ignore"):
-                composed = result + (weight * (current - result) - initial_weight * (initial - result))
-            composed = np.where(np.repeat(is_updated, sizes), composed, result)
+                composed = (weight * current + record["offsets"].numpy()) / divisor
+            composed[1] = np.maximum(composed[1], 0.0)  # rounding may make a vanishing variance negative
             current = np.where(np.repeat(is_changed > 0, sizes) & np.isfinite(composed), composed, current)
-            counts, is_updated = counts + count.astype(np.int64), is_updated | (is_changed > 0)
-        current[1] = np.maximum(current[1], 0.0)  # rounding may have made a vanishing variance negative
+            counts = counts + calls.astype(np.int64)
         _from_host(tensors, torch.from_numpy(current), torch.from_numpy(counts), sizes)
+
+
+def _coefficients(decay: Array, calls: Array, counts: Array, sizes: Sequence[int]) -> tuple[Array, Array]:
+    """Return each channel's `weight` and `divisor` in the map `(weight * r + offset) / divisor`."""
+    is_cumulative = decay == _CUMULATIVE
+    weight, divisor = np.where(is_cumulative, counts, np.nan_to_num(decay)), np.where(is_cumulative, counts + calls, 1)
+    return np.repeat(weight, sizes), np.repeat(divisor, sizes)
+
+
+def _per_layer(values: Array, sizes: Sequence[int]) -> Array:
+    """Sum integers of shape [2, channels] over the channels of each layer."""
+    return np.add.reduceat(values.sum(axis=0, dtype=np.int64), np.cumsum([0, *sizes[:-1]]))
+
+
+def _checksums(statistics: Array, sizes: Sequence[int]) -> Array:
+    """Return a number for each layer that shows whether its statistics are still those that a microbatch began with."""
+    return _per_layer(statistics.astype(np.float32).view(np.int32), sizes).astype(np.float64)
 
 
 def _decay(layer: Any, count: int, seen: Sequence[float | None], is_changed: bool) -> tuple[float, int, bool]:
@@ -168,14 +184,14 @@ def _tensors(layers: Mapping[str, Any]) -> list[Tensor]:
     return [layer._buffers.get(name) for name in STATISTICS for layer in layers.values()]
 
 
-def _to_host(tensors: Sequence[Tensor]) -> tuple[np.ndarray, np.ndarray]:
-    """Return the result of `_tensors` as means and variances of shape [2, channels], and the counters."""
+def _to_host(tensors: Sequence[Tensor]) -> tuple[Array, Array]:
+    """Return the result of `_tensors` as float64 means and variances of shape [2, channels], and the counters."""
     split, device = len(tensors) // 3 * 2, tensors[0].device
     if any(t.device != device for t in tensors):
         tensors = [t.to(device) for t in tensors]
     with torch.no_grad(), torch.autocast(device.type, enabled=False):
         values, counts = torch.cat(list(tensors[:split])).cpu(), torch.stack(list(tensors[split:])).cpu()
-    return values.to(torch.promote_types(values.dtype, torch.float32)).view(2, -1).numpy(), counts.long().numpy()
+    return values.double().view(2, -1).numpy(), counts.long().numpy()
 
 
 def _from_host(tensors: Sequence[Tensor], values: Tensor, counts: Tensor, sizes: list[int]) -> None:

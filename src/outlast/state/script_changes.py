@@ -84,7 +84,8 @@ class ScriptChanges:
         counters.restore(seen[0])
         for key in counters.keys:
             self._attributes.add_counter(key)
-        for prefix, name in counters.keys[:1]:
+        modules = self._modules()
+        for prefix, name in [key for key in counters.keys if key[1] not in modules[key[0]]._buffers][:1]:
             self._warn(
                 f"warning: {prefix}.{name} changes with every forward pass, so its value differs between replica "
                 "groups; if training depends on it, derive it from microbatch.number or collect it through "

@@ -23,6 +23,7 @@ from outlast.parallel import Ranks
 from outlast.storage.run_config import CONFIG, refresh_config
 from outlast.tasks import Task, TaskKind
 from outlast.training import trial_passes
+from outlast.training.buffer_sync import BufferSync
 from outlast.training.code_check import CodeCheck
 from outlast.training.trainer_type import AnyTrainer
 from outlast.training.workload import TrainerState
@@ -56,6 +57,7 @@ class TrainerEngine(Engine):
 
     state: TrainerState  # pyright: ignore[reportIncompatibleVariableOverride]
     code_check: CodeCheck
+    buffers: BufferSync
 
     def __init__(
         self,

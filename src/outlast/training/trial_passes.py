@@ -20,13 +20,14 @@ def warm_up(trainer: AnyTrainer, engine: Engine, step: int) -> None:
     """Compute and discard a training and a validation microbatch, to trigger any compilation before training.
 
     Raises:
-        UserError: The forward pass changes a buffer, which would make synchronous groups diverge.
+        UserError: The forward pass changes a buffer without a record, which would make synchronous groups diverge.
     """
     evaluator = trainer.evaluator
     must_agree = engine.sync.is_synchronous and engine.config.fault_tolerance.groups > 1
     with discarded(trainer):
         before = _buffer_contents(trainer) if must_agree else {}
-        trainer.gradients_of(trainer.samples_of(step, 0)[1])
+        with trainer._outlast_engine.buffers.recording(is_discarded=True):
+            trainer.gradients_of(trainer.samples_of(step, 0)[1])
         if before:
             after = _buffer_contents(trainer)
             changed = [name for name in before if before[name] != after.get(name)]
@@ -59,7 +60,7 @@ def probe_gradients(trainer: AnyTrainer) -> str:
 def recheck(trainer: AnyTrainer, engine: Engine, index: int) -> None:
     """Recompute another group's microbatch and record only its gradient hash, to detect silent data corruption."""
     assert engine.plan is not None
-    with _preserving_buffers_and_rng(trainer.model):
+    with _preserving_buffers_and_rng(trainer.model), trainer._outlast_engine.buffers.recording(is_discarded=True):
         trainer.gradients_of(trainer.samples_of(engine.step + 1, index)[1])
         engine.plan.gradient_hashes[index] = trainer.hash_of_gradients()
     trainer.sums.drop()
