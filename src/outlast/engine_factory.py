@@ -9,6 +9,7 @@ from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.synchronous import Synchronous
 from outlast.semisync.strategy import SemiSync
+from outlast.state.forward_buffers import running_statistics
 
 
 def make_coordinator(engine: Engine) -> Coordinator:
@@ -20,16 +21,24 @@ def make_coordinator(engine: Engine) -> Coordinator:
     return ReplicatedCoordinator(engine)
 
 
-def make_strategy(engine: Engine, model: nn.Module, trained: Callable[[], Mapping[str, Tensor]] = dict) -> SyncStrategy:
+def make_strategy(
+    engine: Engine,
+    model: nn.Module,
+    trained: Callable[[], Mapping[str, Tensor]] = dict,
+    modules: Mapping[str, nn.Module] | None = None,
+) -> SyncStrategy:
     """Return the strategy that `fault_tolerance.semi_sync_method` selects.
 
     Args:
         engine: The engine, with its workload attached.
         model: The model, parallelized and with its initial weights.
         trained: Returns all trained parameters by name, if some may lie outside the model.
+        modules: The script's modules by name, if it may train others than the model.
     """
     if not engine.config.fault_tolerance.semi_sync_method:
         return Synchronous(engine)
     strategy = SemiSync(engine, model)
-    strategy.outer.add_external_parameters(trained())
+    parameters = trained()
+    roots = {key: m for key, m in (modules or {}).items() if any(name.startswith(f"{key}.") for name in parameters)}
+    strategy.outer.add_external(parameters, running_statistics(roots))
     return strategy

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local
 from outlast.protocol.leases import LeaseTable
+from outlast.semisync.codec import CODECS
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.fragments import split_into_fragments
 from outlast.semisync.method import Method
@@ -58,7 +60,7 @@ class OuterState:
             )
         self._model, self._outer_device = model, device
         self._external_names = set[str]()
-        """Names of the parameters outside the model. They get no "model." prefix in the state."""
+        """Names of the parameters and buffers outside the model. They get no "model." prefix in the state."""
         self.inner_weights = {name: local(t.detach()) for name, t in self._model_tensors.items()}
         """θ: aliases of the model's local tensors."""
         self.weights = {name: t.to(device, torch.float32, copy=True) for name, t in self.inner_weights.items()}
@@ -72,23 +74,42 @@ class OuterState:
             name: {k: torch.zeros_like(self.weights[name]) for k in self.method.state} for name in trained
         }
         """The outer optimizer's state for each parameter."""
+        self._gaps = self._separate_buffers()
         with_feedback = range(len(self.fragments) if settings.error_feedback else 0)
         self.residuals = {i: torch.zeros(self.numel(i), device=self.device) for i in with_feedback}
         """Each fragment's codec rounding error, which is added to its next pseudo-gradient. Needs error feedback."""
 
-    def add_external_parameters(self, trained: Mapping[str, Tensor]) -> None:
-        """Add a script's trained parameters that aren't in the model to the last fragment, before training begins.
+    def _separate_buffers(self) -> dict[str, int]:
+        """Order each fragment as parameters, float buffers and integer buffers, if the codec scales whole blocks.
+
+        A counter such as BatchNorm's grows by hundreds in a round, and would round the rest of its block to zero.
+
+        Returns:
+            The number of zeros that precede the first tensor of each kind in the flat fragment, by that tensor's name.
+        """
+        block, gaps = CODECS[self._settings.sent_as].block, dict[str, int]()
+        kinds = {n: 0 if n in self.method_state else 2 - t.is_floating_point() for n, t in self.inner_weights.items()}
+        for names in self.fragments if block > 1 else ():
+            names.sort(key=kinds.__getitem__)
+            gaps |= {name: block for previous, name in pairwise(names) if kinds[previous] != kinds[name]}
+        return gaps
+
+    def add_external(self, trained: Mapping[str, Tensor], statistics: Mapping[str, Tensor]) -> None:
+        """Add a script's tensors that aren't in the model to the last fragment, before training begins.
 
         Args:
             trained: All trained parameters, by their names in the state.
+            statistics: The running statistics of the modules that have such parameters, likewise.
         """
-        for name, p in trained.items():
+        for name, p in {**trained, **statistics}.items():
             if not name.startswith("model."):
                 self._external_names.add(name)
                 self._model_tensors[name], self.inner_weights[name] = p, local(p.detach())
                 self.weights[name] = self.inner_weights[name].to(self._outer_device, torch.float32, copy=True)
-                self.method_state[name] = {key: torch.zeros_like(self.weights[name]) for key in self.method.state}
+                if name in trained:
+                    self.method_state[name] = {key: torch.zeros_like(self.weights[name]) for key in self.method.state}
                 self.fragments[-1].append(name)
+        self._gaps = self._separate_buffers()
         self.residuals = {i: torch.zeros(self.numel(i), device=self.device) for i in self.residuals}
 
     def check_trained(self, trained: Collection[str]) -> None:
@@ -173,13 +194,18 @@ class OuterState:
 
     def numel(self, fragment: int) -> int:
         """Return how many elements this rank holds of a fragment (a subset of the weights that is synced together)."""
-        return sum(self.inner_weights[name].numel() for name in self.fragments[fragment])
+        return sum(self._gaps.get(name, 0) + self.inner_weights[name].numel() for name in self.fragments[fragment])
+
+    def _allocate(self, fragment: int) -> Tensor:
+        return (torch.zeros if self._gaps else torch.empty)(self.numel(fragment), device=self.device)
 
     def _views(self, fragment: int, flat: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield the name of each weight in a fragment, with its view into the fragment's flat tensor."""
-        names = self.fragments[fragment]
-        for name, part in zip(names, flat.split([self.inner_weights[n].numel() for n in names]), strict=True):
-            yield name, part.view(self.inner_weights[name].shape)
+        end = 0
+        for name in self.fragments[fragment]:
+            start, inner = end + self._gaps.get(name, 0), self.inner_weights[name]
+            end = start + inner.numel()
+            yield name, flat[start:end].view(inner.shape)
 
     def pseudo_gradient(self, fragment: int) -> Tensor:
         """Return a fragment's outer weights minus the model's current weights, as a flat float32 tensor.
@@ -188,7 +214,7 @@ class OuterState:
         compression error is added.
         """
         self._refresh_inner_weights()
-        flat = torch.empty(self.numel(fragment), device=self.device)
+        flat = self._allocate(fragment)
         for name, part in self._views(fragment, flat):
             inner = self.inner_weights[name]
             torch.sub(self.weights[name].to(self.device).to(inner.dtype).float(), inner.float(), out=part)
@@ -196,18 +222,19 @@ class OuterState:
 
     def gather(self, fragment: int, flat: Tensor) -> Tensor:
         """Gather a flat fragment's shards on rank 0; other ranks get an empty tensor. All ranks must call this."""
-        parts = (
-            full_tensor(from_local_like(part, self._model_tensors[name])).flatten()
-            for name, part in self._views(fragment, flat)
-        )
-        return torch.cat([part if self._ranks.rank == 0 else part[:0] for part in parts])
+        parts = list[Tensor]()
+        for name, part in self._views(fragment, flat):
+            unsharded = full_tensor(from_local_like(part, self._model_tensors[name])).flatten()
+            parts += [flat.new_zeros(self._gaps.get(name, 0)), unsharded] if self._ranks.rank == 0 else []
+        return torch.cat(parts) if parts else flat.new_empty(0)
 
     def scatter(self, fragment: int, flat: Tensor | None) -> Tensor:
         """Return this rank's shards of a flat fragment that rank 0 holds. All ranks must call this."""
-        out = torch.empty(self.numel(fragment), device=self.device)
+        out = self._allocate(fragment)
         offset = 0
         for name, part in self._views(fragment, out):
             sharded = from_local_like(part, self._model_tensors[name])
+            offset += self._gaps.get(name, 0)
             value = None if flat is None else flat[offset : offset + sharded.numel()].view(sharded.shape)
             distribute_(sharded, value, self._ranks)
             offset += sharded.numel()
@@ -241,6 +268,8 @@ class OuterState:
                     inner.copy_(torch.lerp(outer.to(self.device), inner.float(), self.alpha) if self.alpha else outer)
                 else:
                     outer.sub_(gradient)
+                    if name.endswith("running_var"):  # the codec's rounding may overshoot
+                        outer.clamp_(min=0.0)
                     inner.copy_(outer if inner.is_floating_point() else outer.round_())
 
     def reset_inner_weights(self) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from outlast.state.buffer_writes import BufferWrites
 from outlast.state.changing_caches import ChangingCaches
@@ -67,6 +67,12 @@ class BufferRecorder:
         if text not in self._warned:
             self._warned.add(text)
             self._log(text)
+
+
+def running_statistics(roots: Mapping[str, nn.Module]) -> dict[str, Tensor]:
+    """Return the running statistics of the modules' BatchNorm and InstanceNorm layers, by their names in the state."""
+    layers = _norm_layers(submodules(roots))
+    return {f"{prefix}.{name}": layer.get_buffer(name) for prefix, layer in layers.items() for name in STATISTICS}
 
 
 def _norm_layers(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:

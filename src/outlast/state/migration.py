@@ -122,18 +122,17 @@ def _infer_layout(objects: StatefulObjects, stored: StoredState, outer: Mapping[
 def read_outer(stored: StoredState, outer: Mapping[str, Tensor]) -> None:
     """Load the stored outer weights and outer optimizer state of semi-synchronous training into `outer`.
 
-    Earlier versions didn't average parameters outside the first model. Those have no outer optimizer state, and their
-    weights are stored in the model's dtype, or not at all.
+    Earlier versions didn't average parameters and running statistics outside the first model. Those have no outer
+    optimizer state, and are stored in the model's dtype, or not at all.
     """
-    if not stored.facts["layout"].get("migrated"):
-        return stored.read_into(outer)
-    layout = stored.layout()
-    targets = {name: t.to(layout[name][1]) for name, t in outer.items() if name in layout}
+    layout, is_migrated = stored.layout(), stored.facts["layout"].get("migrated")
+    targets = {} if is_migrated else dict(outer)
+    targets |= {name: t.to(layout[name][1]) for name, t in outer.items() if name in layout}
     stored.read_into(targets)
     with torch.no_grad():
         for name, t in targets.items():
-            outer[name].copy_(t)
-    return None
+            if t is not outer[name]:
+                outer[name].copy_(t)
 
 
 def _tensor_names(node: Any) -> Iterator[str]:

@@ -1,8 +1,8 @@
-"""The warm-up of a `Trainer` diagnoses buffers that would make synchronous groups diverge."""
+"""Buffers that the forward pass of a custom `Trainer` writes."""
 
 import pytest
 import torch
-from tiny_runs import tiny_config, tiny_trainer
+from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.errors import UserError
 from outlast.trainer import Trainer
@@ -19,17 +19,22 @@ class WithRunningMean(Trainer):
         return super().loss(batch)
 
 
-def warm_up(run_dir, **fault_tolerance):
-    trainer = tiny_trainer(tiny_config(run_dir, fault_tolerance=fault_tolerance), WithRunningMean)
+def test_the_warm_up_leaves_buffers_unchanged(tmp_path):
+    trainer = tiny_trainer(tiny_config(tmp_path), WithRunningMean)
     trainer.rehearse(1)
-    return trainer.model.running_mean
+    assert trainer.model.running_mean == 0
 
 
-def test_synchronous_groups_reject_a_buffer_that_the_forward_pass_changes(tmp_path):
-    with pytest.raises(UserError, match=r"running_mean changed during the forward pass.*GroupNorm"):
-        warm_up(tmp_path, enable=True, group_size=2)
+def test_synchronous_groups_reject_different_writes_to_a_buffer(tmp_path):
+    trainer = tiny_trainer(tiny_config(tmp_path, fault_tolerance={"enable": True, "group_size": 2}), WithRunningMean)
+    trainer.rehearse(1)
+    for unit in range(trainer.units):
+        trainer.run_unit(unit)
+    with pytest.raises(UserError, match=r"different values to the buffer model\.running_mean"):
+        trainer.commit(trainer.settle())
 
 
-@pytest.mark.parametrize("settings", [{"group_size": 1}, {"group_size": 2, "semi_sync_method": "diloco"}])
-def test_one_group_and_semi_synchronous_groups_accept_it(tmp_path, settings):
-    assert warm_up(tmp_path, enable=True, **settings) == 0
+def test_a_single_group_writes_them_in_sequence(tmp_path):
+    trainer = trained(tiny_config(tmp_path), WithRunningMean)
+    samples = (trainer.samples_of(step + 1, unit)[1] for step in range(trainer.steps) for unit in range(trainer.units))
+    assert trainer.model.running_mean == sum(trainer.batch(each).float().mean() for each in samples)
