@@ -14,6 +14,7 @@ nav:
       - own-loop.md
       - huggingface.md
       - lightning.md
+      - buffers.md
       - extending.md
       - data.md
       - launch.md
