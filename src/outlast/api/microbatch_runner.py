@@ -80,7 +80,7 @@ class MicrobatchRunner:
         Returns:
             In that case, the hashes of the modules, which no microbatch may change.
         """
-        if not self._check or self.phase in self._checked_phases or self.is_skipping:
+        if not self._check or self.phase in self._checked_phases or not self._is_computed(number):
             return None
         self._checked_phases.add(self.phase)
         with self._engine.coordinator.busy("computing its first microbatch", FIRST_MICROBATCH_WAIT_S):
@@ -137,9 +137,8 @@ class MicrobatchRunner:
         self, slot: int, number: int, is_padding: bool, is_repeat: bool
     ) -> Generator[Unit, None, tuple[Unit, float]]:
         loop, user_values = self._loop, self._user_values
-        is_sharded = isinstance(loop.accumulator, ShardedModelAccumulator)
-        is_empty = self.is_skipping or (self._feed is not None and not self._feed.has_batch(number))
-        if is_empty and is_sharded and not self.is_skipping:  # all ranks must run a sharded model together
+        is_empty = not self._has_data(number)
+        if is_empty and self._is_computed(number):
             yield from self._yield_to_script(slot, Unit(number, 0.0, loop, self._scalings[self.phase], True))
         unit = Unit(number, 0.0 if is_padding else loop.accumulator.scale, loop, self._scalings[self.phase], is_repeat)
         if is_empty:
@@ -159,6 +158,14 @@ class MicrobatchRunner:
             user_values.clear()
             user_values.update(saved_values)
         return unit, factor
+
+    def _has_data(self, number: int) -> bool:
+        return not self.is_skipping and (self._feed is None or self._feed.has_batch(number))
+
+    def _is_computed(self, number: int) -> bool:
+        """Return whether a microbatch is yielded. All ranks run a sharded model together, even those without data."""
+        is_sharded = isinstance(self._loop.accumulator, ShardedModelAccumulator)
+        return self._has_data(number) or (is_sharded and not self.is_skipping)
 
     def _yield_to_script(self, slot: int, unit: Unit) -> Generator[Unit, None, None]:
         """Seed the RNGs, yield a microbatch to the script, and record its side effects."""

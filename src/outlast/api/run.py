@@ -45,7 +45,7 @@ from outlast.fingerprint.entries import FingerprintEntries
 from outlast.log import logger
 from outlast.optim.optimizer import norm_by_rows
 from outlast.parallel import Ranks
-from outlast.parallel.devices import use_script_device
+from outlast.parallel.devices import nondeterminism_message, use_script_device
 from outlast.state.module_attributes import ModuleAttributes
 from outlast.state.script_changes import ScriptChanges
 from outlast.state.stateful_objects import StatefulObjects, UserValues
@@ -300,6 +300,8 @@ class Run:
         if isinstance(error, KeyboardInterrupt) and engine.stop.requested:
             error = HurriedError(engine.step, checkpoint_files.newest_unverified_step(engine.run_dir))
         engine.coordinator.__exit__(type(error) if error and not isinstance(error, Ended) else None, error, trace)
+        if error and (message := nondeterminism_message(error)):
+            error = UserError(message)
         if isinstance(error, UserError):
             raise self._reject(error) from None
         code, reason = EXIT_OK, "finished"

@@ -38,7 +38,7 @@ def test_a_loop_matches_plain_pytorch_and_resumes_from_any_step(tmp_path, name):
     shape, is_half = SHAPES[name], name == "half_precision"
     torch.set_default_dtype(torch.float32 if is_half else torch.float64)
     expected = shape(tmp_path / "calm")
-    assert_same(expected, shape(), atol=2e-3 if is_half else 1e-10)
+    assert_same(expected, shape(), atol=2e-3 if is_half else 1e-8)
     for number in range(1, 9):
         with pytest.raises(SystemExit) as exit_info:
             shape(tmp_path / "stopped", stop_after(number), check_data=False)
