@@ -59,10 +59,10 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
 
 with outlast.run("runs/own_loop", model, optimizer, scheduler, steps=STEPS, microbatches=MICROBATCHES) as run:
     for step in run:
-        for microbatch in step:
+        for _ in step:
             x, y = get_batch()
             loss = F.cross_entropy(model(x).flatten(0, 1), y.flatten())
-            microbatch.backward(loss, y.numel())
+            (loss / MICROBATCHES).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         scheduler.step()

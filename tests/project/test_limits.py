@@ -7,7 +7,8 @@ from paths import ROOT
 
 CONSTANTS = {
     "Microbatches per step of the built-in trainer, including validation": "config/validation.py:MAX_UNITS",
-    "Microbatches per step of `outlast.run`": "api/run.py:MAX_MICROBATCHES",
+    "Microbatches per step of `outlast.run`": "api/arguments.py:MAX_MICROBATCHES",
+    "Epochs of `outlast.run`": "api/arguments.py:MAX_EPOCHS",
     "Microbatches of one `run.evaluation`": "api/run.py:MAX_EVALUATION_MICROBATCHES",
     "Microbatches per semi-synchronous round": "config/validation.py:MAX_LEASED",
     "Layers of a model of the built-in trainer": "models/memory_check.py:MAX_LAYERS",

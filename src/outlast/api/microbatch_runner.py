@@ -69,7 +69,8 @@ class MicrobatchRunner:
         self._loop, self._engine, self._changes, self._feed = loop, loop.engine, changes, feed
         self._user_values, self._unapplied, self._check = user_values, unapplied, check
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
-        self.hooks: list[MicrobatchHook] = [ForwardBuffers(loop), self.loss_scaling, *([feed] if feed else [])]
+        buffers = ForwardBuffers(loop, is_checked=check is not False)
+        self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([feed] if feed else [])]
         self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
         self._multiplier, self._warned_of_graph = batch_multiplier(), False

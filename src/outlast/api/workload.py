@@ -47,7 +47,9 @@ class CustomLoop(Workload):
         self.state = CustomLoopState(self.engine, objects, may_reopen)
         self.gradients = self.state.gradients
         self.engine.attach(
-            self.state, self, lambda engine: make_strategy(engine, objects.model, objects.trained_parameters)
+            self.state,
+            self,
+            lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
         )
 
     @property

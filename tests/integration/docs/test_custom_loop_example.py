@@ -63,8 +63,8 @@ def test_documented_diff_matches_the_examples() -> None:
     shown = re.findall(r"```diff\n(.*?)```", (ROOT / "docs" / "own-loop.md").read_text(), re.DOTALL)
     lines = [line[0] + line[1:].strip() for line in shown[0].splitlines() if line.strip()]
     assert [line for line in lines if line[0] != " "] == changed_lines(PLAIN.read_text(), SURVIVES.read_text())
-    assert sum(line[0] == "+" for line in lines) == 8, (
-        "six for fault tolerance, and two so that only the leader prints and saves"
+    assert sum(line[0] == "+" for line in lines) == 7, (
+        "five for fault tolerance, and two so that only the leader prints and saves"
     )
 
 

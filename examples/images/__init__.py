@@ -1,0 +1,1 @@
+"""An image classifier with BatchNorm and an epoch loop."""
