@@ -57,10 +57,13 @@ class Phase(IntEnum):
     EPOCH_START = -11
     BEFORE_BATCH = -12
     AFTER_BATCH = -13
+    OTHER_DEVICE = -20
 
 
 def reseed(trainer: Any, *position: int) -> None:
     """Seed the global RNGs from the run's seed and `position`, such as a microbatch number and a `Phase`."""
     seed = trainer.fit_loop.options["seed"]
+    if device := getattr(trainer.strategy, "device_index", None):
+        position = (*position, Phase.OTHER_DEVICE, device)
     digest = xxhash.xxh3_64_intdigest(struct.pack(f"<{len(position)}q", *position), seed=seed)
     seed_all(digest, trainer.strategy.root_device)

@@ -12,6 +12,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only, rank_zero_warn
 
 from outlast.api.run import Run
 from outlast.lightning.hooks import inherits, shadowed
+from outlast.utils.rank_env import RankEnv
 
 _LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 
@@ -48,7 +49,7 @@ class LeaderRole:
         self._buffered: list[Callable[[], None]] = []
         self._new_dirs: dict[int, Path] = {}
         """Logger index -> the directory that this `fit` creates for it."""
-        self._is_leader = True
+        self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
         self._until_elected = ExitStack()
 
     @contextmanager
@@ -91,7 +92,7 @@ class LeaderRole:
             if str(i) not in values:
                 continue
             is_other = logger.version != values[str(i)] if "_version" in vars(logger) else False
-            if is_other and not Run.launched and inherits(logger, _LOCAL_LOGGERS):
+            if is_other and self._is_leader and not Run.launched and inherits(logger, _LOCAL_LOGGERS):
                 logger.finalize("success")
                 if log_dir := self._new_dirs.pop(i, None):  # it holds only the hyperparameters
                     shutil.rmtree(log_dir, ignore_errors=True)
@@ -127,7 +128,8 @@ class LeaderRole:
             for callback in self._trainer.checkpoint_callbacks:
                 path = getattr(callback, "_last_checkpoint_saved", "")
                 if path and callback._last_global_step_saved == self._trainer.global_step:
-                    self._trainer.save_checkpoint(path, callback.save_weights_only)
+                    with shadowed(self._trainer.strategy, "barrier", lambda *_: None):  # the other ranks don't save
+                        self._trainer.save_checkpoint(path, callback.save_weights_only)
         self._buffered.clear()
 
 

@@ -2,15 +2,21 @@
 
 import copy
 from collections.abc import Iterator, Sequence
-from typing import Any
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any, cast
 
 import torch
-from torch.utils.data import DataLoader
+import xxhash
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from outlast.data.batch_source import BatchSource
+from outlast.data.loader_workers import CPU, isolated_rng
 from outlast.data.open_source import open_source
 from outlast.errors import ConfigError
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
+from outlast.lightning.hooks import inherits, shadowed
+from outlast.numerics.rng import seed_all
 
 
 def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
@@ -30,53 +36,148 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
             f"the training loaders have the mode {combined._mode!r}, which Lightning can't train on: expected one of "
             f"{', '.join(MODES)}"
         )
-    if combined._spec.is_leaf():
-        return open_source(loaders[0], seed)
-    cycles = combined._mode == "max_size_cycle" and len(loaders) > 1
-    sources = [
-        open_source(_with_epoch_sampler(loader) if cycles and _needs_epoch(loader) else loader, seed + (i << 32))
-        for i, loader in enumerate(loaders)
-    ]
-    return CombinedSource(sources, combined._mode, combined._spec.unflatten)
+    strategy, cycles = loop.trainer.strategy, combined._mode == "max_size_cycle" and len(loaders) > 1
+
+    def open_loader(i: int, device: int | None) -> BatchSource:
+        loader, own_seed = loaders[i], seed + (i << 32)
+        if device is not None or (cycles and _needs_epoch(loader)):
+            loader = _with_sampler(loader, _EpochSampler(_sampler(loader), own_seed, device))
+        return open_source(loader, own_seed + ((device or 0) << 48))
+
+    def open_device(device: int | None) -> BatchSource:
+        sources = [open_loader(i, device) for i in range(len(loaders))]
+        is_single = combined._spec.is_leaf()
+        return sources[0] if is_single else CombinedSource(sources, combined._mode, combined._spec.unflatten)
+
+    if not inherits(strategy, ["DeviceStrategy"]) or strategy.world_size == 1:
+        return open_device(None)
+    for loader in loaders:
+        _check_sharded(loader, strategy.world_size)
+    return _DeviceSources([open_device(device) for device in range(strategy.world_size)], strategy)
 
 
-def _sampler_name(loader: "DataLoader[Any]") -> str:
-    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+def unsharded(loader: Any) -> Any:
+    """Return a loader whose `DistributedSampler`, if it has one, covers all samples."""
+    if not isinstance(loader, DataLoader):
+        return loader
+    inner = [copy.copy(sampler) for sampler in _with_inner(_sampler(loader))[:2]]
+    shard = inner[-1] if type(inner[0]) is BatchSampler else inner[0]
+    if not isinstance(shard, DistributedSampler) or shard.num_replicas == 1:
+        return loader
+    shard.rank, shard.num_replicas = 0, 1
+    shard.num_samples = shard.total_size = len(cast(Any, shard.dataset))
+    if shard is not inner[0]:
+        inner[0].sampler = shard
+    return _with_sampler(loader, inner[0])
+
+
+def _check_sharded(loader: Any, devices: int) -> None:
+    """Raise a `ConfigError` unless each device's share of a loader can be read by changing its sampler's `rank`."""
+    remedy = "or set devices=1 and use more groups with --batch-multiplier"
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        raise ConfigError(f"a training loader is streamed to {devices} devices: expected a map-style dataset, {remedy}")
+    sampler = _sampler(loader)
+    shards = [*filter(_is_shard, _with_inner(sampler))]
+    if [shard.num_replicas for shard in shards] != [devices]:
+        raise ConfigError(
+            f"a training loader has no DistributedSampler for {devices} devices: return a DataLoader and set "
+            f"use_distributed_sampler=True, {remedy}"
+        )
+    first, second = (repr(_EpochSampler(sampler, 0, device).order(8)) for device in (0, 1))
+    if first == second and type(shards[0]).__name__ not in ("DistributedSampler", "DistributedSamplerWrapper"):
+        raise ConfigError(
+            "a training loader's sampler gives the same batches whatever its `rank` is set to: expected one that reads "
+            f"`rank` in __iter__, as DistributedSampler does, {remedy}"
+        )
+
+
+def _is_shard(sampler: Any) -> bool:
+    return hasattr(sampler, "rank") and getattr(sampler, "num_replicas", 1) > 1
+
+
+def _sampler(loader: "DataLoader[Any]") -> Any:
+    return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+
+
+def _with_sampler(loader: "DataLoader[Any]", sampler: Any) -> "DataLoader[Any]":
+    changed = copy.copy(loader)
+    vars(changed)["sampler" if loader.batch_sampler is None else "batch_sampler"] = sampler
+    return changed
 
 
 def _with_inner(sampler: Any) -> list[Any]:
     """Return a sampler and those that it wraps."""
     inner = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))
+    if inherits(sampler, ["DistributedSamplerWrapper"]):
+        inner = sampler.dataset._sampler
     return [sampler, *([] if inner is None else _with_inner(inner))]
 
 
 def _needs_epoch(loader: Any) -> bool:
     """Return whether a loader's sampler has `set_epoch`, and covers the entire dataset."""
-    samplers = _with_inner(getattr(loader, _sampler_name(loader))) if isinstance(loader, DataLoader) else []
-    return any(hasattr(s, "set_epoch") for s in samplers) and all(getattr(s, "num_replicas", 1) == 1 for s in samplers)
-
-
-def _with_epoch_sampler(loader: "DataLoader[Any]") -> "DataLoader[Any]":
-    wrapped, name = copy.copy(loader), _sampler_name(loader)
-    vars(wrapped)[name] = _EpochSampler(getattr(loader, name))
-    return wrapped
+    samplers = _with_inner(_sampler(loader)) if isinstance(loader, DataLoader) else []
+    return any(hasattr(s, "set_epoch") for s in samplers) and not any(map(_is_shard, samplers))
 
 
 class _EpochSampler:
-    """A sampler wrapper that passes the trainer's epoch to `set_epoch`, in every pass of a loader that cycles."""
+    """A sampler wrapper that gives one device's batches, and the trainer's epoch in every pass of a loader that cycles.
 
-    def __init__(self, sampler: Any) -> None:
-        self._samplers = _with_inner(sampler)
-        generators = (getattr(s, "generator", None) for s in self._samplers)
-        self.generator = next((g for g in generators if isinstance(g, torch.Generator)), None)
+    Args:
+        sampler: The loader's sampler.
+        seed: The seed of its random draws, which is the same for all devices so that their shares don't overlap.
+        device: The `rank` of a distributed sampler.
+    """
+
+    def __init__(self, sampler: Any, seed: int, device: int | None) -> None:
+        self._samplers, self._seed, self._device, self._epoch = _with_inner(sampler), seed, device, 0
 
     def set_epoch(self, epoch: int) -> None:
-        for sampler in self._samplers:
-            if hasattr(sampler, "set_epoch"):
-                sampler.set_epoch(epoch % PASS_STRIDE)
+        self._epoch = epoch
+
+    def order(self, limit: int | None = None) -> list[Any]:
+        """Return the sample indices of the current epoch's batches."""
+        seed = xxhash.xxh3_64_intdigest(str(self._epoch).encode(), seed=self._seed % 2**64)
+        with isolated_rng(), ExitStack() as stack:
+            seed_all(seed, CPU)
+            for sampler in self._samplers:
+                if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+                    stack.callback(generator.set_state, generator.get_state())
+                    generator.manual_seed(seed)
+                if self._device is not None and _is_shard(sampler):
+                    stack.enter_context(shadowed(sampler, "rank", self._device))
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(self._epoch % PASS_STRIDE)
+            return [*islice(self._samplers[0], limit)]
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._samplers[0])
+        return iter(self.order(2 * len(self) + 1))  # bounded, in case the sampler never ends
 
     def __len__(self) -> int:
         return len(self._samplers[0])
+
+
+class _DeviceSources:
+    """An indexed `BatchSource` that reads the batches of the device for which this process is working."""
+
+    is_indexed = True
+
+    def __init__(self, sources: Sequence[BatchSource], strategy: Any) -> None:
+        if not all(source.is_indexed for source in sources):
+            raise ConfigError(
+                f"a training loader can only be read in order, but the trainer has {len(sources)} devices: expected a "
+                "sampler with an exact length; or set devices=1 and use more groups with --batch-multiplier"
+            )
+        self._sources, self._strategy, first = sources, strategy, sources[0]
+        self.length, self.available, self.commit = first.length, first.available, first.commit
+        self.state_dict, self.load_state_dict = first.state_dict, first.load_state_dict
+
+    def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
+        return self._sources[self._strategy.device_index or 0].read(epoch, index, record)
+
+    def refresh(self) -> None:
+        for source in self._sources:
+            source.refresh()
+
+    def close(self) -> None:
+        for source in self._sources:
+            source.close()

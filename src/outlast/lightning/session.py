@@ -32,6 +32,7 @@ from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, batch_signature
+from outlast.lightning.device_window import DeviceWindow
 from outlast.lightning.hooks import Phase, has_hook, inherits, reseed, shadowed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.logged_metrics import LoggedMetrics
@@ -93,7 +94,8 @@ class Session:
         objects = (*registered, self.progress, self.logged, callbacks, leader_role, entries, self.attributes, sharing)
         objects += tuple(optional)
         self.allowed_changes = options["allow_change"]
-        options |= {"steps": self._num_steps, "microbatches": self._num_microbatches, "check_data": False}
+        microbatches = self._num_microbatches * trainer.world_size
+        options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
         options.setdefault("resume", bool(trainer.ckpt_path))
         run_dir, record_program = choose_run_dir(trainer, objects, options)
         self._run_context = cleanup.enter_context(ExitStack())
@@ -110,7 +112,7 @@ class Session:
         else:
             self._run.report_batch_size(_batch_size(data))
         _check_pruning(trainer, is_fresh=not Run.launched and self._run.step == 0)
-        self._is_replicated = bool(Run.launched) or int(os.environ.get("WORLD_SIZE", 1)) > 1
+        self._is_replicated = bool(Run.launched) or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
         self._steps: Iterator[Step] = iter(self._run)
         self._notified, self._staged_names = set[str](), list[str]()
         self._staging, self._before_batch = StagedWeights(), dict[str, Any]()
@@ -262,6 +264,11 @@ class Session:
             end = min(index - index % self._num_microbatches + self._num_microbatches, self.reader.length)
             self._window, self._window_key = self._new_window(range(index, int(end))), self._key(index)
         if self._window is None or self._window_key != self._key(index):
+            if self._trainer.world_size > 1:
+                raise ConfigError(
+                    f"batch {index} of epoch {self._trainer.current_epoch} is outside the planned steps: with several "
+                    "devices, expected epochs of equal length that on_train_batch_start doesn't end; use devices=1"
+                )
             self.close_window()
             reseed(self._trainer, self._number(index))
             return run()
@@ -288,7 +295,8 @@ class Session:
         if self._before_batch:
             changed = Weights(self._trainer.lightning_module).changed(self._before_batch)
             self._staged_names, self._before_batch = sorted({*self._staged_names, *changed}), {}
-        return ReplicatedWindow(self._context, self.step, span, self._staging)
+        kind = DeviceWindow if self._trainer.world_size > 1 else ReplicatedWindow
+        return kind(self._context, self.step, span, self._staging)
 
     def _stage_weights(self) -> None:
         """Point the weights that `on_train_batch_start` modifies at copies, so that peers fetch committed values.
@@ -322,7 +330,7 @@ class Session:
         return self.data.load(epoch, indices[i]) if i < len(indices) else None
 
     def _notify(self, text: str) -> None:
-        could_share = self._is_replicated and (self._num_microbatches > 1 or self._manual)
+        could_share = self._is_replicated and (self._num_microbatches * self._trainer.world_size > 1 or self._manual)
         if could_share and self._run.is_leader and text not in self._notified:
             self._notified.add(text)
             logger.info(f"outlast: {text}")

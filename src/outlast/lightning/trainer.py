@@ -15,9 +15,12 @@ from typing import Any, TypeVar, cast
 from outlast.api.run import Run
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.integrations.run_options import with_current_names
+from outlast.lightning.device_setup import use_group_ranks
+from outlast.lightning.device_strategy import DeviceStrategy
 from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.leader import LeaderRole, StrategyMixin
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization, check_private_api, mix_in
+from outlast.lightning.multiplied_batches import multiplied_accumulation
 from outlast.lightning.progress_bar import make_metrics_printer
 
 T = TypeVar("T")
@@ -39,7 +42,8 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
     try:
         if not isinstance(cast(Any, trainer).strategy, StrategyMixin):
             _install(trainer)
-        seed = int(os.environ.get("PL_GLOBAL_SEED", 0))
+        strategy = cast(Any, trainer).strategy
+        seed = strategy.seed if isinstance(strategy, DeviceStrategy) else int(os.environ.get("PL_GLOBAL_SEED", 0))
         options = with_current_names(options)
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
         cast(Any, trainer).fit_loop.options = {"seed": seed, "check": "buffers", **options, **fixed}
@@ -59,6 +63,7 @@ def _install(trainer: Any) -> None:
         raise ConfigError(f"survive({type(trainer).__name__}): expected a Lightning Trainer")
     check_private_api(root)
     _check_supported(trainer)
+    use_group_ranks(trainer)
     fit = trainer.fit_loop
     mix_in(fit, FitLoop)
     mix_in(fit.epoch_loop, EpochLoop)
@@ -71,9 +76,16 @@ def _install(trainer: Any) -> None:
     fit.root, fit.leader_role = root, leader_role
 
     @functools.wraps(original_fit)
-    def fit_with_leader(*args: Any, **kwargs: Any) -> Any:
-        with leader_role.during_fit():
-            return original_fit(*args, **kwargs)
+    def fit_with_leader(model: Any, *args: Any, **kwargs: Any) -> Any:
+        if trainer.world_size > 1 and not getattr(model, "automatic_optimization", True):
+            raise exit_for_error(
+                ConfigError(
+                    f"{type(model).__name__}.automatic_optimization = False on {trainer.world_size} devices: expected "
+                    "devices=1, because training_step applies each batch's gradient itself"
+                )
+            )
+        with leader_role.during_fit(), multiplied_accumulation(trainer, model):
+            return original_fit(model, *args, **kwargs)
 
     trainer.fit = fit_with_leader
 
@@ -82,9 +94,6 @@ def _check_supported(trainer: Any) -> None:
     """Raise a `ConfigError` for the first unsupported setting of a trainer."""
     callbacks = {type(callback).__name__ for callback in trainer.callbacks}
     unsupported = {
-        f"the trainer has {trainer.world_size} processes: expected one; use devices=1 and `outlast launch --groups`": (
-            trainer.world_size > 1
-        ),
         "GradientAccumulationScheduler changes the number of microbatches: expected a fixed accumulate_grad_batches": (
             "GradientAccumulationScheduler" in callbacks
         ),

@@ -1,0 +1,264 @@
+"""Lightning's DDP strategy on the ranks of a replica group. Uses private names of Lightning.
+
+A *device* is one rank of the DDP job that the script describes. It has its share of each epoch's samples, but no
+process of its own: its batches are microbatches, which any rank of any group may compute. Every process runs
+Lightning's loop as device 0, and evaluates on the entire validation set.
+"""
+
+import base64
+import functools
+import os
+import threading
+from abc import ABC
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.lightning.hooks import shadowed
+from outlast.lightning.leader import StrategyMixin
+from outlast.lightning.loader_sources import unsharded
+from outlast.lightning.value_encoding import UnsupportedValue, decode, encode
+from outlast.parallel import Ranks
+from outlast.utils.rank_env import RankEnv
+
+_COLLECTIVES = (
+    *("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object", "all_to_all", "all_to_all_single"),
+    *("barrier", "broadcast", "broadcast_object_list", "gather", "reduce", "reduce_scatter", "reduce_scatter_tensor"),
+)
+
+
+class DeviceStrategy(ABC):
+    """A mixin for `DDPStrategy`, which starts no processes and leaves the gradient all-reduce to outlast."""
+
+    rank_env: RankEnv
+    device: torch.device
+    """This process's accelerator."""
+    device_index: int | None = None
+    """The device whose batch is being loaded or computed, or None between batches."""
+    _loader_stage = "train"
+
+    @property
+    def root_device(self) -> torch.device:
+        """This process's accelerator."""
+        return self.device
+
+    @property
+    def world_size(self) -> int:
+        """The number of devices."""
+        return cast(Any, self).num_nodes * cast(Any, self).num_processes
+
+    @property
+    def global_rank(self) -> int:
+        """The device whose batch is being computed, or else this process's rank in its group."""
+        return self.rank_env.rank if self.device_index is None else self.device_index
+
+    @property
+    def local_rank(self) -> int:
+        """The global rank within its node."""
+        return self.global_rank % cast(Any, self).num_processes
+
+    @property
+    def node_rank(self) -> int:
+        """The node of the global rank."""
+        return self.global_rank // cast(Any, self).num_processes
+
+    @functools.cached_property
+    def seed(self) -> int:
+        """The value that rank 0 passed to `seed_everything`. All ranks read it together the first time."""
+        return self._ranks.first(int(os.environ.get("PL_GLOBAL_SEED", 0)))
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        """The arguments of the sampler that Lightning injects into the loader that it is preparing."""
+        shares = {"train": (self.world_size, 0), "predict": (self.rank_env.size, self.rank_env.rank)}
+        replicas, rank = shares.get(self._loader_stage, (1, 0))
+        return {"num_replicas": replicas, "rank": rank, "seed": self.seed}
+
+    @property
+    def _ranks(self) -> Ranks:
+        try:
+            return _connect(self.rank_env, self.device, cast(Any, self)._timeout.total_seconds())
+        except UserError as e:
+            raise exit_for_error(e) from None
+
+    @contextmanager
+    def as_device(self, index: int) -> Iterator[None]:
+        """Context manager in which this process loads and computes the batches of one device."""
+        with shadowed(self, "device_index", index):
+            yield
+
+    # Setup -------------------------------------------------------------------------------------------
+
+    def setup_distributed(self) -> None:
+        """Reset the seed as DDP does, and connect the ranks of the group."""
+        if self.world_size == 1:  # the script may expect a process group
+            cast(Any, super()).setup_distributed()
+            return
+        import_module(self._base("DDPStrategy").__module__).reset_seed()
+        if self.rank_env.size > 1:
+            disable_metric_sync()
+        _ = self.seed
+        trainer = cast(Any, self).lightning_module.trainer
+        if "_prepare_dataloader" not in vars(trainer._data_connector):
+            self._adapt(trainer)
+
+    def _adapt(self, trainer: Any) -> None:
+        data, signals = trainer._data_connector, trainer._signal_connector
+        data._prepare_dataloader = functools.partial(self._prepare_loader, data._prepare_dataloader)
+        # These count one device's batches, and each process evaluates those of all devices.
+        for name in ("limit_val_batches", "limit_test_batches"):
+            if isinstance(limit := getattr(trainer, name), int):
+                setattr(trainer, name, limit * self.world_size)
+        # outlast decides when the ranks stop. Lightning would run collectives for that, even in a signal handler.
+        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = _do_nothing
+        signals._sigterm_notifier_fn = functools.partial(_note_sigterm, signals)
+
+    def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
+        """Let Lightning inject its sampler, and undo a script's own sharding of a validation or test loader."""
+        with shadowed(self, "_loader_stage", mode.value):
+            whole = loader if mode.value in ("train", "predict") else unsharded(loader)
+            return prepare(loader, shuffle=shuffle, mode=mode) if whole is loader else whole
+
+    def setup(self, trainer: Any) -> None:
+        """Set up the module without wrapping it in `DistributedDataParallel`, and give it rank 0's weights."""
+        module = trainer.lightning_module
+        is_fitting, synced = trainer.state.fn == "fit", cast(Any, self)._layer_sync
+        if is_fitting and self.world_size > 1 and not isinstance(self, StrategyMixin):
+            raise exit_for_error(
+                ConfigError(
+                    f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
+                    "expected survive(trainer).fit; or set devices=1"
+                )
+            )
+        layers = nn.modules.batchnorm._BatchNorm if synced else nn.SyncBatchNorm
+        if is_fitting and self.world_size > 1 and any(isinstance(m, layers) for m in module.modules()):
+            raise exit_for_error(
+                ConfigError(
+                    f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
+                    "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
+                )
+            )
+        self._base("Strategy").setup(self, trainer)
+        if self.rank_env.size > 1 and is_fitting:
+            for tensor in (*module.parameters(), *module.buffers()):
+                if not nn.parameter.is_lazy(tensor):
+                    dist.broadcast(received := tensor.detach().contiguous(), 0)
+                    tensor.detach().copy_(received)
+
+    def _setup_model(self, model: nn.Module) -> nn.Module:
+        return model
+
+    def teardown(self) -> None:
+        """Release the accelerator, but keep `WORLD_SIZE`, which Lightning's cluster environment would unset."""
+        self._base("Strategy").teardown(self)
+
+    def _base(self, name: str) -> Any:
+        return next(kind for kind in reversed(type(self).__mro__) if kind.__name__ == name)
+
+    # Collectives -------------------------------------------------------------------------------------
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Compute one device's batch, which must not communicate with the other devices."""
+        with ExitStack() as stack:
+            stack.enter_context(self.as_device(self.device_index or 0))
+            for name in _COLLECTIVES if self.world_size > 1 else ():
+                guarded = _rejecting(f"torch.distributed.{name}", getattr(dist, name))
+                stack.enter_context(shadowed(dist, name, guarded))
+            return cast(Any, super()).training_step(*args, **kwargs)
+
+    def barrier(self, *_: Any, **__: Any) -> None:
+        """Wait for the other ranks of the group, except while a batch is computed."""
+        if self.device_index is None:
+            self._ranks.any(False)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Return the value that a rank of this group passes."""
+        self._check_between_batches("strategy.broadcast")
+        if self.rank_env.size == 1:
+            return obj
+        sent = self._ranks.all(_to_json(obj) if self.rank_env.rank == src else None)[src]
+        if isinstance(sent, str):
+            raise UserError(f"strategy.broadcast was given a {sent}: expected plain values, arrays or tensors")
+        return obj if self.rank_env.rank == src else _from_json(sent, self.device)
+
+    def all_gather(self, tensor: Tensor, *_: Any, **__: Any) -> Tensor:
+        """Add the dimension of the ranks, with size 1: this process has evaluated all samples."""
+        self._check_between_batches("all_gather")
+        return tensor.unsqueeze(0) if self.world_size > 1 else tensor
+
+    def reduce(self, tensor: Any, *_: Any, **__: Any) -> Any:
+        """Return the value unchanged: this process has evaluated all samples, and merges the devices' logs itself."""
+        return tensor
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Return the decision unchanged, since all processes have the same metrics."""
+        return decision
+
+    def _check_between_batches(self, name: str) -> None:
+        if self.device_index is not None and self.world_size > 1:
+            raise _collective_error(name)
+
+
+def disable_metric_sync() -> None:
+    """Keep torchmetrics from combining the ranks' states, because every process updates a metric with all samples."""
+    import_module("torchmetrics").Metric.sync = _do_nothing
+
+
+def _do_nothing(*_: Any, **__: Any) -> None:
+    pass
+
+
+def _note_sigterm(signals: Any, *_: Any) -> None:
+    signals.received_sigterm = True
+
+
+@functools.cache
+def _connect(rank_env: RankEnv, device: torch.device, wait_s: float) -> Ranks:
+    """Create the default process group, and return the ranks with a group of their own."""
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    return Ranks(rank_env, device, wait_s).apart()
+
+
+def _collective_error(name: str) -> UserError:
+    return UserError(
+        f"training_step calls {name}, but the devices' batches are computed independently, possibly by different "
+        "groups: use devices=1 with the combined batch size, or self.log(sync_dist=True) for a logged value"
+    )
+
+
+def _rejecting(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a collective so that it fails in this thread. Other threads write checkpoints and serve peers."""
+    thread = threading.current_thread()
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if threading.current_thread() is thread:
+            raise _collective_error(name)
+        return collective(*args, **kwargs)
+
+    return call
+
+
+def _to_json(value: Any) -> list[Any] | str:
+    """Return a value as JSON, or the name of a type in it that can't be sent."""
+    try:
+        text, tensors = encode(value)
+    except UnsupportedValue as e:
+        return str(e)
+    data = [base64.b64encode(t.cpu().contiguous().view(torch.uint8).numpy().tobytes()).decode() for t in tensors]
+    return [text, [[str(t.dtype).removeprefix("torch."), t.shape, part] for t, part in zip(tensors, data, strict=True)]]
+
+
+def _from_json(sent: Any, device: torch.device) -> Any:
+    text, parts = sent
+    tensors = [
+        torch.frombuffer(bytearray(base64.b64decode(data)), dtype=getattr(torch, dtype)).view(shape)
+        for dtype, shape, data in parts
+    ]
+    return decode((text, tensors), device)
