@@ -19,8 +19,13 @@ from outlast.data.streamed_source import StreamedSource
 from outlast.errors import DataError
 
 
-def open_source(data: Any, seed: int) -> BatchSource:
+def open_source(data: Any, seed: int, *, bypasses_iter: bool = True) -> BatchSource:
     """Return the batches of a `DataLoader`, of a sequence of batches, or of anything else that can be iterated.
+
+    Args:
+        data: The training data.
+        seed: The seed of the sample orders and of random augmentation.
+        bypasses_iter: Read a map-style loader by index even if its class overrides `__iter__`, instead of as a stream.
 
     Raises:
         DataError: The data can't be read identically by all groups.
@@ -29,7 +34,8 @@ def open_source(data: Any, seed: int) -> BatchSource:
     data, seed = prepared.plain, seed % 2**64
     is_loader = isinstance(data, DataLoader)
     dataset = data.dataset if is_loader else data
-    if is_loader and not isinstance(dataset, IterableDataset) and _length(data) is not None:
+    is_map_style = is_loader and not isinstance(dataset, IterableDataset) and _length(data) is not None
+    if is_map_style and (bypasses_iter or not _overrides_iter(data)):
         return IndexedSource(data, prepared, seed)
     if isinstance(data, Mapping | str) or not (isinstance(data, Iterable) or _is_sequence(data)):
         raise DataError(
@@ -71,9 +77,13 @@ def _has_standard_iteration(data: Any) -> bool:
         isinstance(data, DataLoader)
         and isinstance(data.dataset, IterableDataset)
         and not isinstance(data.dataset, IterDataPipe)  # the loader configures its sharding and shuffling
-        and type(data).__iter__.__module__.startswith(("torch.", "torchdata."))
+        and not _overrides_iter(data)
         and getattr(data, "next_iter_state", None) is None  # a state that was loaded into a StatefulDataLoader
     )
+
+
+def _overrides_iter(loader: Any) -> bool:
+    return not type(loader).__iter__.__module__.startswith(("torch.", "torchdata."))
 
 
 def _check_unsplit(dataset: Any) -> None:

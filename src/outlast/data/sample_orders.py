@@ -86,6 +86,7 @@ class SampleOrders:
             and not self._inner.replacement
             and self._inner.num_samples <= len(self._inner.data_source)
         )
+        self._is_exact = has_exact_length(loader)
         self._cached = dict[int, EpochOrder]()
         try:
             self._declared = self.first_length = len(self._sampler)
@@ -124,7 +125,7 @@ class SampleOrders:
         Raises:
             DataError: The loader has changed in a way that a restarted process couldn't know.
         """
-        if type(self._inner) in _EXACT_SAMPLERS:
+        if self._is_exact:
             epoch, index = divmod(number, self.first_length)
             self._numbered_length(epoch)
             return epoch, index
@@ -183,6 +184,12 @@ class SampleOrders:
     @property
     def _name(self) -> str:
         return type(self._inner).__name__
+
+
+def has_exact_length(loader: "DataLoader[Any]") -> bool:
+    """Return whether a map-style loader's `len` is known to be the number of batches in every epoch."""
+    sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    return type(sampler.sampler if type(sampler) is BatchSampler else sampler) in _EXACT_SAMPLERS
 
 
 def _changed_length(epoch: int, found: int, expected: int) -> DataError:

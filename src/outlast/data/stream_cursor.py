@@ -73,7 +73,7 @@ class StreamCursor:
         """Return the value for `StreamPosition.requests`, given the position that was last looked at."""
         # Until an epoch has ended, assume that it changes the dataset if the one before did, or if it is the first.
         is_suspect = not self._has_ended and (not at.epoch or at.epoch - 1 in dict(at.carried))
-        return self._requests if self._reader.has_changed or (is_suspect and self._reader.can_carry_over) else 0
+        return self._requests if self._reader.has_changed or (is_suspect and self._reader.may_change_at_end) else 0
 
     def leave(self, at: StreamPosition, epoch: int) -> StreamPosition:
         """Return the start of an epoch, after bringing the dataset to the state in which position `at` was left."""

@@ -51,6 +51,8 @@ class StreamReader:
         is_set_by_epoch = has_epochs and is_stateful(dataset) and not is_hf_stream(dataset)
         self.can_carry_over = self._is_persistent or not (self.num_workers or is_set_by_epoch)
         """Whether an epoch can depend on what earlier passes have done to the dataset."""
+        self.may_change_at_end = self.can_carry_over and not is_hf_stream(dataset)
+        """Whether a pass that hasn't changed the dataset yet may do so when it ends."""
         self._changed = dict[int, bool]()
         self._loader: DataLoader[Any] | None = None
         self._outputs: Any = None

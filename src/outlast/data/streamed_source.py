@@ -51,7 +51,10 @@ class StreamedSource:
             if not (entries := self._cursor.look(self._at, 1)):
                 return 0
             self._at = self._at.after(entries[0].hash, entries[0].snapshot)
-        return len(self._cursor.look(self._at, limit))
+        count = len(self._cursor.look(self._at, limit))
+        if self._at is self._committed and start:  # reading ahead affects a dataset that carries state over
+            self._committed = self._at = replace(self._at, requests=self._cursor.requests(self._at))
+        return count
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
         entry = self._cursor.peek(epoch, index)
@@ -68,8 +71,8 @@ class StreamedSource:
             if 0 <= (i := at.index - stop + len(records)) < len(records):
                 check_hash(self._name, at, entry.hash, records[i].get(RECORD_KEY, entry.hash))
             at = at.after(entry.hash, entry.snapshot)
-        self._committed = self._at = replace(at, requests=self._cursor.requests(at))
-        self._cursor.look(at, 0)  # frees the used batches
+        self._committed = self._at = at
+        self.available(epoch, stop, 0)
 
     def refresh(self) -> None:
         self._cursor.refresh()

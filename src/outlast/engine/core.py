@@ -28,6 +28,7 @@ from outlast.checkpoint.manager import CheckpointManager, StateSnapshot, passes_
 from outlast.checkpoint.numerics_version import ARITHMETIC
 from outlast.checkpoint.state_dict import SavedCheckpoint
 from outlast.config import Config
+from outlast.data.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
 from outlast.engine.workload import TrainState, Workload
@@ -127,9 +128,10 @@ class Engine:
 
     def __iter__(self) -> Iterator[StepPlan]:
         """Yield steps until the run is finished or this process has to stop."""
-        for plan in chain(self.coordinator, self.sync.final_steps()):
-            self.plan = plan
-            yield plan
+        with announcing_replays(self.coordinator.busy):
+            for plan in chain(self.coordinator, self.sync.final_steps()):
+                self.plan = plan
+                yield plan
 
     @property
     def total_steps(self) -> int:

@@ -243,3 +243,21 @@ def test_states_survive_encoding():
     assert decode_state(encode_state(state)) == state
     tensor, array = decode_state(encode_state([torch.eye(2), np.arange(3)]))
     assert torch.equal(tensor, torch.eye(2)) and array.tolist() == [0, 1, 2]
+
+
+def test_a_restart_after_an_epochs_last_step_runs_the_code_at_the_end_of_the_pass():
+    first, second = (open_source(DataLoader(CountsEpochs(8), 2), 0) for _ in range(2))
+    advance(first, 4)
+    assert not first.available(0, 4, 1)
+    second.load_state_dict(stored(first))
+    second.available(1, 0, 1)
+    assert plain(second.read(1, 0, {})) == plain_epochs(DataLoader(CountsEpochs(8), 2), 2)[4]
+
+
+def test_a_map_style_loaders_own_iteration_can_be_kept():
+    class Doubling(DataLoader):
+        def __iter__(self):
+            return (2 * batch for batch in super().__iter__())
+
+    source = open_source(Doubling(range(4), 2), 0, bypasses_iter=False)
+    assert train(lambda: (None, source), 1) == [[0, 2], [4, 6]]
