@@ -17,6 +17,7 @@ nav:
       - buffers.md
       - extending.md
       - data.md
+      - streaming.md
       - launch.md
       - checkpoints.md
       - watching.md
