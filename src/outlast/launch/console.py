@@ -10,6 +10,7 @@ from rich.live import Live
 from rich.text import Text
 
 from outlast.event_checks import group_number
+from outlast.events import OPEN_ENDED_STEPS
 from outlast.plain_text import single_line
 from outlast.utils.formatting import format_duration
 
@@ -84,7 +85,7 @@ class Progress:
             self.reached[incarnation] = event["step"]
             if kind == "start":
                 self.incarnations[group] = incarnation
-                self.steps = event["steps"]
+                self.steps = event["steps"] if event["steps"] < OPEN_ENDED_STEPS else 0
                 self._counts_tokens = event.get("trainer") != "a script"
                 self.step = max(self.step, event["step"])
             if kind == "commit":
@@ -164,7 +165,7 @@ class Progress:
     def line(self, now: float) -> str:
         """Return the status line at Unix time `now`."""
         tokens_s, steps_s = self.rates(now)
-        remaining_s = (self.steps - self.step) / steps_s if steps_s > 0 else None
+        remaining_s = (self.steps - self.step) / steps_s if steps_s > 0 and self.steps else None
         if self._counts_tokens:
             throughput = f"{tokens_s:,.0f} tokens/s" if tokens_s else ""
         else:
