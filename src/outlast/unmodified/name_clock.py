@@ -20,6 +20,8 @@ from typing import Any
 
 from outlast.utils.user_sources import is_installed
 
+CLOCK_SKEW_S = 5.0
+"""How far a file system's clock may be behind."""
 _CLOCKS = {"now", "utcnow", "today", "time", "time_ns", "strftime", "localtime", "gmtime"}
 _FORMATTERS = {"str", "strftime", "isoformat", "format"}
 _PRINTERS = {"print", "write", "log", "debug", "info", "warning", "error"}
@@ -152,10 +154,15 @@ class NameClock:
                 while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("os", "pathlib"):
                     frame = frame.f_back
                 is_script = frame and not is_installed(Path(frame.f_code.co_filename).absolute())
-                if not (self._is_open and self._was_used and is_script and Path(os.fsdecode(path)).is_dir()):
+                if not (self._is_open and self._was_used and is_script and self._is_of_this_run(path)):
                     raise
 
         return make
+
+    def _is_of_this_run(self, path: Any) -> bool:
+        """Return whether a path is a directory from after the run's start. A script may protect an older one."""
+        directory = Path(os.fsdecode(path))
+        return directory.is_dir() and directory.stat().st_mtime >= self._start_s - CLOCK_SKEW_S
 
 
 def _is_naming(frame: FrameType | None) -> bool:

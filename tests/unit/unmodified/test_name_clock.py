@@ -71,3 +71,5 @@ def test_timestamped_directory_may_exist_because_a_peer_has_created_it(tmp_path:
     assert run_script(tmp_path, body)["out"] == tmp_path / "2001"
     with pytest.raises(FileExistsError):
         run_script(tmp_path, 'os.mkdir(root / "2001")')
+    with pytest.raises(FileExistsError):
+        run_script(tmp_path, f'os.utime(root / "2001", (0, 0))\n{body}')
