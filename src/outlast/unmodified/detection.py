@@ -16,9 +16,12 @@ def calls_outlast() -> bool:
 
 
 def has_outlast_call(source: SourceFile) -> bool:
-    """Return whether a source file imports outlast and refers to `run` or `survive`."""
-    imports_outlast = any(name.partition(".")[0] == "outlast" for name in source.imports)
-    return imports_outlast and bool(source.names & {*_ENTRY_POINTS.values(), "*"})
+    """Return whether a source file refers to outlast's `run` or `survive`, and not only to its other names."""
+    imports = {name for name in source.imports if name.partition(".")[0] == "outlast"}
+    if any(name.endswith((".run", ".*")) for name in imports):
+        return True
+    has_package = "outlast" in imports | source.names
+    return bool(imports) and ("survive" in source.names or (has_package and "run" in source.names))
 
 
 def _is_used_by_a_package() -> bool:
