@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from outlast.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.config import Config, trajectory_fields
-from outlast.fingerprint.entries import FingerprintEntries
+from outlast.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.fingerprint.hyperparameters import (
     abbreviate,
     describe,
@@ -65,7 +65,7 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
     state, required = _state_entries(others)
     digests = initial_digests(model, others)
     released: dict[str, Collection[str]] = {key: {state[key]} for key in required}
-    wrapped = wrapped_digests(model, others) if integration_entries else {}
+    wrapped = wrapped_digests(model, others) if has_integration(others) else {}
     released |= {key: {value, *wrapped.get(key, ())} for key, value in digests.items()}
     released |= {key: {value} for each in integration_entries for key, value in each.released.items()}
     if config.fault_tolerance.semi_sync_method:  # all groups start from one group's weights

@@ -24,11 +24,15 @@ class FingerprintEntries:
         hashed: Name -> a module, whose layers are hashed, or data of any structure, whose contents are hashed.
         settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
             `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
+        is_integration: Whether the entries come from a trainer's integration, and not from a custom loop.
     """
 
     _outlast_label = "Given"
 
-    def __init__(self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None, is_integration: bool = True
+    ) -> None:
+        self.is_integration = is_integration
         self.entries: dict[str, str] = {}
         for name, value in (settings or {}).items():
             self.entries |= settings_entries(name, value)
@@ -43,6 +47,11 @@ class FingerprintEntries:
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Ignore the hashes that older checkpoints hold."""
+
+
+def has_integration(objects: Sequence[Any]) -> bool:
+    """Return whether the objects passed to `outlast.run` come from a trainer's integration."""
+    return any(isinstance(o, FingerprintEntries) and o.is_integration for o in objects)
 
 
 def _contents(value: Any, ancestors: set[int]) -> Iterator[str | bytes | memoryview]:

@@ -20,7 +20,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from outlast.fingerprint.entries import FingerprintEntries
+from outlast.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.optim.rank_accumulator import is_sharded
 from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.atomic_fs import sync
@@ -76,7 +76,7 @@ class RandomInit:
     @classmethod
     def of(cls, model: nn.Module, others: Sequence[Any]) -> "RandomInit | None":
         """Return the initial weights of the objects for `outlast.run`, or None if the script has set a seed."""
-        is_integration = any(isinstance(o, FingerprintEntries) for o in others)
+        is_integration = has_integration(others)
         # A transformers trainer sets a seed when it is constructed, which is after the model was.
         is_seeded = torch.initial_seed() < MIN_RANDOM_SEED and (not is_integration or mentions_seeding())
         if is_seeded or is_sharded(model):

@@ -53,6 +53,9 @@ class TrainerHooks:
     def _wrap_trainers(self, integration: str, module: ModuleType) -> None:
         """Wrap a `Trainer` and all of its subclasses, since `survive` must come before an override's own code."""
         base = module.Trainer
+        if integration == _LIGHTNING:
+            root = module.__name__.removesuffix(".trainer.trainer")
+            import_module(f"{_LIGHTNING}.device_setup").watch_new_trainers(root)
 
         def wrap_methods(cls: Any) -> None:
             for name in _TRAINING_METHODS[integration]:

@@ -9,8 +9,13 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-MAX_FILES = 2000
-"""The largest number of source files that are read."""
+MAX_FILES = 500
+"""The largest number of source files that are read. Those closest to the main module come first."""
+_LIBRARIES = {
+    *("outlast", "torch", "torchvision", "torchaudio", "transformers", "accelerate", "datasets", "peft", "trl"),
+    *("diffusers", "sentence_transformers", "lightning", "pytorch_lightning", "lightning_fabric"),
+}
+"""Packages that aren't the user's program, even if they are imported from a clone."""
 _SEEDING = {"manual_seed", "set_seed", "seed_everything", "enable_full_determinism", "LightningCLI"}
 
 
@@ -33,14 +38,21 @@ def user_sources() -> list[SourceFile]:
     Imports inside functions count, even if they haven't run yet.
     """
     roots = [root for entry in sys.path if not is_installed(root := Path(entry).absolute())]
-    files = {name: _file_of(module) for name, module in [*sys.modules.items()]}
+    modules = {"__main__": sys.modules.get("__main__"), **sys.modules}
+    files = {name: _file_of(module) for name, module in modules.items() if not _is_library(name)}
     pending = [file for name, file in files.items() if file and (name == "__main__" or not is_installed(file))]
     found: dict[Path, SourceFile] = {}
     while pending and len(found) < MAX_FILES:
         if (file := pending.pop(0)) not in found:
             found[file] = source = read_source(file)
-            pending += [each for name in source.imports for each in _local_files(name, file, roots)]
+            names = (name for name in sorted(source.imports) if not _is_library(name))
+            local = [each for name in names for each in _local_files(name, file, roots)]
+            pending = [*local, *pending] if len(found) == 1 else [*pending, *local]
     return [*found.values()]
+
+
+def _is_library(module: str) -> bool:
+    return module.partition(".")[0] in _LIBRARIES
 
 
 def mentions_seeding() -> bool:
@@ -53,12 +65,16 @@ def is_installed(file: Path) -> bool:
     package = Path(__file__).parents[1]
     if file.is_relative_to(package):
         return not file.is_relative_to(package / "examples")
-    return bool({"site-packages", "dist-packages"} & set(file.parts)) or file.is_relative_to(_standard_library())
+    return bool({"site-packages", "dist-packages"} & set(file.parts)) or f"{file}/".startswith(
+        _install_dirs(*sys.path[1:])
+    )
 
 
 @cache
-def _standard_library() -> str:
-    return sysconfig.get_path("stdlib")
+def _install_dirs(*entries: str) -> tuple[str, ...]:
+    """Return the standard library, and the entries of `sys.path` into which packages were installed, with a final /."""
+    targets = [Path(entry).absolute() for entry in entries if entry and any(Path(entry).glob("*.dist-info"))]
+    return tuple(f"{directory}/" for directory in (sysconfig.get_path("stdlib"), *targets))
 
 
 def _file_of(module: object) -> Path | None:
