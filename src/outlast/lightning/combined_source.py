@@ -1,6 +1,8 @@
 """Several training loaders as one `BatchSource`, with the batches of Lightning's `CombinedLoader`."""
 
 import copy
+import sys
+from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -61,6 +63,9 @@ class CombinedSource:
         """Make changes to the datasets and samplers take effect."""
         for source in self._sources:
             source.refresh()
+        for part in self._parts:
+            if isinstance(part, _IndexedPart):
+                part.starts.clear()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the positions of the streamed sources as of the last `commit`."""
@@ -86,14 +91,31 @@ class _IndexedPart:
     def __init__(self, source: BatchSource, cycles: bool) -> None:
         self._source, self._cycles = source, cycles
         self.available = source.available
+        self.starts: dict[int, list[int]] = {}
+        """The current epoch -> the indices at which its passes start. A sampler's length may be an estimate."""
 
     def extend(self, stop: int) -> None:
         pass
 
     def read(self, epoch: int, index: int, record: dict[str, Any]) -> Any:
-        assert self._source.length
-        passes, index = divmod(index, self._source.length)
-        return self._source.read(epoch + passes * PASS_STRIDE, index, record) if self._cycles or not passes else None
+        if epoch not in self.starts:
+            self.starts = {epoch: [0]}
+        starts = self.starts[epoch]
+        while starts[-1] <= index and (self._cycles or len(starts) == 1):
+            if not (length := self._source.available(epoch + (len(starts) - 1) * PASS_STRIDE, 0, sys.maxsize)):
+                raise _empty_pass_error(len(starts), epoch)
+            starts.append(starts[-1] + length)
+        if index >= starts[-1]:
+            return None
+        passes = bisect_right(starts, index) - 1
+        return self._source.read(epoch + passes * PASS_STRIDE, index - starts[passes], record)
+
+
+def _empty_pass_error(number: int, epoch: int) -> DataError:
+    return DataError(
+        f"a training loader has no batch in its pass {number} of epoch {epoch}: expected one that can be iterated "
+        'repeatedly; or combine the loaders with mode="min_size"'
+    )
 
 
 @dataclass(frozen=True)
@@ -146,10 +168,7 @@ class _StreamedPart:
         while self._is_open() and (end := self._end(stop)) < stop:
             at = self._position
             if self._cycles and not at.offset and end == at.index:
-                raise DataError(
-                    f"a training loader has no batch in its pass {at.passes + 1} of epoch {at.epoch}: expected one "
-                    'that can be iterated repeatedly; or combine the loaders with mode="min_size"'
-                )
+                raise _empty_pass_error(at.passes + 1, at.epoch)
             records = [dict[str, Any]() for _ in range(at.index, end)]
             for i, record in enumerate(records):
                 self._kept[at.index + i] = self._source.read(at.source_epoch, at.offset + i, record)

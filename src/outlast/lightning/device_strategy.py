@@ -194,6 +194,8 @@ class DeviceStrategy(ABC):
 
     def reduce(self, tensor: Any, *_: Any, **__: Any) -> Any:
         """Return the value unchanged: this process has evaluated all samples, and merges the devices' logs itself."""
+        if self.device_index:  # only device 0 executes `self.log`, so the script is the caller
+            raise _collective_error("strategy.reduce")
         return tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:

@@ -42,6 +42,8 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
         loader, own_seed = loaders[i], seed + (i << 32)
         if device is not None or (cycles and _needs_epoch(loader)):
             loader = _with_sampler(loader, _EpochSampler(_sampler(loader), own_seed, device))
+        if device is not None:  # or each process would start the workers of all devices, and not only of those it reads
+            vars(loader)["persistent_workers"] = False
         return open_source(loader, own_seed + ((device or 0) << 48))
 
     def open_device(device: int | None) -> BatchSource:

@@ -45,6 +45,16 @@ class Rotated(Sampler[int]):
         return iter([(self.epoch + i) % 3 for i in range(3)])
 
 
+class Overestimated(Sampler[int]):
+    """Has fewer samples than its length."""
+
+    def __len__(self) -> int:
+        return 8
+
+    def __iter__(self) -> Any:
+        return iter(range(3))
+
+
 def loader(data: Any, **options: Any) -> "DataLoader[Any]":
     return DataLoader(data, 2, collate_fn=list, **options)
 
@@ -56,6 +66,7 @@ def source_of(loaders: Any, mode: Any) -> Any:
 
 LOADERS = {
     "indexed": lambda: {"a": loader(range(13)), "b": [loader(range(5)), loader(range(3), sampler=Rotated())]},
+    "estimate": lambda: [loader(range(8), sampler=Overestimated()), loader(range(13))],
     "short streams": lambda: [loader(range(13)), loader(Stream(5)), loader(Stream(1))],
     "long stream": lambda: [loader(range(5)), loader(Stream(16)), loader(Stream(8))],
 }
