@@ -5,10 +5,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import BatchSampler
+from torch.utils.data import DataLoader
 
 from outlast.data.batch_source import BatchSource
 from outlast.data.open_source import open_source
+from outlast.data.prepared_loader import PreparedLoader
+from outlast.data.sample_orders import has_exact_length
 from outlast.errors import ConfigError, DataError
 from outlast.events import OPEN_ENDED_STEPS
 
@@ -44,12 +46,15 @@ class BatchFeed:
     key = "outlast.data"
 
     def __init__(self, data: Any, seed: int, microbatches: int, is_semi_sync: bool) -> None:
-        self.source: BatchSource = open_source(data, seed)
+        self.source: BatchSource = open_source(data, seed, bypasses_iter=False)
         self.microbatches, self._is_semi_sync = microbatches, is_semi_sync
-        sampler = getattr(data, "batch_sampler", None)
-        has_exact_length = self.source.is_indexed and (sampler is None or type(sampler) is BatchSampler)
-        self._epoch_steps = -(-(self.source.length or 0) // microbatches) if has_exact_length else 0
-        self.batch_size: int | None = getattr(sampler or data, "batch_size", None)
+        loader, length = PreparedLoader(data).plain, self.source.length or 0
+        sampler = getattr(loader, "batch_sampler", None)
+        self.batch_size: int | None = getattr(loader if sampler is None else sampler, "batch_size", None)
+        is_exact = self.source.is_indexed and (not isinstance(loader, DataLoader) or has_exact_length(loader))
+        if is_semi_sync and self.source.is_indexed and not is_exact:
+            is_exact = self.source.available(0, 0, length + 1) == length
+        self._epoch_steps = -(-length // microbatches) if is_exact else 0
         if is_semi_sync and not self._epoch_steps:
             raise ConfigError(
                 "semi-synchronous groups read batches by number, but this loader's epochs have no fixed length: use a "

@@ -41,7 +41,7 @@ from outlast.config.validation import check_load_step
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
-from outlast.fingerprint.entries import FingerprintEntries
+from outlast.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.log import logger
 from outlast.optim.optimizer import norm_by_rows
 from outlast.parallel import Ranks
@@ -419,7 +419,7 @@ def run(
         microbatches = either("microbatches", microbatches, "units", units, default=1)
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
         others = tuple(o for o in others if o is not None)
-        is_integration = any(isinstance(o, FingerprintEntries) for o in others)
+        is_integration = has_integration(others)
         microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
         config, incarnation = _process_config(str(run_dir))
         flag = config.checkpoint.interval
@@ -487,7 +487,7 @@ def _loop_objects(feed: BatchFeed | None, epochs: int | None, variables: Callabl
     if feed:
         objects += [feed, feed.source, ScriptVariables(is_per_epoch=True)]
         settings |= {"epochs": epochs, "batch_size": feed.batch_size, "batches per epoch": feed.source.length}
-    return [*objects, FingerprintEntries({}, settings)] if objects else []
+    return [*objects, FingerprintEntries({}, settings, is_integration=False)] if objects else []
 
 
 def _process_config(run_dir: str) -> tuple[Config, str]:

@@ -1,12 +1,14 @@
 """The abortable process group that carries gradients between replica groups."""
 
+import gc
+import os
 import socket
 import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import nullcontext, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 
 import torch
 from torch.distributed import AllreduceOptions, AllToAllOptions, ReduceOp, Work
@@ -37,6 +39,15 @@ class TransportError(Exception):
         self.unanswered = unanswered
 
 
+@cache
+def _protect_forked_children() -> None:
+    """Keep forked children, such as DataLoader workers, from collecting this process's garbage.
+
+    It may include an aborted process group, whose destructor would wait forever for threads that the child lacks.
+    """
+    os.register_at_fork(after_in_child=gc.freeze)
+
+
 class CrossGroupTransport:
     """A process group across replica groups that can be aborted at any moment.
 
@@ -53,6 +64,7 @@ class CrossGroupTransport:
     def __init__(
         self, name: str, times: Timeouts, kind: str = "gloo", device: torch.device | None = None, host: str = ""
     ) -> None:
+        _protect_forked_children()
         self._name, self._times, self._host = name, times, host
         self._device = device or torch.device("cpu")
         self._make_nccl = partial(Nccl, timedelta(seconds=times.phase), self._device) if kind == "nccl" else None
