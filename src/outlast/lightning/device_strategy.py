@@ -190,7 +190,7 @@ class DeviceStrategy(ABC):
     def all_gather(self, tensor: Tensor, *_: Any, **__: Any) -> Tensor:
         """Add the dimension of the ranks, with size 1: this process has evaluated all samples."""
         self._check_between_batches("all_gather")
-        return tensor.unsqueeze(0) if self.world_size > 1 else tensor
+        return tensor.unsqueeze(0)
 
     def reduce(self, tensor: Any, *_: Any, **__: Any) -> Any:
         """Return the value unchanged: this process has evaluated all samples, and merges the devices' logs itself."""

@@ -82,7 +82,9 @@ class DeviceWindow(ReplicatedWindow):
             self._after_backward(result.loss)
         return result
 
-    def _record(self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
+    def _record(  # pyright: ignore[reportIncompatibleMethodOverride]
+        self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]
+    ) -> None:
         if self._strategy.device_index:
             values["synced"] = self._synced_effects(recordings)
         else:

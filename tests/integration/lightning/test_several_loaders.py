@@ -92,7 +92,8 @@ def test_the_batches_are_those_of_the_combined_loader(kind: str, mode: Any, size
 
 
 def test_loaders_and_their_passes_are_shuffled_separately() -> None:
-    source = source_of([DataLoader(range(20), n, shuffle=True, collate_fn=tuple) for n in (20, 20, 10)], MODES[2])
+    samples: Any = range(20)
+    source = source_of([DataLoader(samples, n, shuffle=True, collate_fn=tuple) for n in (20, 20, 10)], MODES[2])
     assert len({source.read(epoch, index, {})[i] for epoch in (0, 1) for index in (0, 1) for i in (0, 1)}) == 8
 
 
