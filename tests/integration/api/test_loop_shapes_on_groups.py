@@ -45,7 +45,7 @@ def test_groups_that_are_killed_in_mid_epoch_match_one_process(tmp_path, name):
 @pytest.mark.timing
 @pytest.mark.parametrize("name", ["epochs", "recurrent"])
 def test_a_paused_group_skips_the_epochs_that_it_missed(tmp_path, name):
-    digest, out = launch(tmp_path, name, "--chaos=pause g1 for 3s at step 1", PACE="0.5")
+    digest, out = launch(tmp_path, name, "--chaos=stop g1 at step 1 for 3s", PACE="0.5")
     assert digest == digest_alone(tmp_path / "alone", name)
     assert "healed from" in out or "replayed" in out
 
