@@ -12,6 +12,7 @@ nav:
       - getting-started.md
   - How-to guides:
       - own-loop.md
+      - loop-shapes.md
       - huggingface.md
       - lightning.md
       - buffers.md
@@ -31,6 +32,7 @@ nav:
       - faults.md
       - architecture.md
   - Reference:
+      - supported.md
       - api.md
       - cli.md
       - config.md

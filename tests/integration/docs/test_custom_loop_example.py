@@ -23,13 +23,12 @@ KILL_LEADER = """\
 PREAMBLE = """\
 import torch
 import torch.nn.functional as F
-from torch.nn.utils import clip_grad_norm_
 
 torch.manual_seed(1)
 model = torch.nn.Embedding(5, 5)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer)
-get_batch = lambda: torch.randint(5, (2, 3, 4))
+loader = list(torch.randint(5, (2, 2, 4)))
 """
 """Defines the names that the README's example assumes."""
 
@@ -85,6 +84,6 @@ def test_both_examples_train_and_a_kill_leaves_the_digest_unchanged(tmp_path: Pa
 
 def test_readme_example_runs(tmp_path: Path) -> None:
     shown = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    (tmp_path / "train.py").write_text(PREAMBLE + shown[0].replace("steps=1000", f"steps={STEPS}"))
-    assert len(run(tmp_path / "train.py", tmp_path).splitlines()) == int(STEPS)
+    (tmp_path / "train.py").write_text(PREAMBLE + shown[0].replace("epochs=10", "epochs=2"))
+    assert len(run(tmp_path / "train.py", tmp_path).splitlines()) == 2
     assert digest(tmp_path / "runs" / "mine")
