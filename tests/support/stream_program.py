@@ -78,7 +78,7 @@ def main(name):
                 optimizer.zero_grad()
                 with Path("steps").open("a") as file:
                     file.write(".")
-                inject_fault(run.group, step.number, "update")
+                inject_fault(run.group, run.step + 1, "update")
                 if not Path("overtaken").exists():
                     time.sleep(float(os.environ.get("PACE", 0)))
     print("uses:", sorted({round(count, 3) for count in model.uses.tolist()}))
