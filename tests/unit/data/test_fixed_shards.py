@@ -38,7 +38,7 @@ def uneven(kind):
 
 
 @pytest.mark.parametrize("kind", [Numbers, Resumable, CountsEpochs, Noisy])
-@pytest.mark.parametrize(("groups", "step_size"), [(2, 4), (3, 5)])
+@pytest.mark.parametrize(("groups", "step_size"), [pytest.param(2, 4, marks=pytest.mark.full), (3, 5)])
 def test_the_batches_dont_depend_on_who_reads_them(kind, groups, step_size):
     batches = train_groups(lambda _: uneven(kind), groups, step_size, 2, rotation=lambda step: step // 4)
     assert batches == plain_epochs(uneven(kind), 2)

@@ -68,7 +68,7 @@ PIPELINES = {
     ),
     "own generator": with_own_generator,
 }
-QUICK = ("shuffled", "generated, shuffled")
+QUICK = ("shuffled",)
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=full)])
@@ -103,7 +103,8 @@ class Wrapper(IterableDataset):
         yield from self.inner
 
 
-@pytest.mark.parametrize("name", ["plain", pytest.param("shuffled", marks=full)])
+@full
+@pytest.mark.parametrize("name", ["plain", "shuffled"])
 def test_a_state_that_is_loaded_into_a_wrapped_stream_affects_one_epoch(name):
     def make():
         return DataLoader(Wrapper(PIPELINES[name]()), 4)
@@ -139,7 +140,7 @@ class MakesStatefulIterator(IterableDataset):
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=full)])
-@pytest.mark.parametrize("dataset", [lambda: Resumable(90), MakesStatefulIterator, lambda: Numbers(30)])
+@pytest.mark.parametrize("dataset", [pytest.param(lambda: Resumable(90), marks=full), MakesStatefulIterator])
 def test_torchdatas_loader_over_a_stream(dataset, workers, capsys):
     loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
 

@@ -64,7 +64,7 @@ def test_the_batches_are_the_plain_loaders_through_restarts(kind):
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
-        (Resumable, {}),
+        pytest.param(Resumable, {}, marks=full),
         *(pytest.param(kind, {"drop_last": True}, marks=full) for kind in KINDS),
         *(pytest.param(kind, {"persistent_workers": True}, marks=full) for kind in (Resumable, Noisy, CountsEpochs)),
     ],
@@ -104,7 +104,7 @@ def test_an_epoch_that_is_left_early_carries_over_as_in_a_plain_loop():
 
 
 @pytest.mark.parametrize("kind", [Resumable, Noisy, Rewinding, CountsEpochs])
-@pytest.mark.parametrize("behind", [1, 7])
+@pytest.mark.parametrize("behind", [pytest.param(1, marks=full), 7])
 def test_a_group_that_fell_behind_reaches_a_later_epoch(kind, behind):
     ahead, late = (open_source(DataLoader(kind(40), 2), 0) for _ in range(2))
     for epoch in range(2):
