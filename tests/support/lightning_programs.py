@@ -252,6 +252,34 @@ class NormalizesLate(Normalizes, LateCounter):
         self.log("mean", self.norm.get_buffer("running_mean").sum(), on_epoch=True, batch_size=1)
 
 
+class Queues(Normalizes):
+    """Writes a buffer that later batches read, but only after the batches have been shared for a while."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("queue", torch.zeros(1))
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        loss = super().training_step(batch, batch_idx) * (1 + self.get_buffer("queue").sum().cos())
+        if self.current_epoch >= 2 and batch_idx:
+            self.get_buffer("queue").add_(batch[1].mean())
+        return loss
+
+
+class NormalizedTeacher(Normalizes):
+    """Updates a teacher, with its running statistics, between the forward and the backward pass."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.teacher = nn.BatchNorm1d(4, affine=False).eval()
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        return super().training_step(batch, batch_idx) * (1 + self.teacher(batch[0]).mean().item() ** 2)
+
+    def on_before_zero_grad(self, optimizer: Any) -> None:
+        self.teacher.get_buffer("running_mean").lerp_(self.norm.get_buffer("running_mean"), 0.5)
+
+
 class AveragesNormalized(Normalizes, Averages):
     """Ends with the epoch in which weight averaging recomputes BatchNorm's statistics."""
 
@@ -374,7 +402,8 @@ PROGRAMS = {
     for kind in (
         *(Plain, Collects, EpochHooks, Counts, LateSchedule, LateCounter),
         *(Teacher, Clamps, Finetunes, Averages, Closure, KeepsGradients),
-        *(Normalizes, NormalizesLate, AveragesNormalized, Half, Adversarial, HalfAdversarial),
+        *(Normalizes, NormalizesLate, Queues, NormalizedTeacher, AveragesNormalized),
+        *(Half, Adversarial, HalfAdversarial),
         *(Streams, StreamsEndlessly, Overestimates),
     )
 }

@@ -13,7 +13,7 @@ In a sequential step only the first batch is a microbatch. Every group computes 
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any
@@ -123,6 +123,7 @@ class Window:
             self._dependency = "on_after_backward or backward is overridden, and sees the accumulated gradient"
         self._shared = min(1, size) if (sharing.is_sequential and not span.leased) or self._dependency else size
         """How many of the step's batches are divided among the groups. Every group computes the rest."""
+        context.buffers.begin_step(has_several_records=self._shared > 1 and not span.leased)
         self._available = self._shared
         """How many of the batches that are divided among the groups can still be computed."""
         self._has_zero_grad_hook = has_hook(trainer, "on_before_zero_grad", "optimizer_zero_grad")
@@ -160,6 +161,7 @@ class Window:
             self._dependency = self._find_dependency(is_edited)
             if self._dependency and i < self._shared > 1:
                 self._fall_back(i)
+                self._context.buffers.begin_step(has_several_records=False)
         if i < self._shared:
             result = self._compute_shared(i, closure, run)
         else:
@@ -234,7 +236,8 @@ class Window:
             return "on_train_batch_start changes the batch"
         changes = find_changes(self._start, self._context.attributes.snapshot())
         relevant = (c for c in changes if c.path[0] == "module" and c.action != "append" and not c.in_metric)
-        name = self._changed_weights or next((describe(c.path) for c in relevant if c.encoded()), "")
+        name = self._changed_weights or self._context.buffers.written
+        name = name or next((describe(c.path) for c in relevant if c.encoded()), "")
         return name and f"{name} changes between the batches of a step"
 
     def _fall_back(self, i: int) -> None:
@@ -316,15 +319,17 @@ class Window:
         trainer, effects, buffers = self._trainer, self._context.effects, self._context.buffers
         kwargs = trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, self.span.indices[i])
         reseed(trainer, self.span.first_number + i)
-        with effects.record(batch, is_first=i == 0) as forward, buffers.recording(forward.buffers):
-            result = self._optimization._training_step(kwargs)
-        extra = result.extra if self._context.has_batch_hooks else {}
-        forward.add("the output of training_step", "result", (result.loss, extra))
-        backward_fn = self._optimization._make_backward_fn(trainer.optimizers[0])
-        with effects.record(batch, is_first=i == 0) as backward_recording:
-            if backward and backward_fn and result.closure_loss is not None:
-                with buffers.recording(backward_recording.buffers):
+        written: dict[str, Any] = {}
+        with buffers.recording(written):
+            with effects.record(batch, is_first=i == 0) as forward:
+                result = self._optimization._training_step(kwargs)
+            extra = result.extra if self._context.has_batch_hooks else {}
+            forward.add("the output of training_step", "result", (result.loss, extra))
+            backward_fn = self._optimization._make_backward_fn(trainer.optimizers[0])
+            with effects.record(batch, is_first=i == 0) as backward_recording:
+                if backward and backward_fn and result.closure_loss is not None:
                     backward_fn(result.closure_loss)
+        forward.buffers = written
         return result.loss, {"forward": forward, "backward": backward_recording}
 
     @contextmanager
@@ -370,11 +375,9 @@ class LocalWindow(Window):
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         # The run checks that its first microbatch doesn't change the model, but this hook may.
         unit = None if i == 0 and self._has_zero_grad_hook else self._next_unit(i)
-        buffers, records = self._context.buffers, list[Mapping[str, Any]]()
-        consume = records.append if unit else buffers.apply
-        passes = (buffers.recorded(fn, consume) for fn in (closure._step_fn, closure._backward_fn))
         reseed(self._trainer, self.span.first_number + i)
-        with _functions_replaced(closure, *passes):
+        written: dict[str, Any] = {}
+        with self._context.buffers.recording(written):
             result = run()
         if unit is None:
             gradients = self._take_gradients()
@@ -385,10 +388,9 @@ class LocalWindow(Window):
         self._computed = i + 1
         if self._computed == self._shared:
             self._exchange()
-        elif any(records):  # end the microbatch before the buffers change
+        elif written:  # end the microbatch before the buffers change
             self._microbatches = chain([next(self._microbatches)], self._microbatches)
-        for record in records:
-            buffers.apply(record)
+        self._context.buffers.apply(written)
         return result
 
     def _next_unit(self, i: int) -> Unit:
@@ -447,6 +449,9 @@ class ReplicatedWindow(Window):
                             "on_train_batch_end"
                         )
         self._staging.commit()
+        if self.span.leased and self._step.weight:  # the loop replays some batches twice, and others not at all
+            for values in self._step.values:
+                self._context.buffers.apply(values.get("forward", {}).get("buffers", {}))
         if self._shared and not self._step.values[0]:
             if not self.span.leased:
                 raise StateReplaced
@@ -468,14 +473,17 @@ class ReplicatedWindow(Window):
         obstacle = effects.obstacle(forward, self._start) or in_backward
         if obstacle:
             self._context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
-        buffers = self._context.buffers
-        real_forward = buffers.recorded(self._real_forward(i, closure._step_fn), buffers.apply)
-        step_fn = real_forward if obstacle else lambda: self._replayed_forward(forward)
-        real_backward = buffers.recorded(closure._backward_fn, buffers.apply)
-        backward_fn = real_backward if in_backward else lambda _: self._replay(backward)
-        with _functions_replaced(closure, step_fn, backward_fn):
+        step_fn = self._real_forward(i, closure._step_fn) if obstacle else lambda: self._replayed_forward(forward)
+        backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
+        buffers, written = self._context.buffers, dict[str, Any]()
+        with (
+            _functions_replaced(closure, step_fn, backward_fn),
+            buffers.recording(written) if obstacle else nullcontext(),
+        ):
             result = run()
         if obstacle:
+            if not self.span.leased:  # only this group's record has what the hooks for zeroing the gradient wrote
+                buffers.apply(written if i == 0 and self._has_zero_grad_hook else forward["buffers"])
             self._check_loss(i, result.loss, recorded, obstacle)
         self._take_gradients()
         _assign_gradients(self._gradients)
@@ -488,6 +496,7 @@ class ReplicatedWindow(Window):
             self._first_batch = self._context.data.transfer(batch)
         self._serve(unit, record=True, position=0)
         if batch is None:  # past the end of its epoch
+            unit.values.get("forward", {}).get("buffers", {}).clear()
             self._take_gradients()
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
@@ -502,12 +511,10 @@ class ReplicatedWindow(Window):
 
         return forward
 
-    def _replay(self, recorded: Mapping[str, Any]) -> Any:
-        self._context.buffers.apply(recorded["buffers"])
-        return self._context.effects.replay(recorded)
-
     def _replayed_forward(self, recorded: Mapping[str, Any]) -> Any:
-        loss, extra = self._replay(recorded)
+        if not self.span.leased:
+            self._context.buffers.apply(recorded["buffers"])
+        loss, extra = self._context.effects.replay(recorded)
         return self._optimization.output_result_cls(loss, extra=extra)
 
     def _check_loss(self, i: int, loss: Tensor | None, recorded: Mapping[str, Any], suspect: str) -> None:

@@ -1,46 +1,72 @@
 """Buffers that a batch writes, such as BatchNorm's running statistics."""
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
+
+from torch import Tensor, nn
 
 from outlast.api.forward_buffers import ForwardBuffers
 from outlast.api.run import Run
+from outlast.state.forward_buffers import running_statistics
+from outlast.state.tensor_inventory import submodules
+
+Slots = dict[tuple[nn.Module, str], Tensor | None]
 
 
 class BatchBuffers:
-    """Records the buffer writes of a forward or backward pass, and applies them when the loop reaches that pass.
+    """Records the buffer writes of a shared batch, and applies them when Lightning's loop reaches that batch.
 
     The run would apply those of a whole step at once, but hooks and validation read the buffers between its batches.
+    Every record is made from the step's initial buffers, so it is the same whenever and wherever it is computed.
 
     Args:
         run: The open run, whose hook for buffers this object takes over.
+
+    Attributes:
+        written: The name of a buffer, other than running statistics, that a batch of this step has written.
     """
 
     def __init__(self, run: Run) -> None:
         hooks = run._driver.runner.hooks
-        self._hook = next(hook for hook in hooks if isinstance(hook, ForwardBuffers))
-        hooks.remove(self._hook)
+        hook = next(hook for hook in hooks if isinstance(hook, ForwardBuffers))
+        hooks.remove(hook)
+        self._recorder, self._roots = hook.recorder, run._loop.objects.named_modules
+        self._recorder.watches_caches = False  # non-persistent buffers are tracked as attributes
+        self.begin_step(has_several_records=False)
 
-    def recording(self, record: dict[str, Any]) -> AbstractContextManager[Any]:
-        """Return a context manager for a pass, which leaves the buffers unchanged and fills `record`."""
-        return self._hook.recording(0, record)
+    def begin_step(self, has_several_records: bool) -> None:
+        """Make the present buffers those from which batches are recorded."""
+        self._keeps_initial, self.written = has_several_records, ""
+        self._initial: Slots = {}
+
+    @contextmanager
+    def recording(self, record: dict[str, Any]) -> Iterator[None]:
+        """Context manager for a batch's forward and backward, which leaves the buffers unchanged and fills `record`."""
+        present = _exchanged(self._initial)
+        try:
+            with self._recorder.recording(record):
+                yield
+        finally:
+            _exchanged(present)
 
     def apply(self, record: Mapping[str, Any]) -> None:
-        """Write a pass's recorded changes to the buffers."""
-        if record:
-            self._hook.apply([record])
+        """Write a batch's recorded changes to the buffers."""
+        if not record:
+            return
+        writes = [*record.get("writes", ())]
+        self.written = self.written or next(iter(writes), "")
+        if self._keeps_initial and (writes or not self._initial):
+            modules = submodules(self._roots)
+            for prefix, _, name in (path.rpartition(".") for path in (*running_statistics(self._roots), *writes)):
+                buffer = modules[prefix]._buffers[name]
+                self._initial.setdefault((modules[prefix], name), None if buffer is None else buffer.clone())
+        self._recorder.apply([record])
 
-    def recorded(self, fn: Callable[..., Any] | None, consume: Callable[[Mapping[str, Any]], None]) -> Any:
-        """Return a version of a pass that hands the record of its buffer writes to `consume`. None stays None."""
-        if fn is None:
-            return None
 
-        def call(*args: Any) -> Any:
-            record: dict[str, Any] = {}
-            with self.recording(record):
-                result = fn(*args)
-            consume(record)
-            return result
-
-        return call
+def _exchanged(buffers: Slots) -> Slots:
+    """Put tensors in place of some modules' buffers, and return the previous ones."""
+    previous: Slots = {(module, name): module._buffers[name] for module, name in buffers}
+    for (module, name), tensor in buffers.items():
+        module._buffers[name] = tensor
+    return previous

@@ -27,7 +27,7 @@ class Recording:
     Attributes:
         obstacle: Why they can't be replayed, or an empty string.
         reads: The list attributes of the module that were read, and not only appended to.
-        buffers: The record of the writes to buffers, which `BatchBuffers` applies.
+        buffers: For a forward pass, the batch's writes to buffers, which `BatchBuffers` applies.
     """
 
     def __init__(self) -> None:

@@ -32,12 +32,12 @@ class ManualSteps(DeferredState):
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._loss: Tensor | float | None = None
+        self._loss: Tensor | float = 0.0
         super().__init__()
 
     def read(self) -> dict[str, Any]:
-        """Return the sum of the last batch's losses, or None if there is no finite one."""
-        return {"loss": loss if self._loss is not None and math.isfinite(loss := float(self._loss)) else None}
+        """Return the sum of the last batch's losses. It is 0 if it isn't finite, which would skip a step."""
+        return {"loss": loss if math.isfinite(loss := float(self._loss)) else 0.0}
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Restore the last batch's loss."""
@@ -50,7 +50,7 @@ class ManualSteps(DeferredState):
         original: Callable[..., Tensor] = plugin.pre_backward
 
         def pre_backward(tensor: Tensor, module: Any) -> Tensor:
-            self._loss = tensor.detach().float().mean() + (0.0 if self._loss is None else self._loss)
+            self._loss = tensor.detach().float().mean() + self._loss
             return original(tensor, module)
 
         with shadowed(plugin, "pre_backward", pre_backward):
@@ -62,12 +62,12 @@ class ManualSteps(DeferredState):
         Raises:
             StateReplaced: This group has left the step to its peers.
         """
-        loss, self._loss = self.state_dict()["loss"], None
+        loss, self._loss = self.state_dict()["loss"], 0.0
         gradients = {p: p.grad for p in self._trainer.lightning_module.parameters()}
         for p in gradients:
             p.grad = None
         for unit in step:
-            unit.count(loss or 0.0, int(loss is not None))
+            unit.count(loss, 1)
             unit.values["index"] = index
             context.attach(unit.values, index)
         for p, gradient in gradients.items():

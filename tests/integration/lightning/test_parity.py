@@ -59,7 +59,7 @@ def test_hooks_logs_and_weights_are_those_of_plain_lightning(tmp_path: Path, nam
     for wrap in (survive, plain):
         calls: list[Any] = []
         trainer = fit(PROGRAMS[name], tmp_path, k, wrap, [hook_recorder(calls)], logger=ListLogger(calls))
-        if "Late" in name:  # the earlier batches of one step are computed again
+        if "Late" in name or name == "Queues":  # the earlier batches of one step are computed again
             calls = [call for call in calls if call[0] != "on_before_backward"]
         results.append([[call[0] for call in calls], calls, outcome(trainer)])
     assert_same(*results, rtol=1e-3)
