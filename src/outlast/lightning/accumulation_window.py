@@ -13,8 +13,8 @@ In a sequential step only the first batch is a microbatch. Every group computes 
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
@@ -22,7 +22,6 @@ import torch
 from torch import Tensor
 
 from outlast.api.step import Step, Unit
-from outlast.errors import UserError
 from outlast.lightning.attribute_snapshot import Node, describe, find_changes
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_buffers import BatchBuffers
@@ -32,7 +31,7 @@ from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, copy_batch
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.shared_clock import SharedClock
-from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.lightning.weight_changes import Weights
 
 Gradients = list[tuple[Tensor, Tensor]]
 
@@ -191,7 +190,7 @@ class Window:
         """Context manager that gives hooks and clipping zero gradients when the step's update is being skipped."""
         is_skipped, self._is_skipped = self._is_skipped, False
         if is_skipped:
-            _assign_gradients([(p, torch.zeros_like(p)) for p in self._parameters() if p.requires_grad])
+            assign_gradients([(p, torch.zeros_like(p)) for p in self._parameters() if p.requires_grad])
         yield
         if is_skipped:
             self._take_gradients()
@@ -202,7 +201,7 @@ class Window:
 
         def zero_previous() -> None:
             closure._zero_grad_fn = zero_grad
-            _assign_gradients(previous)
+            assign_gradients(previous)
             zero_grad()
             self._residual = self._take_gradients()
 
@@ -286,7 +285,7 @@ class Window:
 
     @staticmethod
     def _record(values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
-        values.update({"loss": _loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
+        values.update({"loss": loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
 
     def _count(self, unit: Unit, loss: Tensor | None) -> None:
         """Report a batch's loss to the run, scaled so that the step's gradient is the sum over its batches."""
@@ -358,12 +357,14 @@ class Window:
         return taken
 
 
-def _assign_gradients(gradients: Gradients) -> None:
+def assign_gradients(gradients: Gradients) -> None:
+    """Set each parameter's `.grad`."""
     for p, gradient in gradients:
         p.grad = gradient
 
 
-def _loss_repr(loss: Tensor | None) -> str:
+def loss_repr(loss: Tensor | None) -> str:
+    """Return a text that is equal for equal losses, including NaN."""
     return "none" if loss is None else "nan" if math.isnan(value := float(loss)) else repr(value)
 
 
@@ -382,7 +383,7 @@ class LocalWindow(Window):
         if unit is None:
             gradients = self._take_gradients()
             unit = self._next_unit(i)
-            _assign_gradients(gradients)
+            assign_gradients(gradients)
         self._count(unit, result.loss)
         self._context.attach(unit.values, self.span.indices[i])
         self._computed = i + 1
@@ -407,134 +408,3 @@ class LocalWindow(Window):
         self._available = self._computed
         for unit in self._microbatches:
             self._serve(unit)
-
-
-class ReplicatedWindow(Window):
-    """Computes this process's share of an optimizer step's batches, and replays the side effects of all of them.
-
-    Args:
-        staging: Holds the changes that `on_train_batch_start` has made to the weights.
-    """
-
-    def __init__(self, context: WindowContext, step: Step, span: Span, staging: StagedWeights) -> None:
-        super().__init__(context, step, span)
-        self._staging = staging
-        self._gradients: Gradients = []
-
-    def needs_batch(self, index: int) -> bool:
-        """Return whether Lightning's loop must load a batch, because hooks read it or every group may compute it.
-
-        The optimizer may call the last batch's closure again, and a dependency makes the rest of the step sequential.
-        """
-        if self._context.has_batch_hooks or index - self.span.indices.start >= self._shared - 1:
-            return True
-        return self._is_watching and bool(self._find_dependency(is_edited=False))
-
-    def _exchange(self) -> None:
-        if self._step.settled:
-            return
-        weights = Weights(self._trainer.lightning_module)
-        signatures = weights.signatures()
-        with self._staging.swapped():
-            for unit in self._microbatches:
-                with self._staging.swapped():
-                    if self.span.leased:
-                        self._serve_leased(unit, self.span.leased(unit.number))
-                    else:
-                        self._serve(unit, record=True)
-                    if changed := weights.overwritten(signatures):
-                        raise UserError(
-                            f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
-                            "change it, because each group computes different batches: move the update to "
-                            "on_train_batch_end"
-                        )
-        self._staging.commit()
-        if self.span.leased and self._step.weight:  # the loop replays some batches twice, and others not at all
-            for values in self._step.values:
-                self._context.buffers.apply(values.get("forward", {}).get("buffers", {}))
-        if self._shared and not self._step.values[0]:
-            if not self.span.leased:
-                raise StateReplaced
-            self._record(self._step.values[0], *self._speculate(0, backward=False))  # idle, with no batch to repeat
-        self._gradients = self._take_gradients()
-
-    def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
-        self._take_gradients()
-        self._exchange()
-        values, effects = self._step.values, self._context.effects
-        recorded = (values[i % len(values)] or values[0]) if self.span.leased else values[i]
-        if i and i == self._shared - 1 and not self.span.leased:
-            self._context.shared_steps += 1
-            if self._context.shared_steps.bit_count() == 1:
-                loss, _ = self._speculate(i, self._context.attributes.snapshot(), backward=False)
-                self._check_loss(i, loss, recorded, "a global variable or an attribute that an earlier batch changes")
-        forward, backward = recorded["forward"], recorded["backward"]
-        in_backward = effects.obstacle(backward, self._start)
-        obstacle = effects.obstacle(forward, self._start) or in_backward
-        if obstacle:
-            self._context.notify(f"{obstacle} can't be sent to other groups, so every group runs training_step")
-        step_fn = self._real_forward(i, closure._step_fn) if obstacle else lambda: self._replayed_forward(forward)
-        backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
-        buffers, written = self._context.buffers, dict[str, Any]()
-        with (
-            _functions_replaced(closure, step_fn, backward_fn),
-            buffers.recording(written) if obstacle else nullcontext(),
-        ):
-            result = run()
-        if obstacle:
-            if not self.span.leased:  # only this group's record has what the hooks for zeroing the gradient wrote
-                buffers.apply(written if i == 0 and self._has_zero_grad_hook else forward["buffers"])
-            self._check_loss(i, result.loss, recorded, obstacle)
-        self._take_gradients()
-        _assign_gradients(self._gradients)
-        return result
-
-    def _serve_leased(self, unit: Unit, batch: Any) -> None:
-        """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
-        self.span = replace(self.span, first_number=unit.number)
-        if batch is not None:
-            self._first_batch = self._context.data.transfer(batch)
-        self._serve(unit, record=True, position=0)
-        if batch is None:  # past the end of its epoch
-            unit.values.get("forward", {}).get("buffers", {}).clear()
-            self._take_gradients()
-
-    def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
-        def forward() -> Any:
-            if i == 0 or self._context.has_batch_hooks:
-                reseed(self._trainer, self.span.first_number + i)
-                return step_fn()
-            loop = self._trainer.fit_loop.epoch_loop
-            loop._results.batch = batch = self._prepared(i)
-            reseed(self._trainer, self.span.first_number + i)
-            return self._optimization._training_step(loop._build_kwargs(OrderedDict(), batch, self.span.indices[i]))
-
-        return forward
-
-    def _replayed_forward(self, recorded: Mapping[str, Any]) -> Any:
-        if not self.span.leased:
-            self._context.buffers.apply(recorded["buffers"])
-        loss, extra = self._context.effects.replay(recorded)
-        return self._optimization.output_result_cls(loss, extra=extra)
-
-    def _check_loss(self, i: int, loss: Tensor | None, recorded: Mapping[str, Any], suspect: str) -> None:
-        """Raise a `UserError` if a batch's loss depends on whether the step's earlier batches ran before it."""
-        is_reproducible = (
-            self._trainer.strategy.root_device.type == "cpu" or torch.are_deterministic_algorithms_enabled()
-        )
-        if i and is_reproducible and not self.span.leased and _loss_repr(loss) != recorded["loss"]:
-            raise UserError(
-                f"batch {self.span.indices[i]} has the loss {_loss_repr(loss)} after the preceding batches of its "
-                f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "
-                "independent, or use survive(trainer, sequential=True)"
-            )
-
-
-@contextmanager
-def _functions_replaced(closure: Any, step_fn: Any, backward_fn: Any) -> Iterator[None]:
-    original = closure._step_fn, closure._backward_fn
-    closure._step_fn, closure._backward_fn = step_fn, backward_fn
-    try:
-        yield
-    finally:
-        closure._step_fn, closure._backward_fn = original

@@ -337,7 +337,7 @@ def _changes(old: Node | None, new: Node, path: Path, in_metric: bool, in_layer:
     if old is not None and is_same and old.kind is not new.kind:
         return  # another attribute refers to it too, and was visited first
     is_like = old is not None and old.kind is new.kind and type(old.value) is type(new.value)
-    if new.kind is Kind.OBJECT or (new.kind is Kind.MAPPING and is_like):
+    if new.kind is Kind.OBJECT or (new.kind is Kind.MAPPING and is_like and not _has_layer_keys(old, new)):
         known = old.content if old and (is_same or new.kind is Kind.MAPPING) else {}
         if new.kind is Kind.OBJECT and not is_same:
             yield Change(path, "set", old, new, in_metric)
@@ -365,6 +365,11 @@ def _changes(old: Node | None, new: Node, path: Path, in_metric: bool, in_layer:
         yield Change(path, "fill" if is_same else "set", old, new, in_metric)
         if new.kind is Kind.STATEFUL and not is_same:
             yield Change(path, "fill", None, new, in_metric)
+
+
+def _has_layer_keys(*mappings: Node | None) -> bool:
+    """Return whether a mapping is keyed by layers, which can't be part of a checkpointed path."""
+    return any(isinstance(next(iter(mapping.content), None), nn.Module) for mapping in mappings if mapping)
 
 
 def _equal(a: Node, b: Node) -> bool:

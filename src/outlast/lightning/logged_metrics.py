@@ -38,6 +38,8 @@ class LoggedMetrics(DeferredState):
         results = {}
         for key, result in self._results.items():
             options = {name: getattr(result.meta, name) for name in (*_OPTIONS, "metric_attribute")}
+            if (sync := result.meta.sync).should or sync.rank_zero_only:
+                options["sync"] = {"_should": sync.should, "rank_zero_only": sync.rank_zero_only}
             fields = {name: getattr(result, name) for name in _FIELDS if hasattr(result, name)}
             if not result.is_tensor:
                 fields.pop("value", None)
@@ -60,8 +62,9 @@ class LoggedMetrics(DeferredState):
             setattr(trainer._logger_connector, name, metrics)
         for key, (options, reduction, is_torch, is_tensor, fields) in results.items():
             reduce_fx = getattr(torch, reduction) if is_torch else {"min": min, "max": max, "sum": sum}[reduction]
+            sync = self._types._Sync(fn=trainer.strategy.reduce, **options.pop("sync", {}))
             meta = self._types._Metadata(reduce_fx=reduce_fx, **options)
-            meta.sync = self._types._Sync(fn=trainer.strategy.reduce)
+            meta.sync = sync
             if not is_tensor:
                 fields["value"] = dict(trainer.lightning_module.named_modules()).get(meta.metric_attribute)
             if fields["value"] is not None:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
-from math import ceil, inf
 from typing import Any
 
 import outlast
@@ -20,7 +19,6 @@ from outlast.errors import ConfigError
 from outlast.integrations.epochs import EpochLayout
 from outlast.lightning.accumulation_window import (
     LocalWindow,
-    ReplicatedWindow,
     Span,
     StateReplaced,
     Window,
@@ -35,16 +33,16 @@ from outlast.lightning.data import TrainingData, batch_signature
 from outlast.lightning.device_window import DeviceWindow
 from outlast.lightning.hooks import Phase, has_hook, inherits, reseed, shadowed
 from outlast.lightning.leader import LeaderRole
+from outlast.lightning.limits import count_steps, other_limits
 from outlast.lightning.logged_metrics import LoggedMetrics
 from outlast.lightning.manual_optimization import NOTICE, ManualSteps
 from outlast.lightning.multiplied_batches import loss_factor
+from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.log import logger
-
-UNLIMITED_STEPS = 10**8 - 1
 
 
 class Session:
@@ -76,13 +74,13 @@ class Session:
         if self._is_semi_sync:
             _check_semi_sync(trainer, self.reader)
             self._epochs = EpochLayout(data.length, self._num_microbatches, len(data.batches), self._first_step)
-        self._num_steps = _count_steps(loop, self.reader.length)
+        self._num_steps = count_steps(loop, self.reader.length)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         registered = [*trainer.optimizers, *schedulers, *callback_models(trainer), *_loss_scalers(trainer)]
         self.progress, self.logged, callbacks = (
             LoopProgress(loop),
             LoggedMetrics(trainer, root),
-            CallbackStates(trainer, self.clock),
+            CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers)),
         )
         self.attributes = UserAttributes(trainer, root, data.loader, registered)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
@@ -96,7 +94,7 @@ class Session:
         self.allowed_changes = options["allow_change"]
         microbatches = self._num_microbatches * trainer.world_size
         options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
-        options.setdefault("resume", bool(trainer.ckpt_path))
+        options.setdefault("resume", bool(trainer.ckpt_path) or callbacks.is_limit_raised)
         run_dir, record_program = choose_run_dir(trainer, objects, options)
         self._run_context = cleanup.enter_context(ExitStack())
         self._run = self._run_context.enter_context(
@@ -334,16 +332,6 @@ class Session:
         if could_share and self._run.is_leader and text not in self._notified:
             self._notified.add(text)
             logger.info(f"outlast: {text}")
-
-
-def _count_steps(loop: Any, length: float) -> int:
-    """Return the most steps that the run can have, if an epoch has at most `length` batches."""
-    trainer, is_manual = loop.trainer, not loop.trainer.lightning_module.automatic_optimization
-    limits = [trainer.max_steps] if trainer.max_steps >= 0 and not is_manual else []
-    if loop.max_epochs >= 0 and length != inf:
-        limits.append(loop.max_epochs * ceil(length / trainer.accumulate_grad_batches))
-    done = loop.epoch_loop.batch_progress.total.completed if is_manual else trainer.global_step
-    return max(1, min(limits) - done) if limits else UNLIMITED_STEPS
 
 
 def _loss_scalers(trainer: Any) -> list[Any]:

@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from math import inf
 from typing import Any
 
 import torch
@@ -13,6 +14,7 @@ from outlast.lightning.shared_clock import SharedClock
 
 _PATIENCE = "configured patience"
 _CLOCK = "shared clock"
+_LIMITS = "limits"
 
 
 class DeferredState:
@@ -76,14 +78,20 @@ class LoopProgress(DeferredState):
 
 
 class CallbackStates(DeferredState):
-    """Checkpoints the state dicts of Lightning's callbacks, such as best scores and paths, and the training time."""
+    """Checkpoints the state dicts of Lightning's callbacks, such as best scores and paths, and the training time.
+
+    Args:
+        trainer: Lightning's trainer.
+        clock: The training time.
+        limits: The trainer's limits that the run's number of steps doesn't reflect, by name.
+    """
 
     _outlast_label = "Callbacks"
     compared = False
     """Not compared between groups, because checkpoint paths and times differ."""
 
-    def __init__(self, trainer: Any, clock: SharedClock) -> None:
-        self._clock = clock
+    def __init__(self, trainer: Any, clock: SharedClock, limits: Mapping[str, float]) -> None:
+        self._clock, self._limits = clock, dict(limits)
         self._callbacks = [c for c in trainer.callbacks if type(c).state_dict.__qualname__ != "Callback.state_dict"]
         self._patience = {c.state_key: c.patience for c in trainer.early_stopping_callbacks}
         """The configured patience by callback. If a resumed run changes it, it replaces the one in the state dict."""
@@ -93,6 +101,7 @@ class CallbackStates(DeferredState):
         """Return each callback's state dict under its `state_key`."""
         states = {callback.state_key: _pack(callback.state_dict()) for callback in self._callbacks}
         states |= {_CLOCK: self._clock.state_dict()} if self._clock.is_used else {}
+        states |= {_LIMITS: self._limits} if self._limits else {}
         return states | ({_PATIENCE: self._patience} if self._patience else {})
 
     def write(self, values: Mapping[str, Any]) -> None:
@@ -107,6 +116,10 @@ class CallbackStates(DeferredState):
                 if patience not in (None, values.get(_PATIENCE, {}).get(callback.state_key)):
                     state["patience"] = patience
                 callback.load_state_dict(state)
+
+    def is_limit_raised(self) -> bool:
+        """Return whether a limit is higher than in the state that was just loaded, or has been removed."""
+        return any(self._limits.get(name, inf) > old for name, old in self.state_dict().get(_LIMITS, {}).items())
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Store a deep copy of the loaded callback states, because hooks may modify their tensors before `apply`."""
