@@ -246,7 +246,7 @@ class NormalizesLate(Normalizes, LateCounter):
     """Has BatchNorm in batches that are computed again, and an output that can't be sent."""
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
-        return {"loss": super().training_step(batch, batch_idx), "handle": object() if batch_idx == 4 else None}
+        return {"loss": super().training_step(batch, batch_idx), "handle": print if batch_idx == 4 else None}
 
     def on_train_batch_end(self, *_: Any) -> None:
         self.log("mean", self.norm.get_buffer("running_mean").sum(), on_epoch=True, batch_size=1)

@@ -53,7 +53,7 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
     drops_last = all(getattr(loader, "drop_last", False) for loader in loop._combined_loader.flattened)
     count = loop.max_batches // multiplier if drops_last else ceil(loop.max_batches / multiplier)
     count = count if isinstance(limit, int) else int(count * limit)
-    interval = trainer.val_check_interval
+    interval = getattr(trainer, "val_check_interval", None)  # missing if it is a time
     counts_in_epoch = isinstance(interval, int) and trainer.check_val_every_n_epoch and trainer.enable_validation
     if count < (needed := interval if counts_in_epoch else 1):
         setting = f"val_check_interval={interval}" if needed > 1 else "the batch size"
@@ -64,7 +64,7 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
             )
         )
     loop.max_batches = min(loop.max_batches, count * multiplier)
-    if isinstance(interval, float) and trainer.val_check_batch is not None:
+    if isinstance(interval, float):
         trainer.val_check_batch = max(1, int(count * interval))
 
 

@@ -70,7 +70,7 @@ def _program_entries(trainer: Any) -> dict[str, str]:
     for name, callback in callbacks.items():
         members = {k: v for k, v in vars(callback).items() if not k.startswith("_") or k in _PRIVATE_SETTINGS}
         entries |= settings_entries(name, {k: v for k, v in members.items() if isinstance(v, int | float | str)})
-    entries |= settings_entries("trainer", {name: getattr(trainer, name) for name in _STOP_SETTINGS})
+    entries |= settings_entries("trainer", {name: getattr(trainer, name, None) for name in _STOP_SETTINGS})
     for kind in reversed(type(trainer.lightning_module).__mro__):
         if not is_builtin(kind):
             for name in ("forward", "training_step", "configure_optimizers"):

@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelPruning
 from lightning.pytorch.utilities import CombinedLoader, rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
+from parity.healing import InProcessHeal
 from paths import SUPPORT
 from torch.utils.data import DataLoader
 
@@ -30,6 +32,7 @@ from outlast.lightning.leader import LeaderRole
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 QUICK = {(name, 3) for name in ("Collects", "EpochHooks", "Counts", "Finetunes")}
+HEALED = ("NormalizesLate", "Queues", "NormalizedTeacher", "Half", "HalfAdversarial", "Streams", "StreamsEndlessly")
 CASES = [pytest.param(n, k, marks=[] if (n, k) in QUICK else [pytest.mark.full]) for n in PROGRAMS for k in (3, 1)]
 
 
@@ -72,6 +75,19 @@ def test_resumes_are_bitwise_identical(tmp_path: Path, name: str, k: int) -> Non
         with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
             fit(PROGRAMS[name], tmp_path / "stopped", k, extra=[Interrupts(step)])
     assert_same(outcome(fit(PROGRAMS[name], tmp_path / "stopped", k)), expected)
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(n, marks=[] if "Adversarial" in n else [pytest.mark.full]) for n in HEALED]
+)
+def test_a_group_that_heals_and_replays_matches_one_process(tmp_path: Path, name: str) -> None:
+    train = partial(fit, PROGRAMS[name], k=3, max_epochs=3)
+    expected = outcome(train(tmp_path / "alone"))
+    with closing(InProcessHeal(4)) as heal:
+        with heal.donating():
+            assert_same(outcome(train(tmp_path / "donor")), expected)
+        with heal.joining(replays=True):
+            assert_same(outcome(train(tmp_path / "joiner")), expected)
 
 
 def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Path) -> None:

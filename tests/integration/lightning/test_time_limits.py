@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from lightning.pytorch.callbacks import Timer
 from lightning_programs import PROGRAMS, Interrupts, fit
 from lightning_timed import FakeTime, fake_time, fit_timed
+from parity.healing import InProcessHeal
 from paths import SUPPORT
 
 from outlast.errors import EXIT_STOPPED
@@ -25,7 +27,7 @@ def decisions(trainer: Any) -> list[Any]:
 
 def test_decisions_are_those_of_plain_lightning_and_pauses_do_not_count(tmp_path: Path) -> None:
     plain = fit_timed(tmp_path / "plain", 1, 200, wrap=lambda trainer: trainer)
-    assert decisions(plain)[:2] == [9, [3, 6, 9]] and len(decisions(plain)[2]) > 1
+    assert decisions(plain)[:2] == [10, [3, 6, 9, 10]] and len(decisions(plain)[2]) > 1
     with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
         fit_timed(tmp_path / "run", 1, 200, [Interrupts(5)])
     FakeTime.now_s += 1e6
@@ -34,6 +36,16 @@ def test_decisions_are_those_of_plain_lightning_and_pauses_do_not_count(tmp_path
     torch.testing.assert_close(resumed.lightning_module.state_dict(), plain.lightning_module.state_dict())
     with fake_time():
         assert 200 <= next(c for c in resumed.callbacks if isinstance(c, Timer)).time_elapsed() < 300
+
+
+def test_a_group_that_catches_up_repeats_the_decisions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(InProcessHeal(2)) as heal:
+        with heal.donating():
+            donor = fit_timed(tmp_path / "donor", 2, 200)
+        monkeypatch.setattr(FakeTime, "batch_s", 0.01)
+        with heal.joining(replays=True):
+            joiner = fit_timed(tmp_path / "joiner", 2, 200)
+    assert decisions(joiner)[:2] == decisions(donor)[:2]
 
 
 @pytest.mark.full
