@@ -81,13 +81,14 @@ def test_resumes_are_bitwise_identical(tmp_path: Path, name: str, k: int) -> Non
     "name", [pytest.param(n, marks=[] if "Adversarial" in n else [pytest.mark.full]) for n in HEALED]
 )
 def test_a_group_that_heals_and_replays_matches_one_process(tmp_path: Path, name: str) -> None:
-    train = partial(fit, PROGRAMS[name], k=3, max_epochs=3)
+    train = partial(fit, PROGRAMS[name], k=3, max_steps=8)
     expected = outcome(train(tmp_path / "alone"))
-    with closing(InProcessHeal(4)) as heal:
-        with heal.donating():
-            assert_same(outcome(train(tmp_path / "donor")), expected)
+    with closing(InProcessHeal(3 if "Adversarial" in name else 4)) as heal:  # one step before the donor stops
+        with heal.donating(), pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            train(tmp_path / "donor", extra=[Interrupts(5)])
         with heal.joining(replays=True):
             assert_same(outcome(train(tmp_path / "joiner")), expected)
+    assert any('"replayed":1' in log.read_text() for log in tmp_path.glob("joiner/_outlast/events/*"))
 
 
 def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Path) -> None:

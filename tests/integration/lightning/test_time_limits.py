@@ -39,13 +39,13 @@ def test_decisions_are_those_of_plain_lightning_and_pauses_do_not_count(tmp_path
 
 
 def test_a_group_that_catches_up_repeats_the_decisions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with closing(InProcessHeal(2)) as heal:
-        with heal.donating():
-            donor = fit_timed(tmp_path / "donor", 2, 200)
-        monkeypatch.setattr(FakeTime, "batch_s", 0.01)
+    with closing(InProcessHeal(3)) as heal:
+        with heal.donating(), pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            fit_timed(tmp_path / "donor", 2, 130, [Interrupts(4)])
+        monkeypatch.setattr(FakeTime, "batch_s", 3.0)  # by its own clock, the next validation would be much later
         with heal.joining(replays=True):
-            joiner = fit_timed(tmp_path / "joiner", 2, 200)
-    assert decisions(joiner)[:2] == decisions(donor)[:2]
+            joiner = fit_timed(tmp_path / "joiner", 2, 130)
+    assert decisions(joiner)[:2] == [6, [2, 4, 6]]
 
 
 @pytest.mark.full
