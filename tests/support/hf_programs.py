@@ -2,6 +2,7 @@
 # The libraries' type annotations are narrower than what they accept.
 # pyright: reportArgumentType=false, reportCallIssue=false, reportIncompatibleMethodOverride=false
 
+import math
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -21,6 +22,8 @@ from transformers import (
     TrainerCallback,
     TrainingArguments,
 )
+
+import outlast
 
 ARGUMENTS: dict[str, Any] = {
     "num_train_epochs": 3,
@@ -114,7 +117,7 @@ class Recorder(TrainerCallback):
         def record(args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             timed = ("runtime", "per_second", "step_time")
             logs = {k: v for k, v in kwargs.get("logs", {}).items() if not k.endswith(timed)}
-            logs = {k: "nan" if v != v else v for k, v in logs.items()}
+            logs = {k: "nan" if v != v or (k, v) == ("grad_norm", math.inf) else v for k, v in logs.items()}
             counters = {key: getattr(state, key) for key in ("global_step", "epoch", "num_input_tokens_seen")}
             seen = {"loader": type(kwargs["train_dataloader"]).__name__, "training": kwargs["model"].training}
             self.events.append({"event": name, **counters, **vars(control), **seen, **logs})
@@ -367,6 +370,12 @@ def half_precision(directory: Any, **arguments: Any) -> Any:
 SHORT_EPOCHS: dict[str, Callable[[Any], Any]] = {
     "leftover": lambda directory: make(directory, gpt2, Stream(texts()), max_steps=7),
     "estimated length": lambda directory: make(directory, cls=EstimatingTrainer, num_train_epochs=4, logging_steps=1),
+    "shards": lambda directory: make(
+        directory,
+        data=outlast.shards([Stream(points(3)), Stream(points(5, 2.0))]),
+        max_steps=7,
+        per_device_train_batch_size=1,
+    ),
     "stream workers": lambda directory: make(directory, data=Stream(points()), max_steps=7, dataloader_num_workers=2),
     "stateful stream": lambda directory: stateful_loader(directory, data=Stream(points()), max_steps=7),
     "batch norm stream": lambda directory: resnet(directory, stream=True),

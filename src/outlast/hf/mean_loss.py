@@ -10,6 +10,9 @@ from typing import Any
 from torch import Tensor
 from transformers import Trainer
 
+from outlast.hf.attributes import is_user_class
+from outlast.utils.batch_multiplier import batch_multiplier
+
 
 class TracedCount(Tensor):
     """A tensor subclass for `num_items_in_batch` that reveals whether a loss was computed from that count."""
@@ -31,6 +34,19 @@ def is_correctable(trainer: Any, original: type) -> bool:
         and trainer.compute_loss_func is None
         and getattr(trainer, "loss_is_scaled_for_ga", None) is None
         and type(model).forward.__module__.startswith("transformers.")
+    )
+
+
+def multiplier_warning(trainer: Any) -> str:
+    """Return a warning if the batch multiplier would multiply a custom mean loss that DDP averages, or "" otherwise."""
+    owner = next((c for c in type(trainer).__mro__[2:] if "compute_loss" in vars(c)), Trainer)
+    is_summed = trainer.model_accepts_loss_kwargs and getattr(trainer, "loss_is_scaled_for_ga", None) is None
+    if batch_multiplier() == 1 or not is_summed or not is_user_class(owner):
+        return ""
+    return (
+        f"warning: with --batch-multiplier, transformers sums {owner.__name__}.compute_loss over "
+        f"{trainer.args.gradient_accumulation_steps} microbatches, which is right if it divides by num_items_in_batch; "
+        "if it returns a mean, set trainer.model_accepts_loss_kwargs = False"
     )
 
 

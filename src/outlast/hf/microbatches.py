@@ -65,6 +65,7 @@ class MicrobatchRunner:
         self._original: Any = super(type(trainer).__mro__[1], trainer)
         self._main_input = getattr(trainer.model, "main_input_name", "input_ids")
         self._is_correctable = mean_loss.is_correctable(trainer, type(trainer).__bases__[1])
+        self._multiplier_warning = mean_loss.multiplier_warning(trainer)
         self._ignores_count = False
         """Whether the model has returned a mean loss regardless of `num_items_in_batch`."""
         self._logged = set[str]()
@@ -157,7 +158,7 @@ class MicrobatchRunner:
                 "each group sees only its own microbatches; the loss must not depend on it"
             )
         self._batches.clear()
-        if not self._is_semi_sync and any(self._step.values):  # without values, a peer's state is loaded next
+        if not self._is_semi_sync and not self._step.is_replaced:
             self._steps.consume(self._step, [values.get("read", {}) for values in self._step.values])
 
     def _count_step(self) -> None:
@@ -181,6 +182,8 @@ class MicrobatchRunner:
         if is_empty and not t._sharding:
             return unit.count(0.0, 0)
         batch, record, items = self._read(step, 0 if is_empty else slot)  # all ranks must run a sharded model together
+        if items is not None and self._multiplier_warning:
+            self._log_once(self._multiplier_warning)
         self._scale, self._microbatch_items = 1 / size, None
         # The trainer has scaled each loss so that the gradients add up: all microbatches get the same weight.
         self._weight = 0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / size))

@@ -19,7 +19,7 @@ from torch import nn
 from transformers import Trainer
 
 from outlast.errors import ConfigError, UserError, exit_for_error
-from outlast.hf import fused_backward, trl
+from outlast.hf import embedding_trainers, fused_backward, trl
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
 from outlast.hf.microbatches import Placeholder
 from outlast.hf.session import Session
@@ -48,6 +48,7 @@ def survive(trainer: T, **options: Any) -> T:
         _check_supported(trainer)
         fused_backward.check_start(trainer, options)
         trl.check_supported(trainer)
+        embedding_trainers.check_supported(trainer)
         sharding = FsdpSharding.of(trainer)
     except UserError as e:
         raise exit_for_error(e) from None
@@ -56,6 +57,7 @@ def survive(trainer: T, **options: Any) -> T:
     trainer.__class__ = type(original.__name__, (FaultTolerantMixin, original), class_attributes)  # pyright: ignore[reportAttributeAccessIssue]
     cast(FaultTolerantMixin, trainer)._disable_distributed()
     vars(trainer).update(_run_options=with_current_names(options), _sharding=sharding, _num_runs=0)
+    vars(trainer)["_evaluator_metrics"] = embedding_trainers.EvaluatorMetrics()
     return trainer
 
 
@@ -81,6 +83,7 @@ class FaultTolerantMixin(TrainerOverrides):
     """The mixin that `survive` adds to a `Trainer`, to route its training loop through `outlast.run`."""
 
     _run_options: dict[str, Any]
+    _evaluator_metrics: embedding_trainers.EvaluatorMetrics
     _num_runs: int
     """The number of earlier `train` calls. Each call has a separate run."""
 
@@ -167,9 +170,11 @@ class FaultTolerantMixin(TrainerOverrides):
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate independently on every group and rank, then reshard the model."""
         try:
-            return super().evaluation_loop(*args, **kwargs)
+            output = super().evaluation_loop(*args, **kwargs)
         finally:
             reshard(cast(nn.Module, self.model))
+        self._evaluator_metrics.share(self, output.metrics or {})
+        return output
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run an evaluation step, with this process as the main process."""

@@ -15,6 +15,7 @@ from forked import outlast as command
 from hf_programs import (
     PROGRAMS,
     SHORT_EPOCHS,
+    CustomLossTrainer,
     Recorder,
     Regressor,
     Shifting,
@@ -156,6 +157,8 @@ def test_the_batch_multiplier_multiplies_the_accumulation_of_each_call(
     assert [trainer.train().global_step for trainer in (plain, plain, wrapped, wrapped)] == [9] * 4
     assert_weights(wrapped, plain)
     assert "the global batch size is 6" in capfd.readouterr().out
+    survive(make(tmp_path / "custom", gpt2, cls=CustomLossTrainer, max_steps=1)).train()
+    assert capfd.readouterr().out.count("transformers sums CustomLossTrainer.compute_loss over 9 microbatches") == 1
 
 
 @pytest.mark.full

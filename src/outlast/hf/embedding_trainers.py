@@ -1,0 +1,45 @@
+"""Support for the trainers of sentence-transformers on several ranks. The library isn't imported."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from outlast.errors import ConfigError
+from outlast.parallel import Ranks
+from outlast.utils.rank_env import RankEnv
+
+
+def _is_embedding_trainer(trainer: Any) -> bool:
+    return any(cls.__module__.startswith("sentence_transformers.") for cls in type(trainer).__mro__)
+
+
+def check_supported(trainer: Any) -> None:
+    """Raise a `ConfigError` if a loss takes negatives from the batches of the group's other ranks."""
+    if not _is_embedding_trainer(trainer) or trainer.args.world_size == 1:
+        return
+    losses = trainer.loss.values() if isinstance(trainer.loss, Mapping) else [trainer.loss]
+    modules = [module for loss in losses if isinstance(loss, nn.Module) for module in loss.modules()]
+    if any(getattr(module, "gather_across_devices", False) for module in modules):
+        raise ConfigError(
+            f"survive({type(trainer).__name__}): gather_across_devices=True makes a loss depend on other ranks' "
+            "batches: expected independent microbatches; remove it, and use a cached loss with a larger batch size"
+        )
+
+
+class EvaluatorMetrics:
+    """Gives all ranks the metrics of a trainer's `evaluator`, which runs on the group's first rank.
+
+    sentence-transformers leaves that to accelerate, which sees a single process here.
+    """
+
+    _ranks: Ranks | None = None
+
+    def share(self, trainer: Any, metrics: dict[str, Any]) -> None:
+        """Add the first rank's metrics that this rank lacks. All ranks call this together."""
+        if not (_is_embedding_trainer(trainer) and trainer.evaluator is not None and dist.is_initialized()):
+            return
+        self._ranks = self._ranks or Ranks(RankEnv.from_env())
+        first = self._ranks.first({name: v.tolist() if hasattr(v, "tolist") else v for name, v in metrics.items()})
+        metrics.update(first | metrics)
