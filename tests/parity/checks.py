@@ -14,8 +14,8 @@ from unittest import mock
 
 from hypothesis import HealthCheck, Phase, given, reject, seed, settings
 from parity.healing import InProcessHeal
-from parity.programs import Program, programs
-from parity.traces import FINAL, Checker, DivergedError, Recorder, assert_same
+from parity.programs import LOOPS, Program, programs
+from parity.traces import FINAL, Checker, DivergedError, Recorder, assert_same, updates
 
 from outlast.errors import EXIT_STOPPED
 
@@ -26,7 +26,7 @@ MIN_DIFFERENCES = 9
 class StoppingRecorder(Recorder):
     """Sends this process SIGTERM in the program's `stop_step`."""
 
-    def before_update(self, step: int, loss: float | None = None) -> float | None:
+    def before_update(self, step: float, loss: float | None = None) -> float | None:
         if step == self.workload.program.stop_step:
             os.kill(os.getpid(), signal.SIGTERM)
         return super().before_update(step, loss)
@@ -72,14 +72,14 @@ def check_identity(program: Program, folder: Path, reference: Recorder) -> None:
     def compare(what: str, found: Recorder, steps: Iterable[int]) -> None:
         for step in found.states:
             assert_same(found.trace(step), reference.trace(step), f"identity: {what}, before update {step}")
-        assert [*found.states] == [*steps], f"identity: {what} made the steps {[*found.states]}"
+        assert [*found.states] == updates(program, steps), f"identity: {what} made the steps {[*found.states]}"
 
     with closing(InProcessHeal(program.heal_step)) as heal:
         with heal.donating():
             stopped = record(program, folder / "donor", StoppingRecorder())
         compare("the donor", stopped, range(1, program.stop_step + 1))
         resumed = record(program, folder / "donor")
-        repeated = [1] * (program.frontend == "run" and 1 in resumed.states)  # a custom loop's check of its data
+        repeated = [1] * (program.frontend in LOOPS and 1 in resumed.states)  # a custom loop's check of its data
         compare("the resumed run", resumed, [*repeated, *range(program.stop_step + 1, FINAL + 1)])
         with heal.joining(program.replays):
             healed = record(program, folder / "joiner")

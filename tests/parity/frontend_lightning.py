@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import lightning as L
+from lightning.pytorch.plugins.precision import MixedPrecision
 from parity.programs import STEPS, Program
 from parity.traces import Checker, Recorder
 from parity.workload import Workload
@@ -54,6 +55,7 @@ def _fit(workload: Workload, folder: Path, wrap: Any) -> None:
         accumulate_grad_batches=program.microbatches,
         gradient_clip_val=program.clip_threshold if program.clip else None,
         gradient_clip_algorithm=program.clip,
+        plugins=[MixedPrecision("16-mixed", "cpu", workload.scaler)] if workload.scaler.is_enabled() else None,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,

@@ -6,6 +6,7 @@ from pathlib import Path
 from parity.programs import STEPS, Program
 from parity.traces import Checker, Recorder
 from parity.workload import Workload, count_targets
+from torch.optim import Optimizer
 
 import outlast
 
@@ -15,11 +16,17 @@ def train(program: Program, recorder: Recorder, folder: Path) -> None:
     workload = Workload(program, recorder)
     with outlast.run(str(folder), *workload.stateful_objects(), steps=STEPS, units=program.microbatches) as run:
         for step in run:
-            _begin_step(workload, int(step))
+            begin_step(workload, int(step))
             for unit in step:
                 total, count = workload.loss(int(step), **workload.batch(unit.samples(program.batch_size)))
-                unit.backward(total / max(count, 1), count if program.weighted else 1)
-            _update(workload, int(step), step.loss)
+                loss, weight = total / max(count, 1), count if program.weighted else 1
+                if workload.scaler.is_enabled():
+                    if weight:
+                        workload.scaler.scale(loss).backward()
+                    unit.count(loss, weight)
+                else:
+                    unit.backward(loss, weight)
+            end_step(workload, int(step), update(workload, int(step), step.loss))
     recorder.finish()
 
 
@@ -27,40 +34,65 @@ def train_plain(program: Program, checker: Checker, folder: Path) -> None:
     """Train in plain PyTorch."""
     workload = Workload(program, checker)
     for step in range(1, STEPS + 1):
-        _begin_step(workload, step)
+        begin_step(workload, step)
         batches = workload.batches_of(step)
         weights = [count_targets(batch["labels"]) if program.weighted else 1 for batch in batches]
         losses = []
         for batch, weight in zip(batches, weights, strict=True):
+            total, count = workload.loss(step, **batch)
             if weight:
-                total, count = workload.loss(step, **batch)
                 loss = total / max(count, 1)
                 checker.weight = weight / sum(weights)
-                loss.backward()
+                workload.scaler.scale(loss).backward()
                 losses.append(loss.item() * checker.weight)
-        _update(workload, step, math.fsum(losses))
+        end_step(workload, step, update(workload, step, math.fsum(losses)))
     checker.finish()
 
 
-def _begin_step(workload: Workload, step: int) -> None:
+def begin_step(workload: Workload, step: int) -> None:
+    """Run what precedes a step's microbatches."""
     workload.on_step_begin(step)
     if workload.program.zero_grad == "before":
-        _zero_grad(workload)
+        zero_grad(workload)
 
 
-def _update(workload: Workload, step: int, loss: float) -> None:
-    program = workload.program
+def update(workload: Workload, key: float, loss: float) -> float:
+    """Clip and apply the gradient. Return the loss that the record has."""
+    program, scaler = workload.program, workload.scaler
+    optimizers = [o for o in workload.optimizers if not scaler.is_enabled() or _has_gradients(o)]
+    for optimizer in optimizers:
+        scaler.unscale_(optimizer)
     workload.clip()
-    loss = workload.observer.before_update(step, loss)
-    for optimizer in workload.optimizers:
-        optimizer.step(*[lambda: loss] * (program.optimizer == "LBFGS"))
-    if workload.scheduler:
-        workload.scheduler.step(*[loss] * (program.scheduler == "ReduceLROnPlateau"))
+    loss = workload.observer.before_update(key, loss)
+    if program.handwritten:
+        for param in workload.params.values():
+            if param.grad is not None:
+                param.data.add_(param.grad, alpha=-workload.lr)
+    else:
+        for optimizer in optimizers:
+            scaler.step(optimizer, *[lambda: loss] * (program.optimizer == "LBFGS"))
+    scaler.update()
+    return loss
+
+
+def end_step(workload: Workload, step: int, loss: float) -> None:
+    """Run what follows a step's last update."""
+    if not workload.program.schedules_epochs:
+        step_scheduler(workload, loss)
     workload.on_step_end(step)
-    if program.zero_grad != "before":
-        _zero_grad(workload)
+    if workload.program.zero_grad != "before":
+        zero_grad(workload)
 
 
-def _zero_grad(workload: Workload) -> None:
-    for optimizer in workload.optimizers:
-        optimizer.zero_grad(set_to_none=workload.program.zero_grad != "in_place")
+def step_scheduler(workload: Workload, loss: float) -> None:
+    if workload.scheduler:
+        workload.scheduler.step(*[loss] * (workload.program.scheduler == "ReduceLROnPlateau"))
+
+
+def zero_grad(workload: Workload) -> None:
+    for owner in workload.modules if workload.program.handwritten else workload.optimizers:
+        owner.zero_grad(set_to_none=workload.program.zero_grad != "in_place")
+
+
+def _has_gradients(optimizer: Optimizer) -> bool:
+    return any(param.grad is not None for group in optimizer.param_groups for param in group["params"])

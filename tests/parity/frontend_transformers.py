@@ -62,12 +62,15 @@ def _build(workload: Workload, folder: Path) -> Trainer:
         save_strategy="no",
         report_to=[],
         use_cpu=True,
+        fp16=workload.scaler.is_enabled(),
         disable_tqdm=True,
     )
     optimizers = (workload.optimizer, workload.scheduler)
     trainer = Trainer(
         model, args, train_dataset=workload.dataset(), optimizers=optimizers, callbacks=[Callbacks(model)]
     )
+    if workload.scaler.is_enabled():  # as accelerate does on a GPU
+        trainer.accelerator.native_amp, trainer.accelerator.scaler = True, workload.scaler
     trainer.remove_callback(PrinterCallback)
     return trainer
 

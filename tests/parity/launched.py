@@ -25,13 +25,13 @@ class KillingRecorder(Recorder):
         self.is_victim = group == int(os.environ["PARITY_VICTIM"])
         self.is_restarted = self.is_victim and (self.folder / "killed").exists()
 
-    def draw_seed(self, step: int, first_sample: int) -> int:
+    def draw_seed(self, step: float, first_sample: int) -> int:
         # The first microbatch may be a warm-up, and with one microbatch per step the victim may get none.
         if self.place == "microbatch" and self.states:
             self._die_once(step)
         return super().draw_seed(step, first_sample)
 
-    def before_update(self, step: int, loss: float | None = None) -> float | None:
+    def before_update(self, step: float, loss: float | None = None) -> float | None:
         self._die_once(step)
         super().before_update(step, loss)
         self._write(step)
@@ -41,12 +41,12 @@ class KillingRecorder(Recorder):
         super().finish()
         self._write(FINAL)
 
-    def _die_once(self, step: int) -> None:
+    def _die_once(self, step: float) -> None:
         if self.is_victim and not self.is_restarted and step > self.workload.program.heal_step:
             (self.folder / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def _write(self, step: int) -> None:
+    def _write(self, step: float) -> None:
         name = f"{'healed' if self.is_restarted else 'original'}-{os.getpid()}-{step}.json"
         (self.folder / name).write_text(json.dumps({"step": step, "trace": self.trace(step)}))
 

@@ -10,6 +10,7 @@ from outlast.api.gradients import GradientManager
 from outlast.api.step import Unit
 from outlast.engine.core import Engine
 from outlast.numerics.fixed_point_ranges import GradientRanges
+from outlast.state.forward_buffers import BufferRecorder
 
 
 class Plant(NamedTuple):
@@ -63,6 +64,11 @@ def _scale_the_backward() -> None:
     Unit.backward = backward
 
 
+def _keep_the_last_statistics() -> None:
+    apply = BufferRecorder.apply
+    BufferRecorder.apply = lambda self, records: apply(self, records[-1:])
+
+
 PLANTS = {
     "contiguous gradients": Plant(
         lambda: _after(GradientManager, "assign", _make_gradients_contiguous),
@@ -74,6 +80,7 @@ PLANTS = {
     "step counts restart": Plant(lambda: _after(Engine, "resume", _restart_step_counts), "identity: the resumed run"),
     "small gradients are rounded away": Plant(_fix_the_range, "parity: gradient .* off by"),
     "hooks see a scaled backward": Plant(_scale_the_backward, "parity: gradient .* off by"),
+    "statistics of one microbatch": Plant(_keep_the_last_statistics, r"parity: \S+running_mean .* off by"),
 }
 
 

@@ -7,9 +7,13 @@ from typing import Any
 from hypothesis import strategies as st
 from parity.optimizers import OPTIMIZERS, SCHEDULERS
 
-FRONTENDS = ("run", "transformers", "lightning", "trainer")
+FRONTENDS = ("run", "epochs", "transformers", "lightning", "trainer")
+LOOPS = ("run", "epochs")
+"""The custom loops: over numbered microbatches, and over the epochs of a loader with plain backward passes."""
 STEPS = 5
 LOSS_SCALES = (1.0, 1e-12, 1e9, 1e-6, 1e4)
+FP16_LOSS_SCALES = (1.0, 1e-2, 30.0)
+"""With the scaler of `Workload`, these overflow in some steps."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -26,7 +30,9 @@ class Program:
     strided: bool = False
     """Convolutions are channels_last, and matrices are column-major."""
     dtype: str = "float32"
-    """Also: autocast, complex (one layer is complex64) and mixed (the heads are float64)."""
+    """Also: autocast, fp16 (with a GradScaler), complex (one layer is complex64) and mixed (float64 heads)."""
+    norm: str | None = None
+    """BatchNorm (batch, cumulative, twice, or late: in eval mode before `change_step`), instance or spectral."""
     tied: bool = False
     dropout: bool = False
     second_module: bool = False
@@ -61,6 +67,20 @@ class Program:
     """False: each microbatch counts the same."""
     epoch_batches: int | None = None
     """Microbatches in an epoch. None: the run is one epoch."""
+    short_batch: bool = False
+    """An epoch's last microbatch lacks a sample."""
+    stream: str | None = None
+    """The data is an `IterableDataset`: plain, or stateful if it has `state_dict()`."""
+    phases: int = 1
+    """Loops over each step's microbatches, each with an update of its own."""
+    variables: bool = False
+    """The loss depends on variables of the script: one that updates change, and one that microbatches carry."""
+    schedules_epochs: bool = False
+    """The scheduler steps after each epoch."""
+    handwritten: bool = False
+    """The script updates the weights itself, without an optimizer."""
+    breaks: str | None = None
+    """The script leaves each epoch after its second step (epoch), or ends the run with `break` (run)."""
     heal_step: int = 1
     """A joining group receives the state after this step."""
     stop_step: int = 2
@@ -91,6 +111,7 @@ def optimizers_for(frontend: str) -> list[str]:
     """Return the optimizers that a frontend can drive."""
     unsupported = {
         "run": (),
+        "epochs": (),
         "lightning": (),
         "transformers": ("LBFGS", "SparseAdam"),  # it passes no closure, and takes the norm of each gradient
         "trainer": ("LBFGS",),
@@ -105,8 +126,10 @@ def programs(draw: st.DrawFn, frontend: str, optimizer: str | None = None) -> Pr
     def pick(*choices: Any, when: bool = True) -> Any:
         return draw(st.sampled_from(choices)) if when else choices[0]
 
-    is_loop, has_callbacks = frontend == "run", frontend != "trainer"
-    name = optimizer or pick(*optimizers_for(frontend))
+    is_loop, has_callbacks, has_epochs = frontend in LOOPS, frontend != "trainer", frontend == "epochs"
+    has_loader = frontend not in ("run", "trainer")
+    handwritten = pick(False, False, False, True, when=has_epochs and not optimizer)
+    name = optimizer or ("SGD" if handwritten else pick(*optimizers_for(frontend)))
     options = pick(*OPTIMIZERS[name].variants())
     is_static = name == "SGD" and {"fused", "momentum"} <= options.keys()  # it creates all buffers in its first step
     is_flat = name == "LBFGS"  # it concatenates views of all gradients, in one parameter group
@@ -127,26 +150,32 @@ def programs(draw: st.DrawFn, frontend: str, optimizer: str | None = None) -> Pr
     microbatches, heads, heal_step = pick(1, 2, 3, 4), pick(1, 2, 3, when=not is_static), pick(*range(1, STEPS - 1))
     has_half = not (name == "SGD" and options.get("fused"))  # torch 2.13's CPU kernel leaves 16-bit momentum undefined
     half = ["bfloat16", *["mixed"] * (not is_flat)] * has_half
-    dtype = pick("float32", "float64", "autocast", *half, *["complex"] * (not is_flat))
-    clips_by_value = frontend in ("run", "lightning") and dtype != "complex"
-    has_empty = is_loop and microbatches > 1
+    has_scaler = has_callbacks and not (is_flat or handwritten)  # a scaler passes no closure
+    dtype = pick("float32", "float64", "autocast", *half, *["complex"] * (not is_flat), *["fp16"] * 2 * has_scaler)
+    loss_scales = FP16_LOSS_SCALES if dtype == "fp16" else LOSS_SCALES
+    clips_by_value = (is_loop or frontend == "lightning") and dtype != "complex"
+    has_empty = frontend == "run" and microbatches > 1
+    spectral = ["spectral"] * (microbatches == 1 and has_callbacks)  # with more it advances once per step
+    batch_size = pick(2, 1)
+    epoch_batches = pick(None, 2 * microbatches, microbatches + 1, *[2 * microbatches + 1] * is_loop, when=has_loader)
     return Program(
         frontend=frontend,
         optimizer=name,
         options=options,
-        scheduler=scheduler,
+        scheduler=None if handwritten else scheduler,
         body=body,
         strided=pick(False, True, when=not is_flat),
         dtype=dtype,
+        norm=pick(None, None, "batch", "cumulative", "twice", "late", "instance", *spectral * 2),
         tied=pick(False, True, when=not is_sparse_only),
         dropout=pick(False, True),
         second_module=pick(False, True),
-        free_parameter=pick(False, True, when=frontend in ("run", "lightning")),
+        free_parameter=pick(False, True, when=(is_loop and not handwritten) or frontend == "lightning"),
         extra_state=pick(False, True, when=has_callbacks),
         heads=heads,
         microbatches_per_head=pick(1, microbatches, 2 * microbatches, when=heads > 1),
-        scales=[pick(*LOSS_SCALES) for _ in range(pick(1, heads))],
-        later_scale=pick(None, None, None, *LOSS_SCALES),
+        scales=[pick(*loss_scales) for _ in range(pick(1, heads))],
+        later_scale=pick(None, None, None, *loss_scales),
         hook=pick(None, "shrink", "mask", *["clamp"] * has_callbacks),
         clip=pick(None, "norm", *["value"] * clips_by_value, when=body != "sparse"),
         average=pick(None, "teacher", *["ema"] * is_loop, when=has_callbacks),
@@ -155,10 +184,17 @@ def programs(draw: st.DrawFn, frontend: str, optimizer: str | None = None) -> Pr
         change_after_update=pick(False, True, when=freezing not in (None, "always")),
         zero_grad=pick("after", "before", "in_place", when=is_loop),
         microbatches=microbatches,
-        batch_size=pick(2, 1),
+        batch_size=batch_size,
         targets=pick([4], [1, 4, 2], *[[3, 0, 1, 4, 2]] * has_empty),
-        weighted=frontend != "lightning" and pick(True, False, when=has_callbacks),
-        epoch_batches=pick(None, 2 * microbatches, microbatches + 1, when=frontend in ("transformers", "lightning")),
+        weighted=frontend not in ("lightning", "epochs") and pick(True, False, when=has_callbacks),
+        epoch_batches=epoch_batches,
+        short_batch=pick(False, True, when=bool(epoch_batches) and batch_size > 1),
+        stream=pick(None, None, "plain", "stateful", when=has_loader),
+        phases=pick(1, 2, when=has_epochs),
+        variables=pick(False, True, when=has_epochs),
+        schedules_epochs=pick(False, True, when=has_epochs),
+        handwritten=handwritten,
+        breaks=pick(None, "run", *["epoch"] * bool(epoch_batches), when=has_epochs),
         heal_step=heal_step,
         stop_step=pick(*range(heal_step + 1, STEPS)),
         replays=pick(False, True),

@@ -20,10 +20,10 @@ TESTS = Path(__file__).resolve().parents[1]
 ENV = os.environ | {
     "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS / "support"), *filter(None, [os.environ.get("PYTHONPATH")])])
 }
-QUICK_PROGRAMS = {"transformers": 6, "lightning": 6, "trainer": 8}
-FULL_BATCHES = {"run": 16, "transformers": 8, "lightning": 8, "trainer": 8}
+QUICK_PROGRAMS = {"epochs": 4, "transformers": 6, "lightning": 6, "trainer": 6}
+FULL_BATCHES = {"run": 12, "epochs": 8, "transformers": 8, "lightning": 8, "trainer": 8}
 """Of 50 programs each."""
-REAL_HEALS = {"run": 20, "transformers": 10, "lightning": 10, "trainer": 10}
+REAL_HEALS = {"run": 15, "epochs": 10, "transformers": 10, "lightning": 10, "trainer": 10}
 SHRINKS = "PARITY_PLANT" not in os.environ
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about such small programs

@@ -3,17 +3,18 @@
 Comparing final weights needs loose tolerances, because optimizers such as Adam and Lion amplify rounding noise.
 The plain program therefore runs in lockstep with the record. In each step, its gradient must match the recorded one up
 to summation rounding. It then continues with the recorded values, so all of its state must match bitwise.
+Running statistics are treated like the gradient. The key of a step's second update is the step's number plus 0.5.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
 import torch
 import xxhash
-from parity.programs import STEPS
+from parity.programs import STEPS, Program
 from parity.workload import Workload
 from torch import Tensor
 
@@ -27,6 +28,11 @@ Snapshot = dict[str, str]
 
 class DivergedError(Exception):
     """The plain program's own gradient isn't finite, so there is nothing to compare."""
+
+
+def updates(program: Program, steps: Iterable[int]) -> list[float]:
+    """Return the keys of the updates in some steps."""
+    return [step + phase / 2 for step in steps for phase in range(1 if step == FINAL else program.phases)]
 
 
 def describe(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
@@ -69,29 +75,31 @@ class Recorder:
     """Records the state and the gradient before each update of a run under outlast."""
 
     def __init__(self) -> None:
-        self.states: dict[int, Snapshot] = {}
-        self.gradients: dict[int, dict[str, Tensor | None]] = {}
-        self.losses: dict[int, float | None] = {}
-        self.seeds: dict[tuple[int, int], int] = {}
+        self.states: dict[float, Snapshot] = {}
+        self.statistics: dict[float, dict[str, Tensor]] = {}
+        self.gradients: dict[float, dict[str, Tensor | None]] = {}
+        self.losses: dict[float, float | None] = {}
+        self.seeds: dict[tuple[float, int], int] = {}
 
     def attach(self, workload: Workload) -> None:
         self.workload = workload
 
-    def draw_seed(self, step: int, first_sample: int) -> int:
+    def draw_seed(self, step: float, first_sample: int) -> int:
         """Draw a microbatch's dropout seed from the global RNG, which outlast seeds."""
         self.seeds[step, first_sample] = seed = int(torch.randint(2**31, ()))
         return seed
 
-    def before_update(self, step: int, loss: float | None = None) -> float | None:
+    def before_update(self, step: float, loss: float | None = None) -> float | None:
         assert step not in self.states, f"step {step} is applied twice"
         self.states[step], self.losses[step] = snapshot(self.workload), loss
         self.gradients[step] = {n: _copy(p.grad) for n, p in self.workload.params.items()}
+        self.statistics[step] = {name: t.clone() for name, t in self.workload.statistics().items()}
         return loss
 
     def finish(self) -> None:
         self.states[FINAL] = snapshot(self.workload)
 
-    def trace(self, step: int) -> Snapshot:
+    def trace(self, step: float) -> Snapshot:
         """Return everything about a step that a resume or a heal must reproduce bitwise."""
         return self.states[step] | dict(describe({"grad": self.gradients.get(step), "loss": self.losses.get(step)}))
 
@@ -101,7 +109,7 @@ class Checker:
 
     def __init__(self, record: Recorder) -> None:
         self.record = record
-        self.steps: list[int] = []
+        self.steps: list[float] = []
         self._magnitudes: dict[str, float] = defaultdict(float)
         """For each parameter, the sum over this step's microbatches of the gradient's largest element."""
         self._unclipped_norms: dict[str, float] = {}
@@ -117,21 +125,46 @@ class Checker:
     def _weigh(self, name: str, grad: Tensor) -> Tensor:
         grad = grad * self.weight
         # A sparse gradient may list a row several times, and those entries are summed too.
-        self._magnitudes[name] += float(grad._values().abs().sum(0).max() if grad.is_sparse else grad.abs().max())
+        magnitude = float(grad._values().abs().sum(0).max() if grad.is_sparse else grad.abs().max())
+        self._magnitudes[name] += magnitude / self.workload.scaler.get_scale()
         return grad
 
     def _measure_norm(self, name: str, param: Tensor) -> None:
-        self._unclipped_norms[name] = float(_widen(param.grad).norm())
+        self._unclipped_norms[name] = float(_widen(param.grad).norm()) / self.workload.scaler.get_scale()
 
-    def draw_seed(self, step: int, first_sample: int) -> int:
+    def draw_seed(self, step: float, first_sample: int) -> int:
         assert (step, first_sample) in self.record.seeds, f"step {step} lacks the microbatch at sample {first_sample}"
         return self.record.seeds[step, first_sample]
 
-    def before_update(self, step: int, loss: float | None = None) -> float | None:
+    def before_update(self, step: float, loss: float | None = None) -> float | None:
         """Check the state, the gradient and the loss. Adopt the recorded gradient, and return the recorded loss."""
-        if not all(map(math.isfinite, [*self._magnitudes.values(), *self._unclipped_norms.values()])):
+        overflows = not all(map(math.isfinite, [*self._magnitudes.values(), *self._unclipped_norms.values()]))
+        is_finite = all(p.isfinite().all() for p in self.workload.params.values())
+        if overflows and not (self.workload.scaler.is_enabled() and is_finite and math.isfinite(loss or 0.0)):
             raise DivergedError
+        self._adopt_statistics(step)
         self._check_state(step)
+        if overflows:  # each scaler has already decided whether to skip, which the next state shows
+            for name, param in self.workload.params.items():
+                param.grad = _copy(self.record.gradients[step][name])
+        else:
+            self._adopt_gradients(step)
+        self._magnitudes.clear()
+        self._unclipped_norms.clear()
+        recorded = self.record.losses[step]
+        assert loss is None or math.isclose(recorded, loss, rel_tol=1e-14), f"parity: loss {recorded}, not {loss}"
+        return recorded
+
+    def _adopt_statistics(self, step: float) -> None:
+        """Check the running statistics up to one rounding per call of the layer and side, and take the record's."""
+        for name, expected in self.workload.statistics().items() if step in self.record.statistics else ():
+            found, calls = self.record.statistics[step][name], 2 * self.workload.program.microbatches
+            error = float((found.double() - expected.double()).abs().max())
+            tolerance = 2 * calls * torch.finfo(found.dtype).eps * max(1.0, float(expected.abs().max()))
+            assert error <= tolerance, f"parity: {name} in step {step}: off by {error:.3g} > {tolerance:.3g}"
+            expected.copy_(found)
+
+    def _adopt_gradients(self, step: float) -> None:
         tolerances = self._tolerances()
         for name, param in self.workload.params.items():
             found, what = self.record.gradients[step][name], f"parity: gradient of {name} in step {step}"
@@ -141,17 +174,12 @@ class Checker:
                 size = float(_widen(param.grad).abs().max())
                 assert error <= tolerances[name], f"{what}: off by {error:.3g} > {tolerances[name]:.3g} at {size:.3g}"
                 param.grad = _copy(found)
-        self._magnitudes.clear()
-        self._unclipped_norms.clear()
-        recorded = self.record.losses[step]
-        assert loss is None or math.isclose(recorded, loss, rel_tol=1e-14), f"parity: loss {recorded}, not {loss}"
-        return recorded
 
     def finish(self) -> None:
         self._check_state(FINAL)
-        assert self.steps == [*self.record.states] == [*range(1, FINAL + 1)]
+        assert self.steps == [*self.record.states] == updates(self.workload.program, range(1, FINAL + 1))
 
-    def _check_state(self, step: int) -> None:
+    def _check_state(self, step: float) -> None:
         assert step in self.record.states, f"parity: step {step} is missing"
         self.steps.append(step)
         found, expected = self.record.states[step], snapshot(self.workload)

@@ -1,13 +1,15 @@
 """The model, data, optimizers and callbacks of a program. Nothing here knows about outlast."""
 
 import copy
+from collections.abc import Iterator
 from typing import Any, Protocol
 
 import torch
 from parity.optimizers import OPTIMIZERS, SCHEDULERS
-from parity.programs import STEPS, Program
+from parity.programs import LOOPS, STEPS, Program
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.utils.data import IterableDataset
 
 WIDTH, OUTPUTS, VOCABULARY = 6, 4, 40
 IGNORED = -100
@@ -17,8 +19,8 @@ class Observer(Protocol):
     """Receives the events of a training run; see `traces.py`."""
 
     def attach(self, workload: "Workload") -> None: ...
-    def draw_seed(self, step: int, first_sample: int) -> int: ...
-    def before_update(self, step: int, loss: float | None = None) -> Any: ...
+    def draw_seed(self, step: float, first_sample: int) -> int: ...
+    def before_update(self, step: float, loss: float | None = None) -> Any: ...
     def finish(self) -> None: ...
 
 
@@ -36,6 +38,12 @@ class Network(nn.Module):
         self.norm = nn.LayerNorm(WIDTH)
         self.hidden = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
         self.heads = nn.ModuleList(nn.Linear(WIDTH, OUTPUTS) for _ in range(program.heads + 1))
+        if program.norm == "spectral":
+            self.extra_norm = nn.utils.parametrizations.spectral_norm(nn.Linear(WIDTH // 2, WIDTH // 2))
+        elif program.norm == "instance":
+            self.extra_norm = nn.InstanceNorm1d(2, affine=True, track_running_stats=True)
+        elif program.norm:
+            self.extra_norm = nn.BatchNorm1d(2, momentum=None if program.norm == "cumulative" else 0.3)
         self.to({"float64": torch.float64, "bfloat16": torch.bfloat16}.get(program.dtype, torch.float32))
         if program.dtype == "mixed":
             self.heads.double()
@@ -73,6 +81,34 @@ class Annealer(nn.Module):
         return x * (float(self.decay) + sum(number + float(t.sum()) for number, t in self.history.values()))
 
 
+class Stream(IterableDataset):
+    """Yields some samples in order."""
+
+    def __init__(self, samples: list[dict[str, Tensor]]) -> None:
+        self.samples = samples
+
+    def __iter__(self) -> Iterator[dict[str, Tensor]]:
+        return iter(self.samples)
+
+
+class StatefulStream(Stream):
+    """A stream that can resume in mid-epoch."""
+
+    position = start = 0
+
+    def __iter__(self) -> Iterator[dict[str, Tensor]]:
+        self.position, self.start = self.start, 0
+        while self.position < len(self.samples):
+            self.position += 1
+            yield self.samples[self.position - 1]
+
+    def state_dict(self) -> dict[str, int]:
+        return {"position": self.position}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.position = self.start = state["position"]
+
+
 class Workload:
     """All objects of a program, freshly initialized."""
 
@@ -92,8 +128,11 @@ class Workload:
             network.teacher = copy.deepcopy(network.hidden[0]).requires_grad_(False)
         self.ema = AveragedModel(network.heads, multi_avg_fn=get_ema_multi_avg_fn(0.5))
         self.modules = [network, *[self.projector] * program.second_module]
+        self.scaler = torch.amp.GradScaler("cpu", 2.0**14, 8.0, 0.125, 1, enabled=program.dtype == "fp16")
+        """It grows after each good step, so that it soon overflows."""
 
         self.num_samples = program.batch_size * (program.epoch_batches or STEPS * program.microbatches)
+        self.num_samples -= program.short_batch
         self.images, self.values = torch.randn(self.num_samples, 2, 3, 4), torch.randn(self.num_samples, OUTPUTS)
         self.tokens = torch.randint(VOCABULARY, (self.num_samples, 3))
 
@@ -130,7 +169,7 @@ class Workload:
         self.optimizers = [self.optimizer]
         if hasattr(self.optimizer, "train"):
             self.optimizer.train()
-        if rejected and program.frontend == "run":
+        if rejected and program.frontend in LOOPS:
             self.optimizers.append(torch.optim.SGD(rejected, lr=0.02 / largest_scale, momentum=0.5))
         else:
             _set_trainable(rejected, False)
@@ -145,17 +184,21 @@ class Workload:
         size, count = self.program.batch_size, self.program.microbatches
         return [self.batch(range(i * size, (i + 1) * size)) for i in range((step - 1) * count, step * count)]
 
-    def dataset(self) -> list[dict[str, Tensor]]:
+    def dataset(self) -> list[dict[str, Tensor]] | Stream:
         """Return the samples of an epoch."""
         columns = self.batch(range(self.num_samples))
-        return [{name: column[i] for name, column in columns.items()} for i in range(self.num_samples)]
+        samples = [{name: column[i] for name, column in columns.items()} for i in range(self.num_samples)]
+        return {None: list, "plain": Stream, "stateful": StatefulStream}[self.program.stream](samples)
 
-    def loss(self, step: int, index: Tensor, labels: Tensor) -> tuple[Tensor, int]:
+    def loss(self, step: float, index: Tensor, labels: Tensor) -> tuple[Tensor, int]:
         """Return the summed loss of a microbatch and its number of targets."""
         program, first = self.program, int(index[0])
         head = first // program.batch_size // program.microbatches_per_head % program.heads
         seed = self.observer.draw_seed(step, first)
-        with torch.autocast("cpu", torch.bfloat16, enabled=program.dtype == "autocast"):
+        if program.norm == "late":
+            self.network.extra_norm.train(step >= program.change_step)
+        half = torch.float16 if program.dtype == "fp16" else torch.bfloat16
+        with torch.autocast("cpu", half, enabled=program.dtype in ("autocast", "fp16")):
             outputs = self._forward(index, head, seed)
         outputs = outputs.to(torch.promote_types(outputs.dtype, torch.float32))
         scale = program.scales[head % len(program.scales)]
@@ -172,6 +215,8 @@ class Workload:
         else:
             x = network.body(self.tokens[index]).mean(1)
         x = network.norm(x.to(self.dtype))
+        for _ in range(bool(program.norm) + (program.norm == "twice")):
+            x = (x + network.extra_norm(x.unflatten(1, (2, -1))).flatten(1)).to(self.dtype)
         if program.dropout:
             x = x * (torch.rand(x.shape, generator=torch.Generator().manual_seed(seed)) > 0.2)
         if program.average == "teacher":
@@ -218,10 +263,15 @@ class Workload:
         if self.program.freezing == "add_group" and self.scheduled:
             self.optimizer.add_param_group({"params": self.scheduled, "lr": self.optimizer.param_groups[0]["lr"]})
 
+    def statistics(self) -> dict[str, Tensor]:
+        """Return the running statistics, which depend on the order of rounding."""
+        return {name: t for name, t in self.network.named_buffers() if "running" in name}
+
     def stateful_objects(self) -> list[Any]:
         """Return the model, followed by everything else that training changes."""
         optional = [*[self.scheduler] * bool(self.scheduler), *[self.ema] * (self.program.average == "ema")]
-        return [*self.modules, *self.optimizers, *optional]
+        optional += [self.scaler] * self.scaler.is_enabled()
+        return [*self.modules, *self.optimizers * (not self.program.handwritten), *optional]
 
 
 def count_targets(labels: Tensor) -> int:

@@ -197,6 +197,6 @@ def _to_host(tensors: Sequence[Tensor]) -> tuple[Array, Array]:
 def _from_host(tensors: Sequence[Tensor], values: Tensor, counts: Tensor, sizes: list[int]) -> None:
     split, first = 2 * len(sizes), tensors[0]
     dtype = first.dtype if all(t.dtype == first.dtype for t in tensors[:split]) else values.dtype
-    with torch.no_grad():
-        torch._foreach_copy_(list(tensors[:split]), values.flatten().to(dtype).to(first.device).split(sizes * 2))
-        torch._foreach_copy_(list(tensors[split:]), counts.to(first.device).unbind())
+    targets = [t.data for t in tensors]  # like `batch_norm`, keep the versions, which a pending backward pass checks
+    torch._foreach_copy_(targets[:split], values.flatten().to(dtype).to(first.device).split(sizes * 2))
+    torch._foreach_copy_(targets[split:], counts.to(first.device).unbind())
