@@ -53,6 +53,7 @@ class SolitaryGroup(ReplicatedCoordinator):
         )
         self.collectives = SimpleNamespace(
             deadlines=Deadlines(self.timeouts, engine),
+            position=(0, 1),
             disconnect=lambda: None,
             connect=lambda effect, plan: None,
             reduce=self._reduce_alone,

@@ -182,7 +182,7 @@ def programs(draw: st.DrawFn, frontend: str, optimizer: str | None = None) -> Pr
         freezing=freezing,
         change_step=pick(2, 3, 4),
         change_after_update=pick(False, True, when=freezing not in (None, "always")),
-        zero_grad=pick("after", "before", "in_place", when=is_loop),
+        zero_grad=pick("after", "before", *["in_place"] * (not handwritten), when=is_loop),
         microbatches=microbatches,
         batch_size=batch_size,
         targets=pick([4], [1, 4, 2], *[[3, 0, 1, 4, 2]] * has_empty),

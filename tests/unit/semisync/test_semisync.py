@@ -446,3 +446,12 @@ def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str
         flat, _ = rounds.pseudo_gradient(0)
         rounds._outer_step(0, rounds.exchanger.average(flat, 1, average.LocalExchange()))
     assert fragment <= tracker.peak < 1.2 * fragment < 0.9 * model
+
+
+def test_a_counter_does_not_coarsen_the_quantization_of_running_statistics(tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"base": OddTrainer, "sync_steps": 8, "training": {"steps": 8}}
+    exact, quantized = (outer(run(tmp_path / codec, codec=codec, **settings)) for codec in ("fp32", "int8"))
+    assert quantized["norm.num_batches_tracked"] == exact["norm.num_batches_tracked"] == 16
+    largest = max(exact["norm.running_mean"].abs().max(), (exact["norm.running_var"] - 1).abs().max())
+    for name in ("norm.running_mean", "norm.running_var"):
+        assert (quantized[name] - exact[name]).abs().max() <= largest / 100
