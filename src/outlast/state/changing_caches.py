@@ -27,7 +27,7 @@ class ChangingCaches:
 
     @contextmanager
     def watching(self, modules: Mapping[str, nn.Module]) -> Iterator[None]:
-        """Context manager for one microbatch. `modules` must list every submodule."""
+        """Context manager for one microbatch. `modules` must list every submodule that has buffers."""
         owners = {prefix: module for prefix, module in modules.items() if module._non_persistent_buffers_set}
         before, is_due = buffers(owners)[1], self._num_microbatches % CHECK_EVERY < 2
         self._num_microbatches += 1

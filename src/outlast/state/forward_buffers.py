@@ -41,13 +41,14 @@ class BufferRecorder:
             UserError: The microbatch changed a buffer in a way that can't be recorded.
         """
         modules = submodules(self._roots)
+        owners = {name: module for name, module in modules.items() if len(module._buffers)}
         with ExitStack() as stack:
-            if layers := _norm_layers(modules):
+            if layers := _norm_layers(owners):
                 stack.enter_context(self._statistics.recording(layers, record))
             if self.records_writes:
                 stack.enter_context(self._writes.recording(modules, layers, record))
-            if self.watches_caches:
-                stack.enter_context(self._caches.watching(modules))
+            if self.watches_caches and owners:
+                stack.enter_context(self._caches.watching(owners))
             yield
 
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:

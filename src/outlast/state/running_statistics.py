@@ -121,22 +121,25 @@ class RunningStatistics:
         (current, counts), sizes = _to_host(tensors), [len(t) for t in tensors[: len(layers)]]
         for record in records:
             decay, calls, is_changed, was_evaluated, checksums = record["layers"].numpy().T
-            is_stale = checksums != _checksums(current, sizes)
+            has_read = np.isnan(decay) | (was_evaluated > 0)
+            is_stale = has_read & (checksums != _checksums(current, sizes)) if has_read.any() else has_read
             if (assigned := np.flatnonzero(is_stale & np.isnan(decay))).size:
                 raise UserError(
                     f"{names[assigned[0]]}.running_mean was reset or assigned in a microbatch: expected only the "
                     "layer's forward pass to change it there; do this between steps, or use one microbatch per step"
                 )
-            if (evaluated := np.flatnonzero(is_stale & (was_evaluated > 0))).size:
+            if (evaluated := np.flatnonzero(is_stale)).size:
                 self._warn(
                     f"warning: {names[evaluated[0]]} runs in both training and eval mode within a step. In eval mode "
                     "it doesn't see the running statistics of the step's earlier microbatches, unlike in plain PyTorch"
                 )
             weight, divisor = _coefficients(decay, calls, counts, sizes)
             with np.errstate(all="ignore"):
-                composed = (weight * current + record["offsets"].numpy()) / divisor
-            composed[1] = np.maximum(composed[1], 0.0)  # rounding may make a vanishing variance negative
-            current = np.where(np.repeat(is_changed > 0, sizes) & np.isfinite(composed), composed, current)
+                composed = weight * current
+                composed += record["offsets"].numpy()
+                composed /= divisor
+            np.maximum(composed[1], 0.0, out=composed[1])  # rounding may make a vanishing variance negative
+            np.copyto(current, composed, where=np.repeat(is_changed > 0, sizes) & np.isfinite(composed))
             counts = counts + calls.astype(np.int64)
         _from_host(tensors, torch.from_numpy(current), torch.from_numpy(counts), sizes)
 
