@@ -37,6 +37,8 @@ class BatchFeed:
 
     Attributes:
         span: The batches of the current step.
+        epoch_steps: The number of steps in an epoch, or 0 if the loader's length isn't exact.
+        batch_size: The loader's batch size, if it has one.
 
     Raises:
         UserError: The data isn't supported.
@@ -54,8 +56,8 @@ class BatchFeed:
         is_exact = self.source.is_indexed and (not isinstance(loader, DataLoader) or has_exact_length(loader))
         if is_semi_sync and self.source.is_indexed and not is_exact:
             is_exact = self.source.available(0, 0, length + 1) == length
-        self._epoch_steps = -(-length // microbatches) if is_exact else 0
-        if is_semi_sync and not self._epoch_steps:
+        self.epoch_steps = -(-length // microbatches) if is_exact else 0
+        if is_semi_sync and not self.epoch_steps:
             raise ConfigError(
                 "semi-synchronous groups read batches by number, but this loader's epochs have no fixed length: use a "
                 "map-style dataset with batch_size=, or train synchronously"
@@ -69,7 +71,7 @@ class BatchFeed:
 
     def total_steps(self, epochs: int) -> int:
         """Return the number of steps in some epochs. If that is unknown, return a bound that grows with `epochs`."""
-        return epochs * self._epoch_steps or OPEN_ENDED_STEPS + epochs
+        return epochs * self.epoch_steps or OPEN_ENDED_STEPS + epochs
 
     def state_dict(self) -> dict[str, int]:
         """Return the position of the next step's first batch."""
@@ -86,7 +88,7 @@ class BatchFeed:
         """Return the epoch and the index of the first batch of the step that begins next, which has this number."""
         if not self._is_semi_sync:
             return self._epoch, self._index
-        epoch, steps = divmod(step - 1, self._epoch_steps)
+        epoch, steps = divmod(step - 1, self.epoch_steps)
         return epoch, steps * self.microbatches
 
     def begin_step(self, step: int) -> None:

@@ -135,7 +135,8 @@ class Run:
         ft = self._engine.config.fault_tolerance
         if self.group == 0:
             workers = (ft.group_size if Run.launched else 1) * self._ranks.size
-            for line in batch_size_notices(self._engine.config.training.global_batch_size, microbatch_samples, workers):
+            epoch_steps = self._feed.epoch_steps if self._feed and self._loop.objects.schedulers() else 0
+            for line in batch_size_notices(self.microbatches, microbatch_samples, workers, epoch_steps):
                 self._engine.log(line)
 
     def norm(self, grads: Sequence[Tensor]) -> float:

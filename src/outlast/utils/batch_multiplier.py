@@ -21,17 +21,19 @@ def batch_multiplier() -> int:
     return int(text)
 
 
-def batch_size_notices(microbatches: int, samples: int | None, workers: int) -> list[str]:
+def batch_size_notices(microbatches: int, samples: int | None, workers: int, epoch_steps: int = 0) -> list[str]:
     """Return the lines that report a multiplied batch size, and ranks that have no microbatch to compute.
 
     Args:
         microbatches: The microbatches per step, after multiplying.
         samples: The samples per microbatch, if known.
         workers: The number of groups times their ranks.
+        epoch_steps: The steps per epoch, if the script may have derived a schedule from its loader's length.
     """
     lines, multiplier = list[str](), batch_multiplier()
     if multiplier > 1:
         size = f" of {samples} samples: the global batch size is {microbatches * samples}" if samples else ""
+        size += f"; an epoch has {epoch_steps} steps, so size per-step schedules by that" if epoch_steps else ""
         lines.append(f"{MULTIPLIED_BATCH} {multiplier}: each step has {microbatches} microbatches{size}")
     if microbatches < workers:
         wanted = -(-workers // (microbatches // multiplier))
