@@ -123,6 +123,7 @@ class LeaderRole:
             for logger in self._trainer.loggers:
                 _continue_csv(logger)
             self._log_hyperparams(self._trainer)
+            self._save_cli_config()
             for log in self._buffered:
                 log()
             for callback in self._trainer.checkpoint_callbacks:
@@ -131,6 +132,15 @@ class LeaderRole:
                     with shadowed(self._trainer.strategy, "barrier", lambda *_: None):  # the other ranks don't save
                         self._trainer.save_checkpoint(path, callback.save_weights_only)
         self._buffered.clear()
+
+    def _save_cli_config(self) -> None:
+        """Write `LightningCLI`'s config file, which its callback skips in `setup` because no group leads yet."""
+        trainer = self._trainer
+        for callback in trainer.callbacks:
+            if inherits(callback, ["SaveConfigCallback"]) and not callback.already_saved:
+                callback.overwrite = True  # an earlier leader may have written it
+                with shadowed(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
+                    callback.setup(trainer, trainer.lightning_module, "fit")
 
 
 @contextmanager

@@ -9,13 +9,14 @@ import threading
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest.mock import Mock
 
 import lightning as L
 import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelPruning
+from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import CombinedLoader, rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
 from parity.healing import InProcessHeal
@@ -212,6 +213,19 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
         leading.update(Mock(is_leader=False, leads=False))
         rank_zero_warn("after")
     assert [str(warning.message) for warning in caught] == ["before"]
+
+
+def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Run, "launched", (Mock(), "incarnation"))
+    monkeypatch.setattr(rank_zero_only, "rank", 0)
+    parser = Mock(save=lambda config, path, **_: Path(path).write_text(config))
+    callback = SaveConfigCallback(parser, cast(Any, "seed: 1"))
+    trainer: Any = survive(L.Trainer(default_root_dir=tmp_path, accelerator="cpu", logger=False, callbacks=[callback]))
+    with trainer.fit_loop.leader_role.during_fit():
+        callback.setup(trainer, Plain(), "fit")
+        assert not (tmp_path / "config.yaml").exists()
+        trainer.fit_loop.leader_role.update(Mock(is_leader=True))
+    assert (tmp_path / "config.yaml").read_text() == "seed: 1"
 
 
 @pytest.mark.full

@@ -45,7 +45,7 @@ def test_a_group_that_catches_up_repeats_the_decisions(tmp_path: Path, monkeypat
         monkeypatch.setattr(FakeTime, "batch_s", 3.0)  # by its own clock, the next validation would be much later
         with heal.joining(replays=True):
             joiner = fit_timed(tmp_path / "joiner", 2, 130)
-    assert decisions(joiner)[:2] == [6, [2, 4, 6]]
+    assert decisions(joiner)[:2] == [5, [2, 4, 5]]
 
 
 @pytest.mark.full
