@@ -92,6 +92,17 @@ def test_a_group_that_heals_and_replays_matches_one_process(tmp_path: Path, name
     assert any('"replayed":1' in log.read_text() for log in tmp_path.glob("joiner/_outlast/events/*"))
 
 
+@pytest.mark.full
+def test_a_stateful_stream_is_not_read_again_from_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    train = partial(fit, PROGRAMS["StreamsEndlessly"], tmp_path, 2, limit_val_batches=0)
+    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+        train(extra=[Interrupts(18)])
+    rows, read = [], Rows.__getitem__
+    monkeypatch.setattr(Rows, "__getitem__", lambda self, i: rows.append(i) or read(self, i))
+    assert train().global_step == 20
+    assert 2 * 8 <= len(rows) <= 6 * 8, "a step has 8 rows"
+
+
 def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Path) -> None:
     train = partial(fit, PROGRAMS["EpochHooks"], k=2)
     first = outcome(train(tmp_path / "twice", max_steps=6))
