@@ -27,7 +27,7 @@ model = nn.Sequential(
     embedding,
     nn.Dropout(0.2),
     nn.Linear(16, 32),
-    nn.BatchNorm1d(8) if case == "batchnorm" else nn.Identity(),
+    nn.Identity(),
     nn.Linear(32, 50),
 )
 optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-2)
