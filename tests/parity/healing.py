@@ -5,6 +5,7 @@ Only the lighthouse and the all-reduce are replaced: each group is alone in its 
 """
 
 import json
+import math
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -103,7 +104,7 @@ class InProcessHeal:
         address = {donor.name: json.dumps({"ranks": [donor.server.address], "token": TOKEN})}
         common = {"away": False, "reason": "", "units": frozenset(), "worthwhile_s": 0.0}
         actions = [Heal(address, self.step, self._lineage, **common)]
-        if replays and donor.recovery.first_kept_step == self.step + 1:
+        if replays and (donor.recovery.first_kept_step or math.inf) <= self.step + 1:
             actions.append(Replay(address, donor.engine.step, donor.lineage, **common))
 
         class HealingMember(Replica):
