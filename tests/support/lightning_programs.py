@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchmetrics import MeanSquaredError, MetricCollection, PearsonCorrCoef
 
+import outlast
 from outlast.api.run import Run
 from outlast.lightning import survive
 
@@ -375,6 +376,13 @@ class EndlessRows(IterableDataset[Any]):
         self.position = state["position"]
 
 
+class Shards(Plain):
+    """Reads a stream in fixed shards."""
+
+    def loader(self) -> Any:
+        return DataLoader(outlast.shards(RowStream() for _ in range(3)), 8)
+
+
 class Overestimates(Streams):
     """Reads a stream that ends before its declared length."""
 
@@ -404,7 +412,7 @@ PROGRAMS = {
         *(Teacher, Clamps, Finetunes, Averages, Closure, KeepsGradients),
         *(Normalizes, NormalizesLate, Queues, NormalizedTeacher, AveragesNormalized),
         *(Half, Adversarial, HalfAdversarial),
-        *(Streams, StreamsEndlessly, Overestimates),
+        *(Streams, StreamsEndlessly, Shards, Overestimates),
     )
 }
 

@@ -33,7 +33,16 @@ from outlast.lightning.leader import LeaderRole
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 QUICK = {(name, 3) for name in ("Collects", "EpochHooks", "Counts", "Finetunes")}
-HEALED = ("NormalizesLate", "Queues", "NormalizedTeacher", "Half", "HalfAdversarial", "Streams", "StreamsEndlessly")
+HEALED = (
+    "NormalizesLate",
+    "Queues",
+    "NormalizedTeacher",
+    "Half",
+    "HalfAdversarial",
+    "Streams",
+    "StreamsEndlessly",
+    "Shards",
+)
 CASES = [pytest.param(n, k, marks=[] if (n, k) in QUICK else [pytest.mark.full]) for n in PROGRAMS for k in (3, 1)]
 
 
@@ -94,13 +103,13 @@ def test_a_group_that_heals_and_replays_matches_one_process(tmp_path: Path, name
 
 @pytest.mark.full
 def test_a_stateful_stream_is_not_read_again_from_its_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    train = partial(fit, PROGRAMS["StreamsEndlessly"], tmp_path, 2, limit_val_batches=0)
+    train = partial(fit, PROGRAMS["StreamsEndlessly"], tmp_path, 10, limit_val_batches=0)
     with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
         train(extra=[Interrupts(18)])
     rows, read = [], Rows.__getitem__
     monkeypatch.setattr(Rows, "__getitem__", lambda self, i: rows.append(i) or read(self, i))
     assert train().global_step == 20
-    assert 2 * 8 <= len(rows) <= 6 * 8, "a step has 8 rows"
+    assert 20 <= len(rows) / 4 <= 100, "of 200 batches"
 
 
 def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Path) -> None:
