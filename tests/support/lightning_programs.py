@@ -380,7 +380,7 @@ class Shards(Plain):
     """Reads a stream in fixed shards."""
 
     def loader(self) -> Any:
-        return DataLoader(outlast.shards(RowStream() for _ in range(3)), 8)
+        return outlast.shards(DataLoader(RowStream(), 8) for _ in range(3))
 
 
 class Overestimates(Streams):
