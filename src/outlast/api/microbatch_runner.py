@@ -180,7 +180,8 @@ class MicrobatchRunner:
                 stack.enter_context(hook.recording(slot, records[hook.key]))
             with self.watcher.collecting() as losses:
                 yield unit
-            unit.count_unreported(losses, terms / self.loss_scaling.scale if losses else 1.0, 1 / terms)
+            reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then
+            unit.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
         unit.records = {key: record for key, record in records.items() if record}
 
     def _summed_losses(self, number: int) -> float:
