@@ -7,7 +7,7 @@ DDP's ranks would compute at once. Settings that count batches count global batc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from math import ceil, inf
-from typing import Any
+from typing import Any, cast
 
 from torch.utils.data import DataLoader
 
@@ -48,14 +48,16 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
     limit = trainer.limit_train_batches
     with shadowed(trainer, "limit_train_batches", limit * multiplier if isinstance(limit, int) else 1.0):
         setup_data()
-    if loop._combined_loader is None or loop.max_batches in (0, inf):
+    combined = cast(Any, loop)._combined_loader
+    if combined is None or loop.max_batches in (0, inf):
         return
-    drops_last = all(getattr(loader, "drop_last", False) for loader in loop._combined_loader.flattened)
+    drops_last = all(getattr(loader, "drop_last", False) for loader in combined.flattened)
     count = loop.max_batches // multiplier if drops_last else ceil(loop.max_batches / multiplier)
     count = count if isinstance(limit, int) else int(count * limit)
-    interval = getattr(trainer, "val_check_interval", None)  # missing if it is a time
+    interval: Any = getattr(trainer, "val_check_interval", None)  # missing if it is a time
     counts_in_epoch = isinstance(interval, int) and trainer.check_val_every_n_epoch and trainer.enable_validation
-    if count < (needed := interval if counts_in_epoch else 1):
+    needed: Any = interval if counts_in_epoch else 1
+    if count < needed:
         setting = f"val_check_interval={interval}" if needed > 1 else "the batch size"
         raise exit_for_error(
             ConfigError(

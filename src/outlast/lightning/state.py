@@ -15,6 +15,7 @@ from outlast.lightning.shared_clock import SharedClock
 _PATIENCE = "configured patience"
 _CLOCK = "shared clock"
 _LIMITS = "limits"
+_LAST_SAVED = "last saved"
 
 
 class DeferredState:
@@ -102,6 +103,12 @@ class CallbackStates(DeferredState):
         states = {callback.state_key: _pack(callback.state_dict()) for callback in self._callbacks}
         states |= {_CLOCK: self._clock.state_dict()} if self._clock.is_used else {}
         states |= {_LIMITS: self._limits} if self._limits else {}
+        saved = {
+            callback.state_key: [str(path), callback._last_global_step_saved]
+            for callback in self._callbacks
+            if (path := getattr(callback, "_last_checkpoint_saved", ""))
+        }
+        states |= {_LAST_SAVED: saved} if saved else {}  # a healed group that becomes the leader writes that file
         return states | ({_PATIENCE: self._patience} if self._patience else {})
 
     def write(self, values: Mapping[str, Any]) -> None:
@@ -116,6 +123,8 @@ class CallbackStates(DeferredState):
                 if patience not in (None, values.get(_PATIENCE, {}).get(callback.state_key)):
                     state["patience"] = patience
                 callback.load_state_dict(state)
+            if saved := values.get(_LAST_SAVED, {}).get(callback.state_key):
+                callback._last_checkpoint_saved, callback._last_global_step_saved = saved
 
     def is_limit_raised(self) -> bool:
         """Return whether a limit is higher than in the state that was just loaded, or has been removed."""

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import lightning as L
 import pytest
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, ModelPruning
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, ModelPruning
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.utilities import CombinedLoader, rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
@@ -117,6 +117,16 @@ def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Pa
     first = outcome(train(tmp_path / "twice", max_steps=6))
     assert_same(outcome(train(tmp_path / "twice", max_steps=6)), first)
     assert_same(outcome(train(tmp_path / "twice", max_steps=11)), outcome(train(tmp_path / "once", max_steps=11)))
+
+
+def test_a_restarted_leader_writes_the_last_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    train = partial(fit, Plain, tmp_path, 7, max_epochs=1, enable_checkpointing=True)
+    written = Path(cast(Any, train(extra=[ModelCheckpoint()]).checkpoint_callback).best_model_path)
+    written.unlink()  # as if the leader had died before writing it
+    monkeypatch.setattr("outlast.lightning.leader.Run", Mock(launched=True))
+    monkeypatch.setattr(rank_zero_only, "rank", 0)
+    weights = train(extra=[ModelCheckpoint()]).lightning_module.state_dict()
+    assert_same(dict(torch.load(written)["state_dict"]), dict(weights))
 
 
 def test_a_reopened_run_has_the_new_patience(tmp_path: Path) -> None:
