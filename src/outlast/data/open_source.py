@@ -7,15 +7,15 @@ from torch.utils.data import DataLoader, IterableDataset, IterDataPipe
 
 from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
-from outlast.data.fixed_shards import Shards
 from outlast.data.indexed_source import IndexedSource
 from outlast.data.loader_workers import pin_batch
 from outlast.data.prepared_loader import PreparedLoader, worker_options
 from outlast.data.sample_orders import derive_seed
-from outlast.data.sharded_source import ShardedSource
-from outlast.data.stream_reader import StreamReader
-from outlast.data.stream_worker import Stream, is_hf_stream
-from outlast.data.streamed_source import StreamedSource
+from outlast.data.streams.fixed_shards import Shards
+from outlast.data.streams.reader import StreamReader
+from outlast.data.streams.sharded_source import ShardedSource
+from outlast.data.streams.source import StreamedSource
+from outlast.data.streams.worker import Stream, is_hf_stream
 from outlast.errors import DataError
 
 

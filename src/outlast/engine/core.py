@@ -28,7 +28,7 @@ from outlast.checkpoint.manager import CheckpointManager, StateSnapshot, passes_
 from outlast.checkpoint.numerics_version import ARITHMETIC
 from outlast.checkpoint.state_dict import SavedCheckpoint
 from outlast.config import Config
-from outlast.data.replay_progress import announcing_replays
+from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
 from outlast.engine.workload import TrainState, Workload

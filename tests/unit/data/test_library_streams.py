@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from outlast.data import stream_worker
 from outlast.data.open_source import open_source
-from outlast.data.resumable_shuffle import _matches_library
+from outlast.data.streams.resumable_shuffle import _matches_library
 from outlast.errors import DataError
 
 full = pytest.mark.full

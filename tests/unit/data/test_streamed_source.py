@@ -28,8 +28,8 @@ from torch.utils.data import DataLoader, Sampler
 from outlast.data import stream_worker
 from outlast.data.batch_contents import copy_batch, hash_batch
 from outlast.data.open_source import open_source
-from outlast.data.replay_progress import announcing_replays, replaying
-from outlast.data.state_encoding import decode_state, encode_state
+from outlast.data.streams.replay_progress import announcing_replays, replaying
+from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import EXIT_FAILED, DataError
 from outlast.log import logger
 

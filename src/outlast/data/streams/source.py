@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Any
 
 from outlast.data.batch_contents import copy_batch
-from outlast.data.stream_cursor import REMEDY, StreamCursor
-from outlast.data.stream_position import StreamPosition
-from outlast.data.stream_reader import StreamReader
+from outlast.data.streams.cursor import REMEDY, StreamCursor
+from outlast.data.streams.position import StreamPosition
+from outlast.data.streams.reader import StreamReader
 from outlast.errors import DataError
 
 RECORD_KEY = "stream"

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.hidden_state import (
+from outlast.data.loader_workers import identity
+from outlast.data.streams.hidden_state import (
     find_generators,
     generator_states,
     global_generators,
@@ -17,8 +18,7 @@ from outlast.data.hidden_state import (
     load_generator_states,
     reachable,
 )
-from outlast.data.loader_workers import identity
-from outlast.data.state_encoding import decode_state, encode_state
+from outlast.data.streams.state_encoding import decode_state, encode_state
 
 STATE_INTERVAL = 32
 """The number of a worker's batches between two saved states."""
@@ -90,7 +90,7 @@ def read_pass(stream: Stream, worker: int, start: WorkerState) -> Generator[Work
     """Yield a worker's batches from a saved state on, and then the end. The caller seeds the global generators."""
     dataset, before = stream.dataset, _fingerprint(stream)
     if is_hf_stream(dataset):
-        from outlast.data.resumable_shuffle import private_copy
+        from outlast.data.streams.resumable_shuffle import private_copy
 
         dataset = private_copy(dataset)
     try:

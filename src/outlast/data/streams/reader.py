@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from outlast.data.hidden_state import generator_states, global_generators, load_generator_states
 from outlast.data.loader_workers import CPU, identity, isolated_rng
 from outlast.data.sample_orders import derive_seed
-from outlast.data.stream_worker import (
+from outlast.data.streams.hidden_state import generator_states, global_generators, load_generator_states
+from outlast.data.streams.worker import (
     Stream,
     WorkerOutput,
     WorkerState,

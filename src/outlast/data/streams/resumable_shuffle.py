@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 from datasets import iterable_dataset as library
 
-from outlast.data.state_encoding import decode_state, encode_state
+from outlast.data.streams.state_encoding import decode_state, encode_state
 
 
 def private_copy(dataset: Any) -> Any:

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from outlast.data.batch_contents import copy_batch, hash_batch
-from outlast.data.replay_progress import replaying
-from outlast.data.stream_position import Snapshot, StreamPosition, extend_hash
-from outlast.data.stream_reader import StreamReader
+from outlast.data.streams.position import Snapshot, StreamPosition, extend_hash
+from outlast.data.streams.reader import StreamReader
+from outlast.data.streams.replay_progress import replaying
 from outlast.errors import EXIT_FAILED, DataError
 
 REMEDY = (

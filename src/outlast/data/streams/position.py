@@ -8,8 +8,8 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.data.state_encoding import decode_state, encode_state
-from outlast.data.stream_worker import WorkerState
+from outlast.data.streams.state_encoding import decode_state, encode_state
+from outlast.data.streams.worker import WorkerState
 
 
 class Snapshot(NamedTuple):

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from outlast.data.batch_contents import copy_batch
-from outlast.data.fixed_shards import shard_order
-from outlast.data.stream_cursor import REMEDY, StreamCursor
-from outlast.data.stream_position import StreamPosition
-from outlast.data.stream_reader import StreamReader
-from outlast.data.streamed_source import RECORD_KEY, check_hash
+from outlast.data.streams.cursor import REMEDY, StreamCursor
+from outlast.data.streams.fixed_shards import shard_order
+from outlast.data.streams.position import StreamPosition
+from outlast.data.streams.reader import StreamReader
+from outlast.data.streams.source import RECORD_KEY, check_hash
 from outlast.errors import DataError
 
 

@@ -1,0 +1,1 @@
+"""Batch sources over data that can only be read in order."""
