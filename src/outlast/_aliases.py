@@ -664,6 +664,7 @@ ALIASES = {
     "outlast.loop.reading:pinned": "outlast.data.loader_workers:pin_batch",
     "outlast.loop.reading:without_trace": "outlast.data.loader_workers:isolated_rng",
     "outlast.loop.run": "outlast.api.run",
+    "outlast.loop.run:END": "outlast.api.step_driver:END",
     "outlast.loop.run:FIRST_S": "outlast.api.microbatch_runner:FIRST_MICROBATCH_WAIT_S",
     "outlast.loop.run:TAIL": "outlast.api.step_driver:TAIL",
     "outlast.loop.run:TOP": "outlast.api.step_driver:TOP",

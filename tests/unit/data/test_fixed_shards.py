@@ -5,8 +5,8 @@ from stream_datasets import CountsEpochs, Noisy, Numbers, Resumable, Shuffled, p
 from torch.utils.data import DataLoader
 
 import outlast
-from outlast.data import stream_worker
 from outlast.data.open_source import open_source
+from outlast.data.streams import worker as stream_worker
 from outlast.errors import DataError
 from outlast.optim import side_values
 

@@ -9,8 +9,8 @@ from datasets.distributed import split_dataset_by_node
 from stream_datasets import Numbers, Resumable, plain, plain_epochs, train
 from torch.utils.data import DataLoader, IterableDataset
 
-from outlast.data import stream_worker
 from outlast.data.open_source import open_source
+from outlast.data.streams import worker as stream_worker
 from outlast.data.streams.resumable_shuffle import _matches_library
 from outlast.errors import DataError
 

@@ -25,9 +25,9 @@ from stream_datasets import (
 )
 from torch.utils.data import DataLoader, Sampler
 
-from outlast.data import stream_worker
 from outlast.data.batch_contents import copy_batch, hash_batch
 from outlast.data.open_source import open_source
+from outlast.data.streams import worker as stream_worker
 from outlast.data.streams.replay_progress import announcing_replays, replaying
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import EXIT_FAILED, DataError
