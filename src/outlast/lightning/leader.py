@@ -32,8 +32,8 @@ class LeaderRole:
     """Makes only the leader group write Lightning's logs and checkpoints, and handles a change of leader.
 
     Its checkpointed state is the loggers' versions, which determine where they write. Every group makes the same calls
-    to the loggers, and non-leaders buffer theirs until the step is over. So no metrics are lost when the leader dies,
-    but some may be logged twice.
+    to the loggers, and non-leaders buffer theirs until the step is over. So a new leader logs that step's metrics,
+    some perhaps twice. They are lost only if the failed leader returns and leads again before another group has.
 
     Args:
         trainer: Lightning's trainer, whose strategy has the `StrategyMixin`.
