@@ -9,7 +9,6 @@ with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatc
         scheduler.step()
 """
 
-import math
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -434,7 +433,7 @@ def run(
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
         feed = None if data is None else BatchFeed(data, seed, microbatches, is_semi_sync)
         if feed and epochs:
-            steps = min(feed.total_steps(epochs), steps or math.inf)
+            steps = min(total := feed.total_steps(epochs), steps or total)
         training: dict[str, Any] = {
             "global_batch_size": microbatches,
             "local_batch_size": 1,

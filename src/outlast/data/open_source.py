@@ -42,7 +42,8 @@ def open_source(data: Any, seed: int, *, bypasses_iter: bool = True) -> BatchSou
             f"the training data is a {type(data).__name__}: expected a DataLoader, or a sequence or iterable of batches"
         )
     if _is_sequence(data):
-        return IndexedSource(DataLoader(data, batch_size=None, collate_fn=copy_batch), prepared, seed)
+        sequence: Any = data
+        return IndexedSource(DataLoader(sequence, batch_size=None, collate_fn=copy_batch), prepared, seed)
     loaders = [data, *(dataset.parts if isinstance(dataset, Shards) else ())]
     pins = any(getattr(loader, "pin_memory", False) is True for loader in loaders)
 

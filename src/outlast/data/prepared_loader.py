@@ -45,7 +45,8 @@ def worker_options(loader: "DataLoader[Any]") -> dict[str, Any]:
 
 
 def _without_sharding(loader: "DataLoader[Any]", accelerate: Any) -> "DataLoader[Any]":
-    dataset, options = loader.dataset, worker_options(loader) | {"collate_fn": loader.collate_fn}
+    dataset = loader.dataset
+    options: dict[str, Any] = {**worker_options(loader), "collate_fn": loader.collate_fn}
     if isinstance(dataset, IterableDataset):
         if not isinstance(dataset, accelerate.IterableDatasetShard) or dataset.num_processes == 1:  # pyright: ignore
             return loader

@@ -3,7 +3,7 @@
 import dataclasses
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from torch import Tensor
@@ -70,10 +70,10 @@ def _samples(dataset: Any) -> Any:
         inner = _samples(dataset.dataset)
         return None if inner is None else [[int(dataset.indices[i]) for i in indices], inner]
     if type(dataset).__module__ == "datasets.arrow_dataset":  # its own fingerprint is random if a `map` can't be hashed
-        rows = dataset.with_format("arrow")
+        rows = cast(Any, dataset).with_format("arrow")
         return [_compact(row) for row in rows[indices].to_pylist()]
     if type(dataset) in (list, tuple, TensorDataset, Tensor):
-        return [_compact(dataset[i]) for i in indices]
+        return [_compact(cast(Any, dataset)[i]) for i in indices]
     return None
 
 

@@ -158,7 +158,7 @@ def _assign(module: nn.Module, name: str, write: Mapping[str, Any]) -> None:
     if new is not None:
         fallback = "cpu" if write.get("on_cpu") else torch.accelerator.current_accelerator()
         new = new.to(fallback if old is None else old.device, copy=True)
-    if old is not None and "indices" in write:
+    if old is not None and new is not None and "indices" in write:
         new = old.detach().flatten().index_put((write["indices"].to(old.device),), new).view(old.shape)
     if old is None or new is None or not write["in_place"]:
         module._buffers[name] = new

@@ -54,7 +54,7 @@ class RunningStatistics:
         self._evaluated = set[int]()
 
         def observe(layer: Any, _: object) -> None:  # not a method, which `deepcopy` of the model would follow
-            is_training = layer.training and layer.track_running_stats
+            is_training, counter = layer.training and layer.track_running_stats, layer.num_batches_tracked
             if isinstance(layer, nn.SyncBatchNorm) and layer.training and num_ranks > 1:
                 raise UserError(
                     f"SyncBatchNorm ran in training mode on {num_ranks} ranks: expected BatchNorm, because each rank's "
@@ -62,11 +62,11 @@ class RunningStatistics:
                 )
             if torch.compiler.is_compiling():  # only tensor operations are replayed
                 if is_training and isinstance(layer, _INSTANCE_NORM):
-                    layer.num_batches_tracked.add_(1)
+                    counter.add_(1)
             elif is_training:
                 self._calls.setdefault(id(layer), []).append(layer.momentum)
                 if isinstance(layer, _INSTANCE_NORM):  # it doesn't count its calls; `_decay` discards this count
-                    layer.num_batches_tracked.add_(1)
+                    counter.add_(1)
             else:
                 self._evaluated.add(id(layer))
 
@@ -201,5 +201,5 @@ def _from_host(tensors: Sequence[Tensor], values: Tensor, counts: Tensor, sizes:
     split, first = 2 * len(sizes), tensors[0]
     dtype = first.dtype if all(t.dtype == first.dtype for t in tensors[:split]) else values.dtype
     targets = [t.data for t in tensors]  # like `batch_norm`, keep the versions, which a pending backward pass checks
-    torch._foreach_copy_(targets[:split], values.flatten().to(dtype).to(first.device).split(sizes * 2))
-    torch._foreach_copy_(targets[split:], counts.to(first.device).unbind())
+    torch._foreach_copy_(targets[:split], values.flatten().to(dtype).to(first.device).split(sizes * 2))  # pyright: ignore[reportPrivateImportUsage]
+    torch._foreach_copy_(targets[split:], counts.to(first.device).unbind())  # pyright: ignore[reportPrivateImportUsage]

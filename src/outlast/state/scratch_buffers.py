@@ -70,7 +70,7 @@ class ScratchMemory:
         layout: list[object] = [(t.shape, t.stride(), t.dtype, t.device) for t in values]
         if layout == self._layout:
             for indices in self._by_kind:  # one kernel launch for each
-                torch._foreach_copy_([self._copies[i] for i in indices], [values[i] for i in indices])
+                torch._foreach_copy_([self._copies[i] for i in indices], [values[i] for i in indices])  # pyright: ignore[reportPrivateImportUsage]
             return
         kinds = dict[object, list[int]]()
         for i, t in enumerate(values):

@@ -99,12 +99,12 @@ class ThreadCoordinator(LocalCoordinator):
         common = trainer.events.common
         self.trainer, self.sync, self.name = trainer, self.engine.sync, f"g{common['group']}:{common['life']}"
         self.is_leader = common["group"] == 0
-        self.exchange = ThreadExchange(ThreadWorld(1), 0)
+        self._exchange = ThreadExchange(ThreadWorld(1), 0)
         self.engine.coordinator = self
 
     def run_round(self, exchange: ThreadExchange, leases: Mapping[str, Collection[int]]) -> None:
         """Run one round together with the other groups in `leases`, which call this at the same time."""
-        self.exchange, self.num_groups = exchange, len(leases)
+        self._exchange, self.num_groups = exchange, len(leases)
         for plan in self.sync.inner_steps(sorted(leases[self.name])):
             self.engine.plan = plan
             self.trainer.train_step()
@@ -115,7 +115,7 @@ class ThreadCoordinator(LocalCoordinator):
     def submit(self, work: Callable[[Exchange], T]) -> Future[T]:
         """Exchange immediately, which gives the same result as an overlapped exchange."""
         future = Future[T]()
-        future.set_result(work(self.exchange))
+        future.set_result(work(self._exchange))
         return future
 
 

@@ -63,7 +63,7 @@ class ResumableShuffle(library.BufferShuffledExamplesIterable):
         state.update(state_dict)
         return state
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self._shuffle(_Examples(), lambda: iter(self.ex_iterable))
 
     def _iter_arrow(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
