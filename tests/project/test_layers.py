@@ -43,7 +43,7 @@ LAYERS = (
 COMPATIBILITY_MODULES = ("_compat", "_aliases")
 """They redirect old import paths to every layer."""
 LAZY_PUBLIC_IMPORTS = {
-    ("outlast", f"outlast.{name}") for name in ("api.run", "data.indexed_loader", "data.fixed_shards")
+    ("outlast", f"outlast.{name}") for name in ("api.run", "data.indexed_loader", "data.streams.fixed_shards")
 }
 """The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""
 DISTRIBUTED = ("protocol", "transport", "replication", "semisync")

@@ -1,5 +1,7 @@
 """Validation of the arguments of `outlast.run`."""
 
+from torch import nn
+
 from outlast.config import FaultTolerance
 from outlast.errors import ConfigError
 from outlast.log import logger
@@ -8,6 +10,14 @@ MAX_MICROBATCHES = 1_000_000
 """Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""
 MAX_EPOCHS = 900_000
 """Maximum epochs of a custom loop. A run of unknown length encodes them in its number of steps."""
+
+
+def check_model(model: object) -> None:
+    """Reject a second argument that isn't a module."""
+    if not isinstance(model, nn.Module):
+        raise ConfigError(
+            f"outlast.run got a {type(model).__name__} as the model: expected outlast.run(run_dir, model, optimizer, …)"
+        )
 
 
 def check_sizes(steps: object, epochs: object, microbatches: object, has_data: bool) -> None:

@@ -32,6 +32,9 @@ class Epoch(int):
         """
         return self._loop.steps(variables)
 
+    def __iter__(self) -> Iterator[Any]:
+        raise UserError("an epoch can't be iterated: expected `for i, step in epoch.steps()`")
+
     @property
     def is_leader(self) -> bool:
         """The same as `run.is_leader`."""
@@ -77,17 +80,22 @@ class EpochLoop:
             if sequence.is_past_last_epoch(self._number):
                 sequence.leave()
                 break
+            self.restore()
             if index and not (step.is_extra and self._number == previous):  # extra steps may follow the last tail
                 self._save()
             else:
-                self._restore()
                 self._variables.forget()
             self._driver.seed(EPOCH, self._number)
             epoch = Epoch(self._number + start)
             epoch._loop, self._has_jumped, self._has_steps = self, False, True
             yield epoch
+            if self._has_steps:
+                raise UserError(
+                    f"epoch {epoch} ended without a loop over its steps: expected `for i, step in epoch.steps()` in "
+                    "place of the loop over the loader, and in it `for batch in step`"
+                )
             step = sequence.current if self._has_jumped else self._end_epoch()
-        self._restore()
+        self.restore()
 
     def steps(self, variables: Callable[[], Any] | None) -> Iterator[tuple[int, Step]]:
         """Yield the remaining steps of the current epoch, each with its index."""
@@ -95,7 +103,7 @@ class EpochLoop:
         if not self._has_steps:
             raise UserError("epoch.steps() was called twice in one epoch: expected one loop over its steps")
         self._has_steps, step = False, sequence.current
-        self._restore()
+        self.restore()
         while step is not None:
             self._variables.bind(variables)
             self._driver.seed(step, TOP)
@@ -115,7 +123,6 @@ class EpochLoop:
 
     def _end_epoch(self) -> Step | None:
         """Move to the first step of the next epoch. If the script left a step before training on it, that is reused."""
-        self._restore()
         self._variables.forget()
         step = self._sequence.end_epoch(self._number)
         return self._sequence.advance() if step is None else step
@@ -124,7 +131,8 @@ class EpochLoop:
         if self._saved is None:
             self._saved, self._sequence.is_repeating = self._loop.state.snapshot(), True
 
-    def _restore(self) -> None:
+    def restore(self) -> None:
+        """Undo the changes of a head or tail that the loaded state already included, if the script has run one."""
         saved, self._saved = self._saved, None
         if saved is not None:
             self._loop.state.load(saved)

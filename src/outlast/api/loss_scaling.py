@@ -1,8 +1,7 @@
 """Dynamic loss scaling: makes a script's `GradScaler` see the same overflows on every replica group."""
 
-import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -69,24 +68,6 @@ class LossScaling:
             for scaler in self._scalers:
                 for name, method in (("unscale_", _ignore), ("update", _ignore), ("step", _step_unscaled)):
                     stack.enter_context(replaced(scaler, name, method))
-            yield
-
-    @contextmanager
-    def watching_unregistered(self, log: Callable[[str], None]) -> Iterator[None]:
-        """Context manager that warns once if the script uses a scaler that it didn't pass to `outlast.run`."""
-        original, known = GradScaler.scale, list(self._scalers)
-
-        @functools.wraps(original)
-        def scale(scaler: GradScaler, outputs: Any) -> Any:
-            if scaler.is_enabled() and scaler not in known:
-                known.append(scaler)
-                log(
-                    "warning: the script uses a GradScaler that wasn't passed to outlast.run, so an overflow or a "
-                    "restart will break it: pass it after the optimizer (with accelerate, `accelerator.scaler`)"
-                )
-            return original(scaler, outputs)
-
-        with replaced(GradScaler, "scale", scale):
             yield
 
 

@@ -17,6 +17,7 @@ from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.plain_backward import BackwardWatcher
 from outlast.api.step import Scaling, Unit
 from outlast.api.workload import CustomLoop
+from outlast.errors import UserError
 from outlast.numerics.microbatch_check import check_repeated, check_unchanged, module_hashes
 from outlast.numerics.rng import seed_all
 from outlast.optim.rank_accumulator import ShardedModelAccumulator
@@ -73,6 +74,7 @@ class MicrobatchRunner:
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([feed] if feed else [])]
         self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
+        self._schedulers = loop.objects.schedulers()
         self._multiplier, self._warned_of_graph = batch_multiplier(), False
 
     def check_first(self, slot: int, number: int) -> Generator[Unit, None, dict[str, int] | None]:
@@ -146,7 +148,13 @@ class MicrobatchRunner:
             unit.count(0.0, 0)
             return unit, unit.close()
         saved_values = copy.deepcopy(dict(user_values)) if is_repeat else None
+        updates = self._count_updates()
         yield from self._yield_to_script(slot, unit)
+        if self._count_updates() != updates:
+            raise UserError(
+                f"an optimizer or scheduler stepped inside microbatch {number}, which only one group computes: call "
+                "step() after the loop over the microbatches"
+            )
         factor = unit.close()
         loop.gradients.check_untrained(number)
         if not self._warned_of_graph and any(grad.requires_grad for grad in loop.gradients.assigned()):
@@ -159,6 +167,14 @@ class MicrobatchRunner:
             user_values.clear()
             user_values.update(saved_values)
         return unit, factor
+
+    def _count_updates(self) -> list[int]:
+        """Return numbers that change when an optimizer or scheduler of a checked custom loop steps."""
+        if not (self._check and self._changes):
+            return []
+        objects = self._loop.objects
+        steps = sum(optimizer in objects.optimizers for optimizer in self._unapplied.stepped)
+        return [steps, *(getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers)]
 
     def _has_data(self, number: int) -> bool:
         return not self.is_skipping and (self._feed is None or self._feed.has_batch(number))

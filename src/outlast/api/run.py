@@ -22,15 +22,16 @@ import torch
 from torch import Tensor, nn
 
 from outlast.api.accelerate import without_accumulation
-from outlast.api.arguments import check_microbatches, check_sizes, either, recheck_rate
+from outlast.api.arguments import check_microbatches, check_model, check_sizes, either, recheck_rate
 from outlast.api.batch_feed import BatchFeed
-from outlast.api.data_check import DataCheck
+from outlast.api.data_check import DATA, DataCheck
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
 from outlast.api.step_sequence import Ended, StepSequence
+from outlast.api.unregistered_objects import warning_of_unregistered
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.config import Config, with_run_dir
@@ -101,7 +102,7 @@ class Run:
         runner.hooks += variables
         run_variables = next((each for each in variables if not each.is_per_epoch), None)
         self._driver = driver = StepDriver(loop, runner, self._unapplied, changes, feed, run_variables)
-        data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data else None
+        data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._epochs = feed and EpochLoop(loop, sequence, driver, feed, variables[-1], lambda: self.is_leader)
         if changes:
@@ -249,7 +250,7 @@ class Run:
             if self._changes:
                 until_exit.enter_context(self._changes.structure.watch())
                 until_exit.enter_context(self._runner.watcher.installed())
-                until_exit.enter_context(self._runner.loss_scaling.watching_unregistered(engine.log))
+                until_exit.enter_context(warning_of_unregistered(objects, engine.log))
             if self._feed:
                 until_exit.callback(self._feed.source.close)
             engine.coordinator.__enter__()
@@ -284,13 +285,12 @@ class Run:
         try:
             if kind is None and self._sequence.current is not None:
                 self._leave_loop()
+            if kind is None and self._epochs:
+                self._epochs.restore()
         except (UserError, Ended, KeyboardInterrupt) as e:
             error = e
-        if isinstance(error, NameError | RuntimeError) and self._runner.phase:
-            error.add_note(
-                "outlast: another group may have computed the step's earlier microbatch loop. Compute tensors with a "
-                "graph again in this loop, and list other values that it needs in outlast.run(variables=…)"
-            )
+        if error and (hint := self._hint(error)):
+            error.add_note(f"outlast: {hint}")
         self._sequence.close()
         try:
             if error is None or isinstance(error, Ended):
@@ -323,6 +323,20 @@ class Run:
             self._leads_after_end = Run.choose_final_leader(engine, self.is_leader_group)
         if kind is None and isinstance(error, Ended):
             raise error
+
+    def _hint(self, error: BaseException) -> str:
+        """Return advice on an exception that typically comes from using what another group has computed."""
+        if isinstance(error, NameError | RuntimeError) and self._runner.phase:
+            return (
+                "another group may have computed the step's earlier microbatch loop. Compute tensors with a graph "
+                "again in this loop, and list other values that it needs in outlast.run(variables=…)"
+            )
+        if isinstance(error, NameError) and (step := self._sequence.current) is not None and step.settled:
+            return (
+                "a group may get no microbatch in a step. After the microbatch loop, use step.loss, or list the "
+                "variables that the loop assigns in outlast.run(variables=…)"
+            )
+        return ""
 
     def _leave_loop(self) -> None:
         """End the run because the script has left the loop over the steps with `break` or `return`."""
@@ -411,13 +425,15 @@ def run(
         load_step: Resume from this step's checkpoint instead of the newest; see `checkpoint.load_step`.
         resume: Continue a run that `run.end()` ended early. Other runs always resume. A function is asked
             once that run's state is loaded.
-        check_data: Whether a resume may recompute the first step's losses, to verify that the data is the same.
+        check_data: Whether a resume verifies that the data is the same: by its first batch if `data` is
+            given, otherwise by recomputing the first step's losses.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """
     try:
         microbatches = either("microbatches", microbatches, "units", units, default=1)
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
+        check_model(model)
         others = tuple(o for o in others if o is not None)
         is_integration = has_integration(others)
         microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
@@ -461,7 +477,7 @@ def run(
 
         changes = None if is_integration else ScriptChanges(model, others, config.checkpoint.allow_change)
         built_in = [UserValues(), UnappliedGradients(not is_integration), ModuleAttributes([model, *others])]
-        built_in += [*(changes.states if changes else ()), *_loop_objects(feed, epochs, variables)]
+        built_in += [*(changes.states if changes else ()), *_loop_objects(feed, epochs, variables, check_data)]
         objects = StatefulObjects(model, [*others, *built_in])
         device = next(iter(objects.parameters().values())).device
         use_script_device(device, config.training.deterministic)
@@ -480,14 +496,17 @@ def run(
         raise exit_for_error(e) from None
 
 
-def _loop_objects(feed: BatchFeed | None, epochs: int | None, variables: Callable[[], Any] | None) -> list[Any]:
+def _loop_objects(
+    feed: BatchFeed | None, epochs: int | None, variables: Callable[[], Any] | None, check_data: bool
+) -> list[Any]:
     """Return the stateful objects that `data`, `epochs` and `variables` need. Their order is a checkpoint format."""
     objects: list[Any] = [ScriptVariables(variables)] if variables else []
     settings = {"variables": objects[0].values()} if objects else {}
     if feed:
         objects += [feed, feed.source, ScriptVariables(is_per_epoch=True)]
         settings |= {"epochs": epochs, "batch_size": feed.batch_size, "batches per epoch": feed.source.length}
-    return [*objects, FingerprintEntries({}, settings, is_integration=False)] if objects else []
+    hashed = {DATA: feed.source.read(0, 0, {})} if feed and feed.source.is_indexed and check_data else {}
+    return [*objects, FingerprintEntries(hashed, settings, is_integration=False)] if objects else []
 
 
 def _process_config(run_dir: str) -> tuple[Config, str]:

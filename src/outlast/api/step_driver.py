@@ -91,6 +91,11 @@ class StepDriver:
         self.seed(step, TOP)
         with self._scheduling(step), self._until_update_ends:
             yield step
+        if not step.has_begun:
+            raise UserError(
+                f"step {step} has no loop over its microbatches: put the forward and backward pass inside "
+                "`for microbatch in step`, and don't skip that loop with continue"
+            )
         if not step.settled:
             raise UserError(
                 f"step {step}: the loop over its microbatches was left early: let `for microbatch in step` run to its "
@@ -133,7 +138,7 @@ class StepDriver:
             UserError: A loaded state has changes that this process lacks.
         """
         step.has_begun = True
-        if self._unapplied.remove_placeholders():
+        if self._unapplied.remove_placeholders() and not self.runner.is_skipping:
             self._engine.log(
                 "warning: zero_grad is called after some optimizer steps but not after all. Unlike in plain PyTorch, a "
                 "gradient that was applied is always cleared"

@@ -127,7 +127,7 @@ class StepSequence:
         """Return whether the step whose body has just ended is the last of its epoch, or of the run."""
         step, feed, engine = self.current, self._feed, self._engine
         assert step is not None and feed
-        if self.is_checking_data or step.is_extra or not step.settled or step.is_replaced:
+        if step.is_extra or not step.settled or step.is_replaced:
             return False
         if not engine.sync.is_synchronous:
             return step == engine.total_steps or feed.position(step + 1)[0] > feed.position(step)[0]

@@ -26,6 +26,8 @@ class Namespace:
         ConfigError: The function does more than list variables.
     """
 
+    __slots__ = ("_cells", "_globals", "names")  # so that searches for what the run's objects hold skip the globals
+
     def __init__(self, function: Callable[[], Any] | None) -> None:
         self._cells: dict[str, CellType] = {}
         self._globals: dict[str, Any] = {}

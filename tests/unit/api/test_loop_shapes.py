@@ -41,7 +41,7 @@ def test_a_loop_matches_plain_pytorch_and_resumes_from_any_step(tmp_path, name):
     assert_same(expected, shape(), atol=2e-3 if is_half else 1e-8)
     for number in range(1, 9):
         with pytest.raises(SystemExit) as exit_info:
-            shape(tmp_path / "stopped", stop_after(number), check_data=False)
+            shape(tmp_path / "stopped", stop_after(number))
         assert exit_info.value.code == 143
     assert_same(shape(tmp_path / "stopped"), expected)
     assert_same(shape(tmp_path / "stopped"), expected)  # a finished run restores its variables too
@@ -96,6 +96,50 @@ def test_reporting_only_some_losses_is_rejected(tmp_path, capsys):
                     loss.backward() if microbatch.number else microbatch.backward(loss, 3)
 
     assert "for every microbatch or for none" in rejection(capsys, train)
+
+
+def test_other_data_is_rejected_on_resume(tmp_path, capsys):
+    loop_shapes.epochs(tmp_path)
+    loader = setup()[1]
+    loader.dataset.tensors[1].neg_()
+    assert "data" in rejection(capsys, lambda: loop_shapes.epochs(tmp_path, data=loader))
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("pass", "ended without a loop over its steps"),
+        ("for step in epoch: pass", "expected `for i, step in epoch.steps()`"),
+        ("for _, step in epoch.steps(): pass", "has no loop over its microbatches"),
+        ("STEPS\n  for x, _ in step: model(x).sum().backward(); scheduler.step()", "stepped inside microbatch 0"),
+        ("STEPS\n  for x, _ in step: model(x).sum().backward()\n  forgotten.step()", "was not passed to outlast.run"),
+    ],
+)
+def test_porting_mistakes_get_one_line(tmp_path, capsys, body, message):
+    model, loader = setup()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer)
+    names = {"model": model, "scheduler": scheduler, "forgotten": torch.optim.Adam(model.parameters())}
+
+    def train():
+        with outlast.run(tmp_path, model, optimizer, scheduler, data=loader, epochs=1) as run:
+            for names["epoch"] in run.epochs():
+                exec(body.replace("STEPS", "for _, step in epoch.steps(lambda: total):"), names)
+
+    assert message in rejection(capsys, train)
+
+
+def test_a_forgotten_plateau_scheduler_gets_a_warning(tmp_path, capsys):
+    model, loader = setup()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    given, forgotten = (torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer) for _ in range(2))
+    with outlast.run(tmp_path, model, optimizer, given, data=loader, steps=2) as run:
+        for step in run:
+            for x, _ in step:
+                model(x).sum().backward()
+            given.step(step.loss)
+            forgotten.step(step.loss)
+    assert capsys.readouterr().out.count("ReduceLROnPlateau that wasn't passed") == 1
 
 
 @pytest.mark.parametrize(
