@@ -48,7 +48,7 @@ class LossScaling:
         if overflows := [i for i, finite in zip(peaks, is_finite, strict=True) if not finite]:
             record["parameters"] = overflows
         for i in overflows:
-            params[i].grad = None
+            params[i].grad = _filled(params[i], 0.0)
 
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
         self._overflows = sorted({i for record in records for i in record.get("parameters", ())})
@@ -58,7 +58,7 @@ class LossScaling:
         params = self._loop.gradients.params
         overflowed = params if is_flagged and self._scalers else [params[i] for i in self._overflows]
         for p in overflowed:
-            p.grad = torch.full_like(p, math.inf)
+            p.grad = _filled(p, math.inf)
         return bool(overflowed)
 
     @contextmanager
@@ -73,6 +73,15 @@ class LossScaling:
 
 def _stored_values(grad: Tensor) -> Tensor:
     return grad if grad.layout is torch.strided else grad.to_sparse_coo().coalesce().values()
+
+
+def _filled(p: Tensor, value: float) -> Tensor:
+    """Return a gradient in which all elements are `value`. If `p.grad` is sparse, it has the same indices."""
+    if p.grad is None or not p.grad.is_sparse:
+        return torch.full_like(p, value)
+    grad = p.grad.detach().clone()
+    grad._values().fill_(value)
+    return grad
 
 
 def _ignore(*args: Any, **kwargs: Any) -> None:
