@@ -1,5 +1,6 @@
 """Pytest configuration and the fixtures that all tests share."""
 
+import gc
 import os
 import shutil
 from collections.abc import Iterator
@@ -19,6 +20,12 @@ def pytest_configure(config: pytest.Config) -> None:
     slow = [HealthCheck.too_slow]  # the machine may be busy
     settings.register_profile("outlast", derandomize=quick, deadline=None, suppress_health_check=slow)
     settings.load_profile("outlast")
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported libraries from garbage collection, which accelerate runs in every `Trainer.train`."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")
