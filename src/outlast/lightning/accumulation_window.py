@@ -22,13 +22,14 @@ import torch
 from torch import Tensor
 
 from outlast.api.step import Step, Unit
+from outlast.data.batch_contents import copy_batch
 from outlast.lightning.attribute_snapshot import Node, describe, find_changes
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
-from outlast.lightning.data import TrainingData, copy_batch
+from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights

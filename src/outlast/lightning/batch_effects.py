@@ -10,8 +10,8 @@ from torch import Tensor
 
 from outlast.lightning.attribute_snapshot import Node, Path, apply_change, describe, find_changes, find_metrics, resolve
 from outlast.lightning.attributes import UserAttributes
-from outlast.lightning.hooks import shadowed
 from outlast.lightning.value_encoding import Encoded, UnsupportedValue, decode, encode, join
+from outlast.utils.patching import replaced
 
 MAX_BYTES = 2**24
 """The size limit of a batch's recorded side effects. Above it, every group recomputes the batch instead."""
@@ -93,12 +93,12 @@ class BatchEffects:
         metrics = [*find_metrics(before)]
         with ExitStack() as stack:
             stack.callback(setattr, connector, "_current_fx", connector._current_fx)
-            stack.enter_context(shadowed(self._results, "log", self._log_recorder(recording, batch, metrics)))
+            stack.enter_context(replaced(self._results, "log", self._log_recorder(recording, batch, metrics)))
             active: list[Path] = []
             for path, metric in metrics:
                 for method in ("forward", "update", "reset", "compute"):
                     recorder = _metric_recorder(recording, path, method, getattr(metric, method), active, is_first)
-                    stack.enter_context(shadowed(metric, method, recorder))
+                    stack.enter_context(replaced(metric, method, recorder))
             if not is_first:
                 stack.enter_context(_watching_lists(self._trainer.lightning_module, recording.reads))
             yield recording

@@ -1,12 +1,11 @@
 """The training loaders' batches by epoch and index. Uses private names of Lightning."""
 
-import copy
 from typing import Any
 
-from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
 from outlast.errors import ConfigError
 from outlast.lightning.custom_iteration import check_iteration
@@ -95,17 +94,6 @@ def _leaves(batch: Any) -> list[Any]:
     if isinstance(batch, dict | list | tuple):
         return [leaf for part in (batch.values() if isinstance(batch, dict) else batch) for leaf in _leaves(part)]
     return [batch]
-
-
-def copy_batch(batch: Any) -> Any:
-    """Return a copy of a batch that `training_step` may change in place."""
-    leaves = _leaves(batch)
-    if all(isinstance(leaf, Tensor | int | float | str | None) for leaf in leaves):
-        return apply_to_collection(batch, Tensor, lambda t: t.detach().clone().requires_grad_(t.requires_grad))
-    try:
-        return copy.deepcopy(batch)
-    except (TypeError, RuntimeError):
-        return batch
 
 
 def batch_signature(batch: Any) -> list[Any]:

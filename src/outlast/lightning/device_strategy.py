@@ -20,11 +20,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from outlast.errors import ConfigError, UserError, exit_for_error
-from outlast.lightning.hooks import shadowed
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded
 from outlast.lightning.value_encoding import UnsupportedValue, decode, encode
 from outlast.parallel import Ranks
+from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
 _COLLECTIVES = (
@@ -90,7 +90,7 @@ class DeviceStrategy(ABC):
     @contextmanager
     def as_device(self, index: int) -> Iterator[None]:
         """Context manager in which this process loads and computes the batches of one device."""
-        with shadowed(self, "device_index", index):
+        with replaced(self, "device_index", index):
             yield
 
     # Setup -------------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ class DeviceStrategy(ABC):
 
     def _prepare_loader(self, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
         """Let Lightning inject its sampler, and undo a script's own sharding of a validation or test loader."""
-        with shadowed(self, "_loader_stage", mode.value):
+        with replaced(self, "_loader_stage", mode.value):
             whole = loader if mode.value in ("train", "predict") else unsharded(loader)
             return prepare(loader, shuffle=shuffle, mode=mode) if whole is loader else whole
 
@@ -169,7 +169,7 @@ class DeviceStrategy(ABC):
             stack.enter_context(self.as_device(self.device_index or 0))
             for name in _COLLECTIVES if self.world_size > 1 else ():
                 guarded = _rejecting(f"torch.distributed.{name}", getattr(dist, name))
-                stack.enter_context(shadowed(dist, name, guarded))
+                stack.enter_context(replaced(dist, name, guarded))
             return cast(Any, super()).training_step(*args, **kwargs)
 
     def barrier(self, *_: Any, **__: Any) -> None:

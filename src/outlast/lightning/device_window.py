@@ -20,10 +20,11 @@ from outlast.errors import UserError
 from outlast.lightning.accumulation_window import Gradients, Span, WindowContext
 from outlast.lightning.attribute_snapshot import describe, resolve
 from outlast.lightning.batch_effects import Recording
-from outlast.lightning.hooks import reseed, shadowed
+from outlast.lightning.hooks import reseed
 from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.value_encoding import decode, encode
 from outlast.lightning.weight_changes import StagedWeights
+from outlast.utils.patching import replaced
 
 
 class _DeviceStep:
@@ -77,7 +78,7 @@ class DeviceWindow(ReplicatedWindow):
         self._take_gradients()
         self._exchange()
         others = [values["synced"] for values in self._device_step.other_values(i)]
-        with shadowed(self, "_is_shared_batch", True), self._merging(others), self._without_after_backward():
+        with replaced(self, "_is_shared_batch", True), self._merging(others), self._without_after_backward():
             result = super()._compute_shared(i, closure, run)
         if closure._backward_fn and not self._step.skipped:
             self._after_backward(result.loss)
@@ -143,7 +144,7 @@ class DeviceWindow(ReplicatedWindow):
 
     def _without_after_backward(self) -> AbstractContextManager[None]:
         """Return a context manager that holds back `on_after_backward`, which under DDP sees the reduced gradient."""
-        return shadowed(self._trainer.precision_plugin, "post_backward", lambda loss, _: loss.detach())
+        return replaced(self._trainer.precision_plugin, "post_backward", lambda loss, _: loss.detach())
 
     def _after_backward(self, loss: Tensor) -> None:
         self._trainer.precision_plugin.post_backward(loss, self._trainer.lightning_module)
@@ -197,7 +198,7 @@ class DeviceWindow(ReplicatedWindow):
                     )
             log(hook, name, value, **options)
 
-        with shadowed(results, "log", log_reduced):
+        with replaced(results, "log", log_reduced):
             yield
 
 

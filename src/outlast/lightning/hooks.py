@@ -1,8 +1,7 @@
 """Detection of user-defined hooks, and the random seeds with which hooks run."""
 
 import struct
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any
 
@@ -35,19 +34,6 @@ def is_builtin(kind: type) -> bool:
 def inherits(value: Any, names: Iterable[str]) -> bool:
     """Return whether a value is an instance of a class with one of these names."""
     return not {kind.__name__ for kind in type(value).__mro__}.isdisjoint(names)
-
-
-@contextmanager
-def shadowed(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Context manager that temporarily overrides an attribute or method on one object."""
-    members = vars(owner)
-    original = {name: members[name]} if name in members else {}
-    members[name] = value
-    try:
-        yield
-    finally:
-        del members[name]
-        members.update(original)
 
 
 class Phase(IntEnum):

@@ -11,7 +11,8 @@ from typing import Any, cast
 from lightning_utilities.core.rank_zero import rank_zero_only, rank_zero_warn
 
 from outlast.api.run import Run
-from outlast.lightning.hooks import inherits, shadowed
+from outlast.lightning.hooks import inherits
+from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
 _LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")
@@ -63,7 +64,7 @@ class LeaderRole:
             return
         with ExitStack() as stack:
             for logger in loggers:
-                stack.enter_context(shadowed(logger, "log_metrics", self._buffering(logger.log_metrics)))
+                stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
             self._set_leader(is_leader=False)
             stack.enter_context(self._until_elected).enter_context(_warning_on_any_rank())
             stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
@@ -74,7 +75,7 @@ class LeaderRole:
         """Context manager that drops the metrics logged within it."""
         with ExitStack() as stack:
             for logger in self._trainer.loggers:
-                stack.enter_context(shadowed(logger, "log_metrics", lambda *_, **__: None))
+                stack.enter_context(replaced(logger, "log_metrics", lambda *_, **__: None))
             yield
 
     def overwrite_checkpoints(self) -> None:
@@ -129,7 +130,7 @@ class LeaderRole:
             for callback in self._trainer.checkpoint_callbacks:
                 path = getattr(callback, "_last_checkpoint_saved", "")
                 if path and callback._last_global_step_saved == self._trainer.global_step:
-                    with shadowed(self._trainer.strategy, "barrier", lambda *_: None):  # the other ranks don't save
+                    with replaced(self._trainer.strategy, "barrier", lambda *_: None):  # the other ranks don't save
                         self._trainer.save_checkpoint(path, callback.save_weights_only)
         self._buffered.clear()
 
@@ -139,7 +140,7 @@ class LeaderRole:
         for callback in trainer.callbacks:
             if inherits(callback, ["SaveConfigCallback"]) and not callback.already_saved:
                 callback.overwrite = True  # an earlier leader may have written it
-                with shadowed(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
+                with replaced(trainer.strategy, "broadcast", lambda value, src=0: value):  # the other ranks don't call
                     callback.setup(trainer, trainer.lightning_module, "fit")
 
 

@@ -15,8 +15,9 @@ from outlast.data.loader_workers import CPU, isolated_rng
 from outlast.data.open_source import open_source
 from outlast.errors import ConfigError
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
-from outlast.lightning.hooks import inherits, shadowed
+from outlast.lightning.hooks import inherits
 from outlast.numerics.rng import seed_all
+from outlast.utils.patching import replaced
 
 
 def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
@@ -146,7 +147,7 @@ class _EpochSampler:
                     stack.callback(generator.set_state, generator.get_state())
                     generator.manual_seed(seed)
                 if self._device is not None and _is_shard(sampler):
-                    stack.enter_context(shadowed(sampler, "rank", self._device))
+                    stack.enter_context(replaced(sampler, "rank", self._device))
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(self._epoch % PASS_STRIDE)
             return [*islice(self._samplers[0], limit)]

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from outlast.api.step import Step
 from outlast.lightning.accumulation_window import StateReplaced, WindowContext
-from outlast.lightning.hooks import shadowed
 from outlast.lightning.state import DeferredState
+from outlast.utils.patching import replaced
 
 NOTICE = (
     "automatic_optimization is False, so every group computes every batch: more groups add fault tolerance, but no "
@@ -53,7 +53,7 @@ class ManualSteps(DeferredState):
             self._loss = tensor.detach().float().mean() + self._loss
             return original(tensor, module)
 
-        with shadowed(plugin, "pre_backward", pre_backward):
+        with replaced(plugin, "pre_backward", pre_backward):
             yield
 
     def exchange(self, context: WindowContext, step: Step, index: int) -> None:

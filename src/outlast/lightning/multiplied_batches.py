@@ -12,8 +12,8 @@ from typing import Any, cast
 from torch.utils.data import DataLoader
 
 from outlast.errors import ConfigError, UserError, exit_for_error
-from outlast.lightning.hooks import shadowed
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.patching import replaced
 
 
 @contextmanager
@@ -35,7 +35,7 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
     if multiplier == 1:
         yield
         return
-    with shadowed(trainer, "accumulate_grad_batches", trainer.accumulate_grad_batches * multiplier):
+    with replaced(trainer, "accumulate_grad_batches", trainer.accumulate_grad_batches * multiplier):
         yield
 
 
@@ -46,7 +46,7 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
         setup_data()
         return
     limit = trainer.limit_train_batches
-    with shadowed(trainer, "limit_train_batches", limit * multiplier if isinstance(limit, int) else 1.0):
+    with replaced(trainer, "limit_train_batches", limit * multiplier if isinstance(limit, int) else 1.0):
         setup_data()
     combined = cast(Any, loop)._combined_loader
     if combined is None or loop.max_batches in (0, inf):

@@ -31,7 +31,7 @@ from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, batch_signature
 from outlast.lightning.device_window import DeviceWindow
-from outlast.lightning.hooks import Phase, has_hook, inherits, reseed, shadowed
+from outlast.lightning.hooks import Phase, has_hook, inherits, reseed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import count_steps, other_limits
 from outlast.lightning.logged_metrics import LoggedMetrics
@@ -43,6 +43,7 @@ from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.log import logger
+from outlast.utils.patching import replaced
 
 
 class Session:
@@ -120,7 +121,7 @@ class Session:
         """The open step, or None once the run has ended."""
         self._next_step()
         plugin = trainer.precision_plugin
-        cleanup.enter_context(shadowed(plugin, "_after_closure", partial(self._before_update, plugin._after_closure)))
+        cleanup.enter_context(replaced(plugin, "_after_closure", partial(self._before_update, plugin._after_closure)))
         if self._is_replicated or self.is_loaded:
             leader_role.overwrite_checkpoints()
 
@@ -190,7 +191,7 @@ class Session:
             counters, self._batch_signature = optimization.optim_progress.state_dict(), None
             self._window, self._window_key = self._new_window(range(1)), self._key(0)
             kwargs = self._loop.epoch_loop._build_kwargs(OrderedDict(), self.data.transfer(self._load(0)), 0)
-            with shadowed(self._loop, "_should_accumulate", lambda: False):
+            with replaced(self._loop, "_should_accumulate", lambda: False):
                 optimization.run(trainer.optimizers[0], 0, kwargs)
             optimization.optim_progress.load_state_dict(counters)
             self.commit()

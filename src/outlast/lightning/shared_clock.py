@@ -7,7 +7,8 @@ from functools import partial
 from math import inf, isfinite
 from typing import Any
 
-from outlast.lightning.hooks import inherits, shadowed
+from outlast.lightning.hooks import inherits
+from outlast.utils.patching import replaced
 
 _KEY = "clock"
 _VALIDATION = "validation"
@@ -53,7 +54,7 @@ class SharedClock:
         with ExitStack() as stack:
             for timer in self.timers:
                 stack.callback(self._hand_back, timer)
-                stack.enter_context(shadowed(timer, "time_elapsed", partial(self._time_elapsed, timer.time_elapsed)))
+                stack.enter_context(replaced(timer, "time_elapsed", partial(self._time_elapsed, timer.time_elapsed)))
             yield
 
     def _time_elapsed(self, original: Callable[[str], float], stage: str = "train") -> float:

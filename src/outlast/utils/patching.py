@@ -2,17 +2,23 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 
 @contextmanager
 def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     """Context manager that overrides an attribute of a module, a class or a single object."""
-    originals = [vars(owner)[name]] if name in vars(owner) else []
-    setattr(owner, name, value)
+    members = vars(owner)  # written directly if possible, since `nn.Module` and properties intercept `setattr`
+    is_class, originals = isinstance(owner, type), [members[name]] if name in members else []
+    assign = partial(setattr, owner) if is_class else members.__setitem__
+    assign(name, value)
     try:
         yield
     finally:
-        delattr(owner, name)
-        for original in originals:
-            setattr(owner, name, original)
+        if originals:
+            assign(name, originals[0])
+        elif is_class:
+            delattr(owner, name)
+        else:
+            del members[name]
