@@ -108,7 +108,8 @@ class StepDriver:
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""
         self.runner.is_skipping = True
-        assert next(step.units, None) is None
+        yielded = next(step.units, None)  # outside the assert, which `python -O` removes
+        assert yielded is None
 
     def _iterate(self, step: Step) -> Iterator[Any]:
         """Return an iterator over the microbatches or batches of a step's first phase, or after that of a new one."""
