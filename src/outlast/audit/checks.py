@@ -231,7 +231,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     """Check that a microbatch's samples and data depend only on its step and index, not on the group."""
     if run.reference is None:
         return
-    num_units, size = run.reference.units, run.reference.unit_samples
+    num_units, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
     for units in run.units.values():
         first: dict[int, Unit] = {}
         for u in units:
@@ -239,7 +239,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
                 text = f"{u.life} computed microbatch {u.unit} of step {u.step}, but a step has only {num_units}"
                 yield Finding(u.step, "units", text)
                 continue
-            begin = ((u.step - 1) * num_units + u.unit) * size
+            begin = ((skipped.batch_of(u.step) - 1) * num_units + u.unit) * size
             if u.samples != (begin, begin + size):
                 text = (
                     f"{u.life} computed microbatch {u.unit} of step {u.step} on samples {_interval(u.samples)}: "
@@ -253,12 +253,13 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
 
 
 def _check_samples(run: RecordedRun) -> Iterator[Finding]:
-    """Check that the commits' sample ranges cover the global sample order without gap or overlap."""
+    """Check that the commits' sample ranges cover the sample order without overlap, and omit only skipped batches."""
     if run.reference is None:
         return
     size = run.reference.units * run.reference.unit_samples
     for step, commits in run.commits.items():
-        expected = ((step - 1) * size, step * size)
+        batch = run.skipped_batches.batch_of(step)
+        expected = ((batch - 1) * size, batch * size)
         for c in commits:
             if c.samples == expected:
                 continue

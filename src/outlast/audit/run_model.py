@@ -23,6 +23,8 @@ from outlast.audit.records import (
     Upgrade,
     read_record,
 )
+from outlast.config.skipped_batches import SkippedBatches
+from outlast.errors import ConfigError
 from outlast.storage.run_identity import NUMERICS_KEY, numerics_version
 
 
@@ -136,6 +138,14 @@ class RecordedRun:
         """Whether the run uses exact accumulation, so that all attempts at a step are bitwise identical."""
         settings = self.reference.trajectory if self.reference else {}
         return settings.get("training.accumulation", settings.get("accumulation", "exact")) == "exact"
+
+    @cached_property
+    def skipped_batches(self) -> SkippedBatches:
+        """The global batches that the run leaves out. Empty if the setting is damaged, so that gaps are reported."""
+        try:
+            return SkippedBatches.of_run(self.reference.trajectory if self.reference else {})
+        except ConfigError:
+            return SkippedBatches()
 
     @cached_property
     def upgrades(self) -> list[Upgrade]:

@@ -112,6 +112,11 @@ class Data:
     """Several corpora with sampling weights, instead of `path`: ["code/=0.7", "books/=0.3"]. Comma-separated as a flag.
     Each corpus has its own epochs.
     """
+    skip_batches: str = if_changed("")
+    """Global batches to leave out, such as "41330:41340,41400" (both ends included), numbered as the steps of a run
+    that skips nothing. Later data moves up; step numbers and the learning rate schedule are unaffected. `outlast
+    branch` sets it. For synchronous training only.
+    """
 
     def weights(self) -> dict[str, float]:
         """Return the sampling weight of each corpus, by path.

@@ -9,6 +9,7 @@ from pathlib import Path
 from outlast.config.default_lr import starts_from_weights
 from outlast.config.fault_tolerance import METHODS, OuterOptimizer
 from outlast.config.sections import Checkpoint, Config, LoRA, Model, is_fixed, leaf_values, trajectory_fields
+from outlast.config.skipped_batches import SkippedBatches
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError, UserError
 
@@ -141,6 +142,11 @@ def check_config(c: Config, ranks: int = 1) -> None:
     if f.enable:
         _check_fault_tolerance(c, ranks)
     _check_semi_sync(c, ranks)
+    if SkippedBatches.parse(c.data.skip_batches).spans and f.semi_sync_method:
+        raise ConfigError(
+            f"data.skip_batches = {c.data.skip_batches!r:.60} needs synchronous training, where each step has a fixed "
+            "global batch: remove it, or fault_tolerance.semi_sync_method"
+        )
     for section in dataclasses.fields(c):
         check_section(c, section.name)
     for path in c.data.weights():

@@ -6,6 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
+from outlast.config.skipped_batches import SkippedBatches
 from outlast.data.sampler import microbatch_indices
 from outlast.engine.core import Engine
 from outlast.engine.rescaling import accumulate_locally
@@ -25,6 +26,7 @@ class Synchronous:
         self._engine, spec = engine, engine.workload.spec
         self.step_shape = spec.microbatches, spec.microbatch_samples
         self.last_commit_samples = spec.microbatches * spec.microbatch_samples
+        self._skipped = SkippedBatches.parse("" if spec.is_user_program else engine.config.data.skip_batches)
 
     def local_steps(self) -> Iterator[StepPlan]:
         yield StepPlan(self._local_tasks, self._engine.step + 1)
@@ -46,7 +48,8 @@ class Synchronous:
 
     def samples(self, step: int, index: int) -> tuple[range, range]:
         (microbatches, size), ranks = self.step_shape, self._engine.ranks
-        samples, per_rank = microbatch_indices(step, index, units=microbatches, unit_size=size), size // ranks.size
+        samples = microbatch_indices(self._skipped.batch_of(step), index, units=microbatches, unit_size=size)
+        per_rank = size // ranks.size
         return samples, samples[ranks.rank * per_rank :][:per_rank]
 
     def slot(self, index: int) -> int:

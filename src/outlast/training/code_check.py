@@ -14,6 +14,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.config.code_hash import code_hash
+from outlast.config.skipped_batches import SKIP_BATCHES
 from outlast.errors import UserError
 from outlast.models.numerics_probe import describe_processor
 from outlast.numerics.flat_gradients import flat_dtype, flatten_gradient
@@ -27,6 +28,8 @@ CODE = "code"
 """The entry of `checkpoint.allow_change` that permits changed code."""
 _UPDATE_SETTINGS = ("training.steps", "training.max_norm", "optimizer.", "lr_scheduler.", "outer_optimizer.")
 """Prefixes of the fingerprint entries that don't affect the first microbatch."""
+_RECORDED_SEPARATELY = ("torch", SKIP_BATCHES)
+"""The fingerprint entries whose effect the origin's `machine` and `samples` cover."""
 _TOLERANCES = {"loss": (1e-6, 5e-3), "gradient norm": (1e-3, 5e-2)}
 """Relative tolerances: on the same processor and torch version, and with different kernels, possibly in bfloat16."""
 _IGNORED_OPTIONS = ("lr", "foreach", "fused", "capturable", "differentiable")
@@ -82,7 +85,7 @@ class CodeCheck:
         t, self.is_due = self._trainer, False
         total = sum(value or 0.0 for value in squares.results())
         per_rank = t.ranks.all([samples.start, samples.stop, counts, float(loss.detach()), total])
-        fingerprint = {key: value for key, value in t.trajectory().items() if key != "torch"}
+        fingerprint = {key: value for key, value in t.trajectory().items() if key not in _RECORDED_SEPARATELY}
         inputs = {key: value for key, value in fingerprint.items() if not key.startswith(_UPDATE_SETTINGS)}
         origin = {
             "code": self._code,
