@@ -11,9 +11,14 @@ from outlast.engine.synchronous import Synchronous
 from outlast.semisync.strategy import SemiSync
 from outlast.state.forward_buffers import running_statistics
 
+coordinator_override: Callable[[Engine], Coordinator] | None = None
+"""If set, it creates the coordinator of this process's engines, whichever front end runs them."""
+
 
 def make_coordinator(engine: Engine) -> Coordinator:
     """Return the replicated coordinator if fault tolerance is enabled, and the local one otherwise."""
+    if coordinator_override:
+        return coordinator_override(engine)
     if not engine.config.fault_tolerance.enable:
         return LocalCoordinator(engine)
     from outlast.replication.coordinator import ReplicatedCoordinator  # gRPC is slow to import

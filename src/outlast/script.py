@@ -14,7 +14,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -62,11 +62,16 @@ def run_script(config: Config, incarnation: str) -> int:
 
 
 def _run(config: Config, incarnation: str, program: Program) -> int:
-    """Run a program as one rank of a group, and return the exit code."""
+    """Run a program as one rank of a replica group, and return the exit code."""
+    start_heartbeat(config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
+    return run_program(
+        config, incarnation, program, functools.partial(prepare_script, program, config, ScriptOptions.from_env())
+    )
+
+
+def run_program(config: Config, incarnation: str, program: Program, prepare: Callable[[], AfterTraining]) -> int:
+    """Set up this process as a rank, call `prepare`, run the program, and return the exit code."""
     rank_env = RankEnv.from_env()
-    start_heartbeat(
-        config.fault_tolerance, rank_env
-    )  # must come first: it forks, which is unsafe once there are threads
     torch.set_num_threads(config.training.threads or 1)
     retain_freed_memory()
     Run.launched = (configure_network(config, rank_env), incarnation)
@@ -78,7 +83,7 @@ def _run(config: Config, incarnation: str, program: Program) -> int:
             pick_device("auto", rank_env.local_rank)
         store = _set_up_rendezvous(rank_env, config)
     try:
-        code = _complete(program, prepare_script(program, config, ScriptOptions.from_env()))
+        code = _complete(program, prepare())
     finally:
         del store  # the rendezvous store had to stay alive until here
     if not Run.begun:

@@ -1,7 +1,8 @@
-"""Reads a run's event files for `outlast audit` and `outlast plot`, as a stream and with a progress bar."""
+"""Reads a run's event files for `outlast audit`, `plot` and `replay`, as a stream and with a progress bar."""
 
+import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +23,12 @@ from outlast.utils.formatting import pluralize
 
 
 @contextmanager
-def open_run(run: str, others: Sequence[str] = ()) -> Iterator[RecordedRun]:
+def open_run(
+    run: str,
+    others: Sequence[str] = (),
+    kinds: Collection[str] = (),
+    on_event: Callable[[dict[str, Any]], object] | None = None,
+) -> Iterator[RecordedRun]:
     """Context manager that parses a run's events, given its directory or checkpoint store URL.
 
     If stderr is a terminal, it shows a progress bar until the block ends.
@@ -30,6 +36,8 @@ def open_run(run: str, others: Sequence[str] = ()) -> Iterator[RecordedRun]:
     Args:
         run: The directory or URL.
         others: The run directories of the same run's other hosts.
+        kinds: The kinds of events to read. Default: all.
+        on_event: Called with each of them.
 
     Raises:
         UserError: The run has no readable events.
@@ -44,10 +52,17 @@ def open_run(run: str, others: Sequence[str] = ()) -> Iterator[RecordedRun]:
     with Progress(*columns, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()) as bar:
         with _explain_os_errors():
             task = bar.add_task("reading events", total=sum(file.stat().st_size for file in files))
-        recorded = read_run(stream_events(run, files, lambda num_bytes: bar.advance(task, num_bytes)))
+        events = stream_events(run, files, lambda num_bytes: bar.advance(task, num_bytes), kinds)
+        recorded = read_run(_observed(events, on_event) if on_event else events)
         bar.update(task, visible=False)
         bar.add_task("analyzing", total=None, completed=int(bar.tasks[0].completed))
         yield replace(recorded, is_uploaded=any(source_of(file) != file.stem for file in files))
+
+
+def _observed(events: Iterable[dict[str, Any]], call: Callable[[dict[str, Any]], object]) -> Iterator[dict[str, Any]]:
+    for event in events:
+        call(event)
+        yield event
 
 
 def event_files(run: str) -> list[Path]:
@@ -68,7 +83,10 @@ def event_files(run: str) -> list[Path]:
 
 
 def stream_events(
-    run: str, files: Sequence[Path], on_read: Callable[[int], object] = lambda num_bytes: None
+    run: str,
+    files: Sequence[Path],
+    on_read: Callable[[int], object] = lambda num_bytes: None,
+    kinds: Collection[str] = (),
 ) -> Iterator[dict[str, Any]]:
     """Yield the events of one file after another. Lines that are not events are skipped, and reported at the end.
 
@@ -76,17 +94,21 @@ def stream_events(
         run: The run's name, for messages.
         files: The run's event files.
         on_read: Called with the number of bytes of each read.
+        kinds: If given, lines that mention none of these kinds are skipped without being parsed.
 
     Raises:
         UserError: A file can't be read, or there is no event.
     """
     num_events, num_damaged, first_damaged = 0, 0, ""
+    is_wanted = re.compile(f'"kind": ?"(?:{"|".join(kinds)})"'.encode()).search if kinds else None
     with _explain_os_errors():
         for file in files:
             offset = line_number = 0
             for lines, end in iter_line_blocks(file):
                 for line in lines:
                     line_number += 1
+                    if is_wanted and not is_wanted(line):
+                        continue
                     try:
                         event = parse_event(line)
                     except ValueError as e:

@@ -15,6 +15,7 @@ this group gets, and its strategy decides what is exchanged with other groups an
 
 import math
 import os
+import socket
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -28,7 +29,7 @@ from outlast.checkpoint import mesh_state
 from outlast.checkpoint.manager import CheckpointManager, StateSnapshot, passes_multiple
 from outlast.checkpoint.numerics_version import ARITHMETIC
 from outlast.checkpoint.state_dict import SavedCheckpoint
-from outlast.config import Config
+from outlast.config import DEFAULT_TRAINER, Config
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -36,9 +37,11 @@ from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
 from outlast.log import logger
+from outlast.models.numerics_probe import describe_platform
 from outlast.optim.accumulator import Exchange, Totals
 from outlast.parallel import Ranks
 from outlast.storage import checkpoint_files
+from outlast.storage.program_record import record_program
 from outlast.tasks import Task, TaskKind
 from outlast.utils.stop_token import StopToken
 
@@ -62,6 +65,7 @@ class Engine:
         changes: `[step, setting, old value, new value]` for each deliberate change of a setting on resume.
         digests: The last digest that was computed, by its step.
         plan: The current step.
+        pinned_fingerprint: If set, it replaces the fingerprint of the state. A replay uses the recorded one.
     """
 
     state: TrainState
@@ -79,6 +83,7 @@ class Engine:
         self.changes: list[list[Any]] = []
         self.digests: dict[int, str] = {}
         self.plan: StepPlan | None = None
+        self.pinned_fingerprint: dict[str, Any] | None = None
         self._microbatch_events: list[dict[str, Any]] = []
         self._committed_at = time.perf_counter()
         self.coordinator = make_coordinator(self)
@@ -114,7 +119,8 @@ class Engine:
     def emit_start(self, trainer_name: str, seq_len: int, num_parameters: int, total_steps: int) -> None:
         """Emit the `start` event, and start timing the first step."""
         self._committed_at = time.perf_counter()
-        microbatches, microbatch_samples = self.sync.step_shape
+        (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
+        has_user_code = self.workload.spec.is_user_program or self.config.job.trainer != DEFAULT_TRAINER
         self.events.emit(
             "start",
             steps=total_steps,
@@ -128,6 +134,10 @@ class Engine:
             trainer=trainer_name,
             arithmetic=ARITHMETIC,
             trajectory=self.fingerprint(),
+            groups=ft.groups,
+            host=socket.gethostname(),
+            platform=describe_platform(self.ranks.device, self.config.training.deterministic),
+            program=record_program(self.run_dir) if has_user_code and self.ranks.rank == 0 else None,
         )
 
     # Steps -----------------------------------------------------------------------------------------
@@ -262,7 +272,7 @@ class Engine:
         """Emit the `commit` event of a synchronous step, and return the seconds since the previous one."""
         now, spec = time.perf_counter(), self.workload.spec
         seconds, self._committed_at = now - self._committed_at, now
-        batch_size = spec.microbatches * spec.microbatch_samples
+        first_sample = self.sync.samples(self.step + 1, 0)[0].start
         self.events.emit(
             "commit",
             step=self.step + 1,
@@ -271,8 +281,9 @@ class Engine:
             grad_norm=None if skipped else grad_norm,
             tokens=totals.tokens,
             data=f"{totals.data:012x}",
-            samples=[self.step * batch_size, (self.step + 1) * batch_size],
+            samples=[first_sample, first_sample + spec.microbatches * spec.microbatch_samples],
             units=spec.microbatches,
+            loss_hashes=self.workload.accumulator.settled.loss_hashes(spec.microbatches),
             skipped=skipped,
             seconds=round(seconds, 6),
             **fields,
@@ -388,7 +399,7 @@ class Engine:
 
     def fingerprint(self) -> dict[str, Any]:
         """Return the settings, data hashes and versions that determine the weights. Peers and resumes must match."""
-        return self.state.fingerprint()
+        return self.pinned_fingerprint or self.state.fingerprint()
 
     def digest(self) -> str:
         """Return a hash of this replica group's weights and optimizer state."""

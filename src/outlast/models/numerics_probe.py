@@ -2,13 +2,21 @@
 
 import platform
 import socket
+import sys
 from pathlib import Path
+from typing import Any
 
 import torch
 import xxhash
 
 from outlast.config import Model
 from outlast.models import build, token_loss
+
+_LIBRARIES = (
+    *("torch", "numpy", "torchvision", "transformers", "accelerate", "datasets", "peft", "trl"),
+    *("lightning", "pytorch_lightning", "torchtitan"),
+)
+"""The libraries whose versions are recorded if a program has imported them."""
 
 
 def numerics_probe(device: torch.device, bf16: bool) -> str:
@@ -45,6 +53,23 @@ def describe_processor(device: torch.device) -> str:
         names = []
     name = names[0].partition(":")[2].strip() if names else platform.processor() or platform.machine()
     return f"{name} with {torch.get_num_threads()} threads"
+
+
+def describe_platform(device: torch.device, deterministic: bool) -> dict[str, Any]:
+    """Return the hardware, settings and versions on which this process's rounding depends, as JSON."""
+    modules = {name: vars(sys.modules[name]) for name in _LIBRARIES if sys.modules.get(name)}
+    values = (torch.arange(96 * 1024, device=device) * 7919 % 1009).to(torch.float32).view(96, 1024) / 1009 - 0.5
+    results = torch.cat(((values @ values.T).float(), values.softmax(1), values.sum(1, keepdim=True)), 1)
+    return {
+        "device": device.type,
+        "processor": describe_processor(device),
+        "kernels": xxhash.xxh3_64_hexdigest(results.cpu().numpy().tobytes()),
+        "threads": torch.get_num_threads(),
+        "deterministic": deterministic,
+        "versions": {
+            name: str(members["__version__"]) for name, members in modules.items() if "__version__" in members
+        },
+    }
 
 
 def describe_hardware(device: torch.device, group: int) -> str:

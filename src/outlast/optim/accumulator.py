@@ -11,7 +11,7 @@ rank holds the sums of its shards, and all ranks hold the same counters.
 import base64
 import math
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -56,7 +56,8 @@ class Totals:
             float32, unless a parameter has double precision.
         bad_units: Microbatches whose gradient wasn't finite. If there are any, `grad` is invalid.
         seal: Sum of the `seal` values that the participants passed to `GradientAccumulator.settle`.
-        hash: Hash of the step counters and, after an exchange, of `grad`. Equal for participants with equal results.
+        hash: `COUNTERS:GRADIENT`: the hashes of the step counters and, after an exchange, of `grad`. Equal for
+            participants with equal results.
         validation: Mean loss over the targets of the validation microbatches; NaN if it isn't finite; None if the step
             had none.
         evaluated: For an update replayed from other groups, the losses of the script's evaluations that followed it.
@@ -73,6 +74,11 @@ class Totals:
     validation: float | None = None
     evaluated: tuple[float, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
+
+
+def mean_gradient_hash(totals_hashes: Iterable[str]) -> str:
+    """Return the hash of a step's mean gradient that its `commit` event records, given each rank's `Totals.hash`."""
+    return xxhash.xxh3_64_hexdigest(" ".join(each.partition(":")[2] for each in totals_hashes).encode())
 
 
 class GradientAccumulator:
@@ -133,6 +139,10 @@ class GradientAccumulator:
         )
         self.retains = False
         """Whether to keep a copy of each microbatch's gradients, so that `rescale` needs no recomputation."""
+        self.always_hashes = False
+        """Whether `Totals.hash` covers the gradient even without an exchange."""
+        self.on_gradient: Callable[[int, Tensor, float], None] | None = None
+        """Called with a parameter's index, its flat gradient and that one's multiplier, before it is added."""
         self._retained: list[tuple[dict[int, Tensor], float]] = []
         self._copies: dict[int, Tensor] = {}
         self._lent: list[weakref.ref[Tensor]] = []
@@ -257,8 +267,12 @@ class GradientAccumulator:
         return self._end_term()
 
     def _add_bucket(self, index: int, grads: Sequence[Tensor | None]) -> None:
-        flat = flatten_bucket(grads, self.buffer.sizes[self.buffer.buckets[index]])
+        bucket = self.buffer.buckets[index]
+        flat = flatten_bucket(grads, self.buffer.sizes[bucket])
         if flat is not None:
+            if self.on_gradient:
+                for param, part in enumerate(flat.split(self.buffer.sizes[bucket]), bucket.start):
+                    self.on_gradient(param, part, self.buffer.factor)
             self.buffer.add(index, flat := flat.to(self.device))
             if self.retains:
                 self._copies[index] = flat.clone()
@@ -358,9 +372,9 @@ class GradientAccumulator:
         ledger, training = gathered.counters, gathered.counters.slots[: self.units]
         bad, tokens = tuple(training[:, BAD].nonzero()[0].tolist()), int(training[:, TOKENS].sum())
         ledger.gather_values(exchange.add if exchange else lambda _: None, self.ledger.values)
-        digest = xxhash.xxh3_128(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
-        if exchange and not bad:
-            digest.update(digest_input(self.grad))
+        counters_hash = xxhash.xxh3_128_hexdigest(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
+        is_hashed = (exchange or self.always_hashes) and not bad
+        grad_hash = xxhash.xxh3_128_hexdigest(digest_input(self.grad)) if is_hashed else ""
         self.settled = ledger
         loss = math.nan if bad else ledger.mean_loss(slice(self.units))
         return Totals(
@@ -370,7 +384,7 @@ class GradientAccumulator:
             grad=self.grad,
             bad_units=bad,
             seal=gathered.seal,
-            hash=digest.hexdigest(),
+            hash=f"{counters_hash}:{grad_hash}",
             validation=self._validation(ledger),
             details={
                 "loss": repr(loss),

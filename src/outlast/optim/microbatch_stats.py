@@ -59,6 +59,11 @@ class StepCounters:
         with np.errstate(all="ignore"):
             return float(self.losses[units].sum()) / max(int(self.slots[units, TOKENS].sum()), 1)
 
+    def loss_hashes(self, units: int) -> str:
+        """Return four hex digits for the loss of each of the first `units` microbatches, to locate a wrong one."""
+        words = self.slots[:units].view(np.uint16)[:, 4 * LOSS : 4 * LOSS + 4]
+        return np.bitwise_xor.reduce(words, axis=1).tobytes().hex()
+
     def merge(self, other: "StepCounters") -> None:
         """Add the losses, token counts and gradient statistics of the microbatches in `other` to these counters."""
         self.slots += other.slots

@@ -87,6 +87,11 @@ class SumBuffer:
         self._term = self._term[0].zero_(), factor
         self.num_terms += 1
 
+    @property
+    def factor(self) -> float:
+        """The multiplier of the current term."""
+        return self._term[1]
+
     def add(self, index: int, flat: Tensor) -> None:
         """Add the current term's flat gradient of the bucket with this index."""
         (peaks, factor), bucket, start = self._term, self.buckets[index], self._spans[index][0]

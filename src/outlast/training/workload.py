@@ -96,6 +96,11 @@ class TrainerWorkload(Workload):
         )
 
     @property
+    def trainer(self) -> AnyTrainer:
+        """The trainer to which the hooks are forwarded."""
+        return self._trainer
+
+    @property
     def accumulator(self) -> GradientAccumulator:
         return self._trainer.sums
 

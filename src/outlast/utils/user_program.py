@@ -84,6 +84,7 @@ class Program:
         Raises:
             ConfigError: The module doesn't exist.
         """
+        _started.update(program=self, directory=_working_directory())
         if self.module_root:
             sys.argv = ["-m", *self.args]  # runpy replaces "-m" with the module's file
             self.check_module()
@@ -93,6 +94,32 @@ class Program:
             sys.argv = [self.target, *self.args]
             sys.path.insert(0, str(Path(self.target).resolve().parent))
             runpy.run_path(self.target, run_name="__main__")
+
+
+def _working_directory() -> str:
+    try:
+        return str(Path.cwd())
+    except OSError:  # it has been deleted
+        return ""
+
+
+_started: dict[str, Any] = {"args": tuple(sys.argv[1:]), "directory": _working_directory()}
+"""How this process started. `import outlast` records it, because a program may change both values later."""
+
+
+def running_program() -> tuple[Program | None, str]:
+    """Return the program that this process runs, and the directory in which it started.
+
+    The program is None in a notebook, in an interactive session and with `python -c`.
+    """
+    main, args, directory = vars(sys.modules["__main__"]), _started["args"], _started["directory"]
+    if program := _started.get("program"):
+        return program, directory
+    if not Path(file := main.get("__file__") or "").is_file():
+        return None, directory
+    if (spec := main.get("__spec__")) and spec.name != "__main__":
+        return Program(spec.name.removesuffix(".__main__"), args, directory), directory
+    return Program(file, args), directory
 
 
 def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple[str, ...] | None]:

@@ -38,6 +38,18 @@ def user_sources() -> list[SourceFile]:
     Imports inside functions count, even if they haven't run yet.
     """
     roots = [root for entry in sys.path if not is_installed(root := Path(entry).absolute())]
+    pending, found = imported_user_files(), dict[Path, SourceFile]()
+    while pending and len(found) < MAX_FILES:
+        if (file := pending.pop(0)) not in found:
+            found[file] = source = read_source(file)
+            names = (name for name in sorted(source.imports) if not _is_library(name))
+            local = [each for name in names for each in _local_files(name, file, roots)]
+            pending = [*local, *pending] if len(found) == 1 else [*pending, *local]
+    return [*found.values()]
+
+
+def imported_user_files() -> list[Path]:
+    """Return the files of the main module and of the other imported modules that aren't installed."""
     modules = {"__main__": sys.modules.get("__main__"), **sys.modules}
     files = {name: _file_of(module) for name, module in modules.items() if not _is_library(name)}
     # Thousands of modules are installed, and a `Path` for each would slow every restart.
@@ -46,15 +58,7 @@ def user_sources() -> list[SourceFile]:
         for name, file in files.items()
         if file and (name == "__main__" or "/site-packages/" not in file)
     }
-    pending = [file for name, file in paths.items() if name == "__main__" or not is_installed(file)]
-    found: dict[Path, SourceFile] = {}
-    while pending and len(found) < MAX_FILES:
-        if (file := pending.pop(0)) not in found:
-            found[file] = source = read_source(file)
-            names = (name for name in sorted(source.imports) if not _is_library(name))
-            local = [each for name in names for each in _local_files(name, file, roots)]
-            pending = [*local, *pending] if len(found) == 1 else [*pending, *local]
-    return [*found.values()]
+    return [file for name, file in paths.items() if name == "__main__" or not is_installed(file)]
 
 
 def _is_library(module: str) -> bool:
