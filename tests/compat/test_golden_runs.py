@@ -29,7 +29,8 @@ def test_runs_match_the_recording(tmp_path):
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
     runs = json.loads(done.stdout)
-    for name, recorded in GOLDEN["runs"].items():  # the event format allows additional fields
-        fields = [field for field in runs[name]["event fields"].split() if field in recorded["event fields"].split()]
-        runs[name]["event fields"] = " ".join(fields)
+    for name, run in runs.items():
+        if "event fields" in run:  # the event format allows additional fields
+            known = GOLDEN["runs"][name]["event fields"].split()
+            run["event fields"] = " ".join(field for field in run["event fields"].split() if field in known)
     assert runs == GOLDEN["runs"]
