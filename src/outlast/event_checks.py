@@ -49,6 +49,11 @@ def _nullable(base: _Type) -> _Type:
     return _Type(f"{base.expected} or null", lambda value: value is None or base.accepts(value))
 
 
+def is_step_range(value: Any) -> bool:
+    """Return whether an event's field is a list of a first and a last step."""
+    return type(value) is list and len(value) == 2 and all(map(_COUNT.accepts, value)) and value[0] <= value[1]
+
+
 def _is_assignment(value: Any) -> bool:
     try:
         return type(value) is dict and all(
@@ -71,6 +76,7 @@ _BOOLEAN = _Type("true or false", lambda value: type(value) is bool)
 _OBJECT = _Type("an object", lambda value: type(value) is dict)
 _TEXTS = _Type("an object of strings", lambda value: type(value) is dict and all(map(_STRING.accepts, value.values())))
 _GROUPS = _Type("a list of group numbers", lambda value: type(value) is list and all(map(_COUNT.accepts, value)))
+_STEP_RANGE = _Type("a first and a last step", is_step_range)
 _ASSIGNMENT = _Type(f"ranges of at most {MAX_LEASED:,} microbatches by member name", _is_assignment)
 
 _COMMON = {"group": _optional(_COUNT), "life": _optional(_STRING)}
@@ -93,6 +99,7 @@ _KINDS: dict[str, dict[str, _Type]] = {
     "retry": {"step": _COUNT, "cause": _STRING},
     "heal": _MEMBER_STEP | {"seconds": _AMOUNT},
     "wrong": {"machine": _STRING},
+    "suspect": {"machine": _STRING, "steps": _nullable(_STEP_RANGE)},
     "spawn": {"group": _COUNT},
     "died": {"group": _COUNT, "pid": _INTEGER, "code": _INTEGER, "restart_in": _nullable(_NUMBER), "reason": _STRING},
     "lost": {"launch": _STRING},

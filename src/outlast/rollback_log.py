@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 _PREFIX = "rollback: "
+_DOUBT = "possible silent data corruption on "
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,18 @@ def rollback_key(cause: str, tag: object) -> str:
 def is_host_key(key: str) -> bool:
     """Return whether a rollback key names a quarantined host."""
     return not key.startswith(_PREFIX)
+
+
+def doubt_key(host: str, step: int) -> str:
+    """Return the key that records, without quarantining it, that a host is one of several of which one is faulty."""
+    return rollback_key(f"{_DOUBT}{host}", step)
+
+
+def accused_host(key: str) -> str | None:
+    """Return the host whose unchecked work a rollback key makes suspect, or None."""
+    if is_host_key(key):
+        return key
+    return cause_of(key).removeprefix(_DOUBT) if key.startswith(_PREFIX + _DOUBT) else None
 
 
 def cause_of(key: str) -> str:

@@ -15,7 +15,7 @@ SOURCE = Path(outlast.__file__).parent
 LAYERS = (
     ("plain_text",),
     ("errors", "log", "tasks", "rollback_log"),
-    ("utils",),
+    ("utils", "suspect_steps"),
     ("events",),
     ("__init__",),
     ("config",),

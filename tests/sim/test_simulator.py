@@ -602,6 +602,35 @@ def test_a_faulty_machine_corrupts_nothing_when_every_unit_is_rechecked() -> Non
     assert seen["wrong"] > 100
 
 
+INTERMITTENT: dict[str, Any] = {"groups": 3, "min_groups": 2, "units": 6, "speed": (1.0,) * 3, "steps": 12}
+INTERMITTENT |= {"recheck": 0.5, "faulty_group": 1, "corruption_p": 0.1, "unit_s": 0.1, "shared_run_dir": True}
+
+
+@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.full)], ids=len)
+@pytest.mark.parametrize(("budget_s", "ending"), [(math.inf, "ends cleared"), (0.5, "ends suspect")])
+def test_an_intermittent_fault_is_rolled_back_or_reported(seeds: range, budget_s: float, ending: str) -> None:
+    """Despite other faults, no corrupt step of a machine that was found goes unreported, or stays if time allows."""
+    seen = Counter[str]()
+    for seed in seeds:
+        result = simulate(seed, max_rollback_s=budget_s, **INTERMITTENT)
+        assert result.violation is None, f"seed {seed}: {result.violation}"
+        seen[ending] += bool(result.event_counts["corrupt commit"] and result.event_counts[ending])
+    assert seen[ending] > len(seeds) / 10
+
+
+class TrustsPassedRechecks(StepStateMachine):
+    """It forgets a machine's unchecked work whenever that machine passes a recheck."""
+
+    def on_committed(self, lineage: str, work: Any = None) -> None:
+        super().on_committed(lineage, work)
+        self.unchecked = {host: steps for host, steps in self.unchecked.items() if steps[1] > self.verified_steps[host]}
+
+
+def test_trusting_the_work_before_a_passed_recheck_is_caught() -> None:
+    found = first_violation(range(40), protocol=TrustsPassedRechecks, **INTERMITTENT)
+    assert found and found.violation and found.violation.kind == "suspect"
+
+
 class HashesTheLineageOnly(SimReplica):
     """Its state hash misses a flipped bit, as the lineage does until its slice reaches that bit."""
 

@@ -1,8 +1,10 @@
 """A trainer that simulates silent data corruption.
 
 The file `RUN.wrong` holds the faulty group, the first affected step and the probability of an error, e.g. "1 5 0.5".
+`RUN.seed` may hold the seed of the errors.
 """
 
+import functools
 import random
 
 from torch import Tensor
@@ -14,12 +16,17 @@ from outlast.trainer import Trainer
 class ComputesWrong(Trainer):
     """Adds a small error to one element of a gradient."""
 
+    @functools.cached_property
+    def fault_rng(self) -> random.Random:
+        seed_file = self.run_dir.with_suffix(".seed")
+        return random.Random(seed_file.read_text() if seed_file.exists() else None)
+
     def gradients_of(self, samples: range, counts: bool = True) -> tuple[Tensor, Tensor, int]:
         out = super().gradients_of(samples, counts)
         fault_file = self.run_dir.with_suffix(".wrong")
         group, first_step, probability = fault_file.read_text().split() if fault_file.exists() else ("-1", "0", "0")
         is_faulty = self.config.fault_tolerance.replica_id == int(group) and self.step + 1 >= int(first_step)
-        if is_faulty and random.random() < float(probability):  # drawn again when a microbatch is recomputed
+        if is_faulty and self.fault_rng.random() < float(probability):  # drawn again when a microbatch is recomputed
             grad = self.params[-1].grad
             assert grad is not None
             local(grad).view(-1)[:1] += 1e-3

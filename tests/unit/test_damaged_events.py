@@ -44,6 +44,7 @@ def one_of_each_kind() -> list[Event]:
     run.emit("checkpoint", 0, action="fail", step=1, path="s3://a", why="denied", store=True)
     run.emit("undo", 0, step=1, machine="a")
     run.emit("wrong", 0, machine="a")
+    run.emit("suspect", 0, machine="a", steps=[1, 1])
     run.emit("chaos", action="stop", target="g0.1", pid=1)
     run.emit("died", group=0, pid=1, code=1, restart_in=None, reason="a")
     run.emit("lighthouse", action="died")

@@ -40,7 +40,7 @@ def main() -> None:
     stdin = io.FileIO(0)  # unbuffered, so that `select` sees the input after the first line
     settings = json.loads(stdin.readline())
     run_dir, began, outbox = Path(settings["run_dir"]), settings["began"], Outbox(settings["to"])
-    rules = AlertRules(settings["no_step_s"], settings["save_every"], began)
+    rules = AlertRules(settings["no_step_s"], settings["save_every"], began, str(run_dir))
     on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console
     tail, markers = EventTail(run_dir, on_damaged=on_damaged, check=EventChecker().check), AlertMarkers(run_dir)
     for file in (run_dir / "events").glob("*.jsonl"):

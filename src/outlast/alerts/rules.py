@@ -7,6 +7,7 @@ from typing import Any
 
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
+from outlast.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
 
 MAX_NONFINITE_STEPS = 5
@@ -20,8 +21,8 @@ class Alert:
     """A notification about a run.
 
     Attributes:
-        cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `failed` or
-            `finished`.
+        cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `suspect`,
+            `failed` or `finished`.
         text: A one-line description.
         needs_you: Whether the run needs attention. False if it has recovered or finished.
         key: Identifies the alert within the run, and is equal in the launches on all hosts.
@@ -48,10 +49,12 @@ class AlertRules:
         no_step_s: The time without a committed step after which the run counts as stalled.
         save_every: The checkpoint interval in steps, or 0 if unknown.
         now: The Unix time at which the launch started.
+        run_dir: The run directory, for the commands that alerts suggest.
     """
 
-    def __init__(self, no_step_s: float, save_every: int, now: float) -> None:
-        self._no_step_s, self._save_every = no_step_s, save_every
+    def __init__(self, no_step_s: float, save_every: int, now: float, run_dir: str = "RUN") -> None:
+        self._no_step_s, self._save_every, self._run_dir = no_step_s, save_every, run_dir
+        self._suspect_steps, self._suspect_hosts = SuspectTracker(), set[str]()
         self._step, self._steps, self._checkpoint_step, self._num_nonfinite = 0, 0, 0, 0
         self._committed_at = now
         self._retry_suffix = ""
@@ -105,12 +108,14 @@ class AlertRules:
                     f"{event['machine']} was quarantined for silent data corruption: run `outlast check` on that host"
                 )
                 yield from self._open_problem("wrong", text, event["t"], event["machine"])
+            case "suspect" | "undo":
+                yield from self._on_suspect_steps(event)
             case "end" if event["code"] != EXIT_STOPPED:
                 done = event["code"] == EXIT_OK
-                text = "finished" if done else f"failed: {event['reason']}"
-                yield self._message(
-                    "finished" if done else "failed", f"{text}, {self._progress()}", not done, self._step
-                )
+                outcome = "finished" if done else f"failed: {event['reason']}"
+                suspects = [suspect.describe(self._run_dir) for suspect in self._suspect_steps.suspects()]
+                text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
+                yield self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
             case _:
                 pass
 
@@ -130,6 +135,15 @@ class AlertRules:
     def _store_recovery(self, now: float, settle_s: float) -> Iterator[Alert]:
         if self._outage.close_if_over(now, settle_s):
             yield from self._resolve_problem("store", "uploads to the checkpoint store work again")
+
+    def _on_suspect_steps(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+        self._suspect_steps.add(event)
+        suspects = {suspect.machine: suspect for suspect in self._suspect_steps.suspects()}
+        for host in sorted(self._suspect_hosts - suspects.keys()):
+            yield from self._resolve_problem("suspect", f"the suspect steps of {host} were rolled back", host)
+        for host, suspect in suspects.items():
+            yield from self._open_problem("suspect", suspect.describe(self._run_dir), suspect.first, host)
+        self._suspect_hosts = set(suspects)
 
     def _on_commit(self, event: Mapping[str, Any]) -> Iterator[Alert]:
         self._committed_at, self._retry_suffix = max(self._committed_at, event["t"]), ""

@@ -6,6 +6,7 @@ from typing import Any
 
 from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED
+from outlast.event_checks import is_step_range
 from outlast.events import from_ranges, parse_ranges
 
 
@@ -82,6 +83,13 @@ def span(value: Any) -> tuple[int, int]:
     if not isinstance(value, list) or len(value) != 2:
         raise ValueError("expected a range as two integers, [first, end), that excludes end")
     return count(value[0]), count(value[1])
+
+
+def step_range(value: Any) -> tuple[int, int]:
+    """Check that an event field is a pair of integers `[first, last]` that denotes steps, including both."""
+    if not is_step_range(value):
+        raise ValueError("expected a first and a last step")
+    return value[0], value[1]
 
 
 def microbatch_ranges(value: Any) -> frozenset[int]:

@@ -215,6 +215,22 @@ class Upgrade(Change):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Wrong(Record):
+    """Event: the host `machine`, on which the member `wrong` ran, was found to have silent data corruption."""
+
+    machine: str = _validated(field_validators.string)
+    wrong: str = _validated(field_validators.string, default="")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Suspect(Record):
+    """Event: the weights contain unchecked work of the faulty host `machine` from these `steps`, or none."""
+
+    machine: str = _validated(field_validators.string)
+    steps: tuple[int, int] | None = _validated(field_validators.optional(field_validators.step_range))
+
+
+@dataclass(frozen=True, kw_only=True)
 class Exit(Record):
     """Event: a group's process exited cleanly."""
 
@@ -321,6 +337,8 @@ GROUP_KINDS: dict[str, type[Record]] = {
     "checkpoint": Checkpoint,
     "change": Change,
     "undo": Undo,
+    "wrong": Wrong,
+    "suspect": Suspect,
     "exit": Exit,
     "quorum": Quorum,
     "plan": Plan,

@@ -46,7 +46,7 @@ def audit_command(args: list[str]) -> int:
         return e.exit_code
     comparison = compare(*audits) if len(audits) == 2 else None
     if options.json:
-        print(json.dumps(_json_report(audits, comparison), indent=2, allow_nan=False))
+        print(json.dumps(_json_report(audits, names, comparison), indent=2, allow_nan=False))
     else:
         _print_report(audits, names, comparison)
     if all(_is_empty(a) for a in audits):
@@ -72,10 +72,10 @@ def load_run_events(run: str) -> list[dict[str, Any]]:
 # --- JSON ------------------------------------------------------------------------------------------
 
 
-def to_json(a: Audit) -> dict[str, Any]:
+def to_json(a: Audit, run: str = "RUN") -> dict[str, Any]:
     """Convert an audit result to a JSON-compatible dictionary, omitting the per-step history.
 
-    Non-finite numbers become None.
+    Non-finite numbers become None. `run` is the run's name in the commands that verify suspect steps.
     """
     rounds = dataclasses.replace(a.rounds, history=(), versions=()) if a.rounds else None
     out = _to_jsonable(dataclasses.asdict(dataclasses.replace(a, trajectory={}, history=(), digests={}, rounds=rounds)))
@@ -84,13 +84,14 @@ def to_json(a: Audit) -> dict[str, Any]:
         out["rounds"]["committed"] = len(a.rounds.history)
     for omitted in ("trajectory", "history", "digests"):
         del out[omitted]
+    out["suspect"] = [dataclasses.asdict(s) | {"verify": s.verify_command(run)} for s in a.suspect]
     return out | {"broken": list(a.broken[:MAX_SHOWN]), "broken_count": len(a.broken)}
 
 
-def _json_report(audits: list[Audit], comparison: Comparison | None) -> dict[str, Any]:
+def _json_report(audits: list[Audit], names: list[str], comparison: Comparison | None) -> dict[str, Any]:
     if comparison is None:
-        return to_json(audits[0])
-    return _to_jsonable(dataclasses.asdict(comparison)) | {"runs": [to_json(a) for a in audits]}
+        return to_json(audits[0], names[0])
+    return _to_jsonable(dataclasses.asdict(comparison)) | {"runs": [*map(to_json, audits, names)]}
 
 
 def _to_jsonable(value: Any) -> Any:
@@ -145,20 +146,25 @@ def _print_report(audits: list[Audit], names: list[str], comparison: Comparison 
             console.print(incident_table(a))
         for note in a.notes[:MAX_SHOWN]:
             console.print(_literal(f"note: {note}"), soft_wrap=True)
-        _print_violations(console, a)
+        _print_findings(console, a, name)
     if comparison is not None:
+        suspect = [name for a, name in zip(audits, names, strict=False) if a.suspect]
+        caveat = f"; there are suspect steps in {' and '.join(suspect)}" if suspect else ""
         console.print(
-            _literal(_describe_comparison(comparison, audits)),
-            style="bold" if comparison.same else "bold red",
+            _literal(_describe_comparison(comparison, audits) + caveat),
+            style="bold" if comparison.same and not caveat else "bold red",
             soft_wrap=True,
         )
 
 
-def _print_violations(console: Console, a: Audit) -> None:
-    for text in a.broken[:MAX_SHOWN]:
+def _print_findings(console: Console, a: Audit, name: str) -> None:
+    for suspect in a.suspect:
+        console.print(Text.assemble(("warning:", "bold red"), " ", _literal(suspect.describe(name))), soft_wrap=True)
+    violations = a.broken[len(a.suspect) :]
+    for text in violations[:MAX_SHOWN]:
         console.print(Text.assemble(("violation:", "bold red"), " ", _literal(text)), soft_wrap=True)
-    if len(a.broken) > MAX_SHOWN:
-        console.print(f"… and {len(a.broken) - MAX_SHOWN} more")
+    if len(violations) > MAX_SHOWN:
+        console.print(f"… and {len(violations) - MAX_SHOWN} more")
     console.print()
 
 
@@ -176,8 +182,9 @@ def _summary(a: Audit, name: str) -> Table:
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column(style="dim", no_wrap=True)
     table.add_column(overflow="fold")
-    violations = f"{len(a.broken)} violation{'s' * (len(a.broken) > 1)}"
-    verdict = f"[bold red]{violations}[/]" if a.broken else "[bold green]all checks passed[/]"
+    count = len(a.broken) - len(a.suspect)
+    problems = ["suspect steps"] * bool(a.suspect) + [f"{count} violation{'s' * (count > 1)}"] * bool(count)
+    verdict = f"[bold red]{', '.join(problems)}[/]" if a.broken else "[bold green]all checks passed[/]"
     if _is_empty(a):
         table.add_row("run", _literal(name))
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")

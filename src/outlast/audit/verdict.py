@@ -16,8 +16,10 @@ from outlast.audit.records import Change, Checkpoint, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
+from outlast.audit.suspects import find_suspect_steps
 from outlast.config import UNSAID
 from outlast.storage.run_identity import NUMERICS_KEY, differences, display_name, numerics_version
+from outlast.suspect_steps import SuspectSteps
 
 COMPARED_FIELDS = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skipped")
 """The fields of a committed step that must be bitwise identical for two runs to count as the same."""
@@ -59,13 +61,14 @@ class Audit:
         checked_units: The number of microbatches whose gradient a second group reproduced.
         twice_committed: The steps committed in more than one attempt, which is allowed if the results are bitwise
             identical. In a semi-synchronous run, the superseded rounds.
-        broken: A description of each violated invariant, ordered by step.
+        broken: A description of each entry of `suspect`, and then of each violated invariant, ordered by step.
         notes: Deliberate changes of settings, and differences that float accumulation allows.
         incidents: The faults and membership changes, in time order.
         trajectory: The run fingerprint: every setting that determines the trained weights.
         history: The committed steps, in order. Empty for a semi-synchronous run; see `rounds`.
         digests: The digest of each step that has one.
         rounds: Additional results for a semi-synchronous run.
+        suspect: The steps to which a faulty host contributed work that was neither rechecked nor rolled back.
     """
 
     steps: int
@@ -90,6 +93,7 @@ class Audit:
     history: tuple[Step, ...]
     digests: Mapping[int, str]
     rounds: SemiSyncStats | None = None
+    suspect: tuple[SuspectSteps, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -153,7 +157,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
     reopened = {c.step for incarnation in run.incarnations for c in incarnation.all(Checkpoint) if c.action == "reopen"}
     ended = [d.step for same_step in logged.values() for d in same_step if d.last and d.step not in reopened]
     steps = min(ended, default=current_start.steps if current_start else 0)
-    last = history[-1].step if history else 0
+    last, suspect = history[-1].step if history else 0, find_suspect_steps(run)
     return Audit(
         steps=steps,
         committed_steps=len(history),
@@ -170,7 +174,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
         redone_units=redone_units,
         checked_units=sum(c.checked for c in run.final_commits.values()),
         twice_committed=tuple(s for s, commits in run.commits.items() if len({c.attempt for c in commits}) > 1),
-        broken=tuple(f.text for f in findings),
+        broken=(*map(str, suspect), *(f.text for f in findings)),
         notes=(
             *map(_describe_change, run_changes(run)),
             *(f.text for part in parts for f in allowed_differences(part)),
@@ -179,6 +183,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
         trajectory=fingerprint(current_start) if current_start else {},
         history=history,
         digests={step: same_step[-1].sha256 for step, same_step in logged.items()},
+        suspect=suspect,
     )
 
 
@@ -189,6 +194,7 @@ def _audit_rounds(history: RoundHistory) -> Audit:
     disruptions, logged = find_disruptions(run), rounds.digests(history)
     last = history.final_rounds[-1].step if history.final_rounds else 0
     counted = ((s, history.committed_units(s)) for s in history.segments)
+    suspect = find_suspect_steps(run)  # from before the run became semi-synchronous
     useful = math.fsum(u.seconds for s, counts in counted for u in s.units if s.unit_index(u) in counts)
     return Audit(
         steps=history.steps,
@@ -206,13 +212,14 @@ def _audit_rounds(history: RoundHistory) -> Audit:
         redone_units=history.redone,
         checked_units=0,
         twice_committed=tuple(sorted({c.round for c in history.superseded})),
-        broken=tuple(f.text for f in findings),
+        broken=(*map(str, suspect), *(f.text for f in findings)),
         notes=(*map(_describe_change, run_changes(run)), *rounds.notes(history)),
         incidents=find_incidents(run, disruptions, history),
         trajectory=rounds.fingerprint_of(history),
         history=(),
         digests=logged,
         rounds=rounds.compute_stats(history, findings),
+        suspect=suspect,
     )
 
 

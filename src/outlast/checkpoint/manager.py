@@ -6,9 +6,9 @@ they never interleave with the collectives of training. All ranks learn a write'
 
 import random
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from outlast.checkpoint.host_buffer import HostBuffer
 from outlast.checkpoint.resume import ResumeRequest
 from outlast.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.checkpoint.store_sync import StoreSync
+from outlast.checkpoint.suspect_log import SuspectLog
 from outlast.checkpoint.tensor_files import CheckpointTensors
 from outlast.checkpoint.writer import WriterThread, error_message, free_bytes
 from outlast.config import Config
@@ -76,6 +77,7 @@ class CheckpointManager:
         """Step of the newest checkpoint on disk that this group knows of. Accurate while the group is the leader."""
         self.rollbacks: dict[str, int] = {}
         """The step of each rollback that was known when the state was loaded, by key; see `outlast.rollback_log`."""
+        self.suspects = SuspectLog(self.run_dir, events, log)
         self.awaits_peers = False
         """Whether a due checkpoint must wait until the other groups have verified the state."""
         self.buffer = HostBuffer(ranks.device)
@@ -128,6 +130,8 @@ class CheckpointManager:
         self.rollbacks = self.ranks.first({u.machine: u.step for u in rollback_log.read_all(self.run_dir)})
         marker = checkpoint_files.done_marker(self.run_dir)  # before the listing: other groups may be about to finish
         saved = self._load_newest(request, load)
+        if saved:
+            self.suspects.on_resume(saved.meta, self.rollbacks, self.config.fault_tolerance.enable)
         if self.settings.store:
             on_rank_zero(lambda: self._store.claim() if self._store else None)
         if marker and marker.get("step") != (saved.step if saved else 0) and self.ranks.rank == 0:
@@ -247,13 +251,26 @@ class CheckpointManager:
             return
         rollback_log.append(self.run_dir, rolled_back)
         rollback.discard(self.run_dir)
-        if self._store and rolled_back.t:
+        ends_process = rolled_back.t or not rollback_log.is_host_key(rolled_back.machine)  # else an upload follows
+        if self._store and ends_process:
             self._store.log_rollbacks()
 
     def newer_step(self, step: int) -> int:
         """Return the step of the newest checkpoint after `step` that appears intact, or 0 if there is none."""
         found = (s for s in checkpoint_files.checkpoint_steps(self.run_dir) if s > step and s not in self._damaged)
         return self.ranks.first(next((s for s in found if checkpoint_files.is_valid(self.run_dir, s, None)), 0))
+
+    def newest_until(self, steps: Collection[int]) -> tuple[int, ...]:
+        """Return the steps of the newest usable checkpoint at or before each of `steps`, on disk or in the store."""
+        stored = self._store.stored_steps if self._store else frozenset[int]()
+        known = sorted({*checkpoint_files.checkpoint_steps(self.run_dir), *stored}, reverse=True)
+
+        @cache
+        def is_usable(step: int) -> bool:
+            return step in stored or (step not in self._damaged and checkpoint_files.is_valid(self.run_dir, step, None))
+
+        found = {next((step for step in known if step <= until and is_usable(step)), 0) for until in steps}
+        return tuple(sorted(found - {0}))
 
     def _is_on_disk(self, step: int) -> bool:
         """Return whether a step's checkpoint is complete and usable. A mounted bucket may list an unfinished one."""
@@ -462,6 +479,7 @@ class CheckpointManager:
         """
         started = time.perf_counter()
         state, metadata = get_state()
+        metadata = {**self.suspects.carried_metadata(step), **metadata}
         if self.rollbacks:
             metadata = {**metadata, "barred": {**self.rollbacks, **metadata.get("barred", {})}}
         in_background = last or self.settings.async_mode == "async"

@@ -53,6 +53,8 @@ class StoreSync:
         """The run fingerprint (the settings that affect the weights), which identifies a run without checkpoints."""
         self.in_use: set[int] = set()
         """Steps of the local checkpoints that are being uploaded, which must not be pruned."""
+        self.stored_steps = frozenset[int]()
+        """Steps of the valid checkpoints that the remote store had when it was last listed."""
         self.error = ""
         """The error message of the last upload attempt, or "" if it succeeded."""
         self.is_foreign = False
@@ -182,10 +184,11 @@ class StoreSync:
         if not valid:
             return set()
         settings, newest = self.settings, max(valid)
-        best, trusted = checkpoint_files.best_step(valid) if settings.keep_best else None, valid[newest].get("trusted")
+        best = checkpoint_files.best_step(valid) if settings.keep_best else None
+        trusted, retained = valid[newest].get("trusted"), valid[newest].get("retained", ())
         return {
             *checkpoint_files.superseded(
-                steps, valid, newest, settings.keep_latest_k, settings.keep_every, best, trusted
+                steps, valid, newest, settings.keep_latest_k, settings.keep_every, best, trusted, retained
             )
         }
 
@@ -222,7 +225,9 @@ class StoreSync:
         """Mark the remote store as this run's, upload the local rollback log, and return the store's rollback log."""
         stored = valid_checkpoints(steps)
         self._claim.acquire(self._identity(stored), stored)
-        return self.store.log_rollbacks(rollback_log.read_all(self.run_dir))
+        rollbacks = self.store.log_rollbacks(rollback_log.read_all(self.run_dir))
+        self.stored_steps = frozenset(valid_checkpoints(steps, rollbacks))
+        return rollbacks
 
     def claim(self) -> None:
         """Mark the remote store as this run's before the first step, so that no other run writes to it.

@@ -4,7 +4,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Thread
@@ -56,7 +56,7 @@ class WriterThread(Thread):
             }
             self.num_bytes = write_checkpoint_files(run_dir, self.step, self.state, texts, self.ranks)
             if self.ranks.rank == 0:
-                self._prune(self.step, self.config.checkpoint.keep_latest_k)
+                self._prune(self.step, self.config.checkpoint.keep_latest_k, self.metadata.get("retained", ()))
         except Exception as e:  # training continues after any failure, which the manager reports
             self.error = error_message(e)
             with suppress(OSError, UserError):
@@ -65,8 +65,8 @@ class WriterThread(Thread):
         self.state.release()
         self.duration_s = seconds_since(started)
 
-    def _prune(self, newest: int, keep: int) -> None:
-        """Remove the checkpoints that the retention policy drops, keeping the latest `keep` up to step `newest`."""
+    def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:
+        """Remove the checkpoints that the retention policy drops. See `checkpoint_files.superseded`."""
         settings, run_dir = self.config.checkpoint, self.config.job.run_dir
         best = None
         if settings.keep_best:
@@ -78,7 +78,9 @@ class WriterThread(Thread):
             checkpoints = {step: checkpoint_files.read_metadata(run_dir, step) or {} for step in steps}
             best = checkpoint_files.best_step(checkpoints, self.metadata["losses"])
         trusted = self.metadata.get("trusted")
-        checkpoint_files.prune(run_dir, newest, keep, settings.keep_every, best, self.damaged, self.in_use, trusted)
+        checkpoint_files.prune(
+            run_dir, newest, keep, settings.keep_every, best, self.damaged, self.in_use, trusted, retained
+        )
 
     def _free_disk_space(self) -> bool:
         """If the disk is full, prune checkpoints as if `keep_latest_k` were 1. Return whether any was removed."""

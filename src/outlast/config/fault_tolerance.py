@@ -63,6 +63,10 @@ class FaultTolerance:
     host is identified and quarantined, and the affected steps are recomputed. 1 rechecks every microbatch, so that no
     corrupted step is ever committed; 0 disables rechecks. User programs opt in with `outlast.run(recheck=...)`.
     """
+    max_rollback_s: float = 3600.0
+    """Seconds of training that may be repeated to remove all unchecked work of a host that proves faulty. If that would
+    take longer, only its work since its last passed recheck is repeated, and the rest is reported as suspect steps.
+    """
 
     # The remaining fields, and [outer_optimizer], apply only to semi-synchronous training.
     semi_sync_method: str = semi_sync("")

@@ -71,6 +71,7 @@ def check_config(c: Config, ranks: int = 1) -> None:
         ("checkpoint.max_unsaved_steps", c.checkpoint.max_unsaved_steps),
         ("checkpoint.stop_grace_s", c.checkpoint.stop_grace_s),
         ("fault_tolerance.replica_id", f.replica_id),
+        ("fault_tolerance.max_rollback_s", f.max_rollback_s),
         ("fault_tolerance.sync_seconds", f.sync_seconds),
         ("fault_tolerance.fragment_sync_delay", f.fragment_sync_delay),
         ("metrics.digest_every", c.metrics.digest_every),

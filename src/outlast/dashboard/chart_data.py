@@ -70,7 +70,7 @@ class RunView:
             return {"version": self.run.version, "now": self._status(time.time())}
 
     def _status(self, t: float) -> dict[str, Any]:
-        out = run_status(self.run.state, t)
+        out = run_status(self.run.state, t, self.run.run_dir)
         if save := out["save"]:
             save["path"] = save["path"].removeprefix(f"{self.run.run_dir}/")
         # The state depends on the latest events, so it is unknown until all files are loaded.

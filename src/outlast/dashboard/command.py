@@ -25,7 +25,7 @@ class StatusLine:
     def line(self, now: float) -> str:
         """Return the status line as of the Unix time `now`."""
         with self._run.lock:
-            status = run_status(self._run.state, now)
+            status = run_status(self._run.state, now, self._run.run_dir)
         alive = sum(state not in ("gone", "paused") for state in status["groups"].values())
         parts = [
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
@@ -35,6 +35,7 @@ class StatusLine:
             f"groups {alive}/{len(status['groups'])}" if status["groups"] else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
             status["why"],
+            *status["suspect"],
             status["damaged"],
         ]
         return "  ".join(p for p in parts if p)

@@ -15,6 +15,7 @@ from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.event_checks import EventChecker, count_microbatches, describe_damage, group_number
 from outlast.events import parse_event
 from outlast.storage.store_outage import is_store_failure
+from outlast.suspect_steps import SuspectTracker
 
 POLL_INTERVAL_S = 0.5
 """The interval at which the event files are polled."""
@@ -57,6 +58,7 @@ class RunState:
         """The newest event of each kind in `_NEWEST_ONLY`."""
         self.rounds: list[Event] = []
         """The most recent commits of a semi-synchronous run."""
+        self.suspect_steps = SuspectTracker()
         self.num_damaged = 0
         """The number of events that were skipped as damaged."""
         self.first_damage = ""
@@ -139,6 +141,8 @@ class RunState:
                 action = "store_fail" if is_store_failure(event) else event["action"]
                 if event["t"] >= self.checkpoint_events.get(action, {"t": 0.0})["t"]:
                     self.checkpoint_events[action] = event
+            case "suspect" | "undo":
+                self.suspect_steps.add(event)
             case "launch":
                 self.launches[source] = event["t"], None
             case "end" if source in self.launches:

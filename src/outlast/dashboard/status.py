@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -30,8 +31,8 @@ def display_end_time(run: RunState, now: float) -> float:
     return now if run_status(run, now)["state"] in RUNNING_STATES else run.last_event_at
 
 
-def run_status(run: RunState, now: float) -> dict[str, Any]:
-    """Return a run's status at a Unix time, as JSON-compatible data."""
+def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[str, Any]:
+    """Return a run's status at a Unix time, as JSON-compatible data. `run_dir` appears in suggested commands."""
     steps = run.steps.between(max(1, run.steps.last - 10_000), run.steps.last)
     times = run.steps.times(steps)
     step_s = _step_s(times, steps)
@@ -61,6 +62,7 @@ def run_status(run: RunState, now: float) -> dict[str, Any]:
         "save": _checkpoint_status(run.checkpoint_events),
         "rounds": _round_status(run.rounds, run.last_event_at),
         "damaged": run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
+        "suspect": [suspect.describe(run_dir) for suspect in run.suspect_steps.suspects()],
         "heard": run.last_event_at,
         "now": now,
     }

@@ -12,6 +12,7 @@ from rich.text import Text
 from outlast.event_checks import group_number
 from outlast.events import OPEN_ENDED_STEPS
 from outlast.plain_text import single_line
+from outlast.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
 
 PLAIN_INTERVAL_S = 10.0
@@ -66,6 +67,7 @@ class Progress:
         """Current step of each incarnation."""
         self.members: set[int] = set()
         """Groups in the latest quorum, including those on other hosts."""
+        self.suspect_steps = SuspectTracker()
         self.incident = ""
         self.incident_t = 0.0
         self._members_t = 0.0
@@ -78,6 +80,7 @@ class Progress:
     def add(self, event: dict[str, Any]) -> None:
         """Update the progress with an event."""
         kind = event["kind"]
+        self.suspect_steps.add(event)
         if kind in ("unit", "commit", "exit"):
             self._past_first_microbatch.add(event["life"])
         if kind in ("start", "commit", "heal"):

@@ -12,6 +12,8 @@ from outlast.numerics.mismatch_message import difference_suffix, differing_tenso
 from outlast.protocol.member_info import MemberInfo
 from outlast.rollback_log import cause_of, rollback_key
 
+_OUTVOTED = "diverged from its peers"
+
 
 @dataclass(frozen=True)
 class Divergence:
@@ -54,6 +56,11 @@ def name_diverged_tensor(me: MemberInfo, members: Sequence[MemberInfo], tensor_n
     return ""
 
 
+def has_diverged_host(rollbacks: Collection[str]) -> bool:
+    """Return whether the keys of a run's rollbacks name a machine that another divergence would quarantine."""
+    return any(_OUTVOTED in key for key in rollbacks)
+
+
 def find_divergence(
     members: Sequence[MemberInfo], credible: Sequence[MemberInfo], rollbacks: Collection[str]
 ) -> Divergence | None:
@@ -75,7 +82,7 @@ def find_divergence(
     keys: dict[str, str] = {}
     for m in sorted(diverged, key=lambda m: m.name):
         outvoted = any(peer.ran and peer.step >= m.step for peer in credible)
-        subject = f"{m.machine} diverged from its peers" if outvoted else "the groups diverged from each other"
+        subject = f"{m.machine} {_OUTVOTED}" if outvoted else "the groups diverged from each other"
         repeated = outvoted and any(cause_of(key).startswith(subject) for key in rollbacks)
         keys[m.name] = (
             m.machine if repeated else rollback_key(f"{subject} by step {first.step}{detail}", len(rollbacks))

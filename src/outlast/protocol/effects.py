@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from outlast.protocol.assignment import StepWork
+from outlast.suspect_steps import Suspects
 
 
 @dataclass(frozen=True)
@@ -70,6 +71,16 @@ class CheckpointScan:
 
     newest: int
     in_progress: bool
+
+
+@dataclass(frozen=True)
+class FindCheckpoints:
+    """Find the newest checkpoint at or before each of `steps`, locally or in the store. Result: a tuple of their steps.
+
+    The result is only sent to peers, so ranks needn't agree on it.
+    """
+
+    steps: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -382,9 +393,16 @@ class ReportWaiting:
     reason: str
 
 
+@dataclass(frozen=True)
+class ReportSuspects:
+    """Report the steps to which faulty machines contributed unchecked work, unless they were reported before."""
+
+    suspects: Suspects
+
+
 Effect = (
-    PollStatus | ScanCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep | SetAway | RequestQuorum
-    | Connect | Barrier | Disconnect | ServeState
+    PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep | SetAway
+    | RequestQuorum | Connect | Barrier | Disconnect | ServeState
     | DropGradients | Compute | AllReduce | ApplyUpdate | LogRollback | FetchState | FetchUpdate | ReplayRound
-    | Emit | ReportWaiting
+    | Emit | ReportWaiting | ReportSuspects
 )  # fmt: skip

@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 from outlast.config import MAX_LEASED
 from outlast.events import from_ranges
 from outlast.protocol.effects import Participant
+from outlast.suspect_steps import UncheckedWork, parse_unchecked
 
-PROTOCOL_VERSION = 8  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 9  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -31,6 +32,7 @@ class ProtocolRules:
     kind: str = ""  # hardware type; groups of one kind are assumed to be equally fast
     machine: str = ""  # identifies the hardware, so that a faulty machine can be quarantined
     recheck: float = 0.0  # fraction of units that a second group recomputes
+    max_rollback_s: float = 0.0  # training time that may be repeated to remove a faulty machine's unchecked work
     recheck_after_heal: bool = False  # a custom loop that has loaded its state must reproduce a peer's unit
     checkpoints: bool = False  # whether the run writes checkpoints
     has_log: bool = False  # committed rounds are kept in a bucket, which a lagging group tries to replay first
@@ -86,6 +88,9 @@ class MemberInfo:
     checkpoint: int = 0  # step of the newest checkpoint that it knows of, in any group's run directory
     stopping: bool = False  # it only asks to have its state verified, and takes no part in the next step
     needs_snapshot: bool = False  # the bucket's log doesn't lead from its state to that of its peers
+    unchecked: UncheckedWork = field(default_factory=dict)  # only sent if `StepStateMachine.may_find_fault`
+    restorable: tuple[int, ...] = ()  # steps of the checkpoints that it could roll back to; sent with `unchecked`
+    step_us: int = 0  # microseconds per step; 0 if unknown
 
     @property
     def lineage(self) -> str:
@@ -142,6 +147,9 @@ def parse_member(p: Participant) -> MemberInfo:
             checkpoint=int(d.get("checkpoint", 0)),
             stopping=bool(d.get("stopping")),
             needs_snapshot=bool(d.get("needs_snapshot")),
+            unchecked=parse_unchecked(d.get("unchecked", {})),
+            restorable=tuple(map(int, d.get("restorable", ()))),
+            step_us=min(max(int(d.get("step_us", 0)), 0), 1 << 50),
         )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:
         raise ValueError(f"{p.name}: {type(e).__name__}: {e}") from None

@@ -13,6 +13,7 @@ from outlast.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, describe_di
 from outlast.protocol.assignment import StepWork, accept_held, assign_units
 from outlast.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
 from outlast.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.protocol.quarantine import new_unchecked_work, plan_quarantine, typical_step_us
 from outlast.protocol.recheck import (
     GroupLoad,
     Recheck,
@@ -22,6 +23,8 @@ from outlast.protocol.recheck import (
     heal_checks,
     plan_rechecks,
 )
+from outlast.rollback_log import is_host_key
+from outlast.suspect_steps import Suspects, UncheckedWork, merge, unchecked_range
 
 MAX_HEALS = 3  # failed heals after which a group gives up, and the others stop waiting for it
 MAX_DONORS = 4  # maximum number of groups that serve their state to lagging peers
@@ -83,12 +86,14 @@ class Replay(Heal):
 class RollBack:
     """The decision to roll the run back to a checkpoint at `step` or earlier.
 
-    `keys` maps group names to the keys under which the rollback is logged; see `outlast.rollback_log`.
+    `keys` maps group names to the keys under which the rollback is logged; see `outlast.rollback_log`. `suspects` are
+    the steps up to `step` that contain unchecked work of the machines that it quarantines.
     """
 
     step: int
     keys: Mapping[str, str]
     detail: str = ""  # for the message only; it may differ between members
+    suspects: Suspects = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -112,6 +117,19 @@ class Leave:
 
     reason: str
     retryable: bool
+
+
+@dataclass(frozen=True)
+class Faulty(Leave):
+    """The decision that this group exits because its machine was just found to be faulty."""
+
+
+@dataclass(frozen=True)
+class Undecidable(Leave):
+    """The decision that all groups exit after `step`, because an unknown one of the hosts in `suspects` is faulty."""
+
+    step: int
+    suspects: Suspects
 
 
 @dataclass(frozen=True)
@@ -161,6 +179,8 @@ class Attempt:
             quorum before the all-reduce.
         hash_next: Whether all groups hash their state after this step, because only some knew that a checkpoint is due.
         rollbacks: The rollbacks that any active group knows of; see `MemberInfo.rollbacks`.
+        unchecked: The unchecked work of this attempt, and any that the groups have reported.
+        step_us: The groups' typical microseconds per step, or 0 if unknown.
     """
 
     active: tuple[str, ...]
@@ -184,6 +204,8 @@ class Attempt:
     checkpoint: bool = False
     hash_next: bool = False
     rollbacks: Mapping[str, int] = field(default_factory=dict)
+    unchecked: UncheckedWork = field(default_factory=dict)
+    step_us: int = 0
 
 
 Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave
@@ -234,8 +256,10 @@ def decide(
     tensor = name_diverged_tensor(me, valid, tensor_names) if len(credible) < len(valid) else ""
     if rules.verifies and (divergence := find_divergence(valid, credible, rollbacks)):
         if divergence.keys.get(me.name) == me.machine:
-            return Leave(f"{me.machine} diverged from its peers twice{tensor}; {HARDWARE_HINT}", retryable=False)
-        return RollBack(divergence.step, divergence.keys, tensor)
+            return Faulty(f"{me.machine} diverged from its peers twice{tensor}; {HARDWARE_HINT}", retryable=False)
+        hosts = {key for key in divergence.keys.values() if is_host_key(key)}
+        quarantine = plan_quarantine(hosts, max(m.step for m in valid), valid, rules, divergence.step)
+        return RollBack(quarantine.step, divergence.keys, tensor + quarantine.detail, quarantine.suspects)
     if me not in credible:
         mismatch = next(
             (d for m in valid if m.step == me.step and (d := difference_suffix(me.values, m.values))), tensor
@@ -272,8 +296,9 @@ def decide(
 
     verdict = compare_hashes({m.name: m.gradient_hashes for m in active})
     faulty = {m.name: m.machine for m in active if m.name in verdict.faulty}
-    if decision := _handle_corruption(me, active, latest, verdict, faulty):
+    if decision := _handle_corruption(me, active, behind, verdict, faulty, rules):
         return decision
+    reported = [m.unchecked for m in active if m.unchecked]
     active = [m for m in active if m.name not in faulty]
     if not active:
         machines = " and ".join(sorted(faulty.values()))
@@ -339,12 +364,16 @@ def decide(
         and (process_group := process_groups.pop()) is not None
         and process_group.endswith(process_group_id("", names))
     )
+    checks = _rechecks(active, assignment, accepted, latest, rules, recheck_fraction)
+    exchange = not joiners and not verdict.disputed and not all(hashed)
+    if exchange and not work:
+        reported.append(new_unchecked_work(active, assignment, checks, rules.units))
     return Attempt(
         active=names,
         assignment=assignment,
         drop=bool(me.held) and me.name not in accepted,
         connect=not reuse,
-        exchange=not joiners and not verdict.disputed and not all(hashed),
+        exchange=exchange,
         joiners=served,
         store=active[0].store,
         leader=next((m.name for m in active if not m.untried), names[0]),
@@ -353,7 +382,7 @@ def decide(
         + (f", {sum(map(len, accepted.values()))} microbatches kept" if accepted else ""),
         lanes=me.ranks if len({m.ranks for m in active}) == 1 else 1,
         unsharded=unsharded,
-        checks=_rechecks(active, assignment, accepted, latest, rules, recheck_fraction),
+        checks=checks,
         disputed=verdict.disputed,
         faulty=faulty,
         machines={m.name: m.machine for m in active},
@@ -362,6 +391,8 @@ def decide(
         checkpoint=all(hashed),
         hash_next=any(hashed) and not verified,
         rollbacks={key: step for m in active for key, step in m.rollbacks.items()},
+        unchecked=merge(*reported),
+        step_us=typical_step_us(active),
         longest_s=max(
             (len(assignment[name]) * pace / 1e6 if pace else math.inf for name, pace in paces.items()), default=0.0
         ),
@@ -422,24 +453,35 @@ def _check_rollbacks(
 
 
 def _handle_corruption(
-    me: MemberInfo, active: Sequence[MemberInfo], step: int, verdict: RecheckVerdict, faulty: Mapping[str, str]
+    me: MemberInfo,
+    active: Sequence[MemberInfo],
+    behind: Sequence[MemberInfo],
+    verdict: RecheckVerdict,
+    faulty: Mapping[str, str],
+    rules: ProtocolRules,
 ) -> Leave | RollBack | None:
     """Return whether `me` must exit or roll back because groups computed different gradients for one microbatch.
 
     The result is that decision, or None if the group continues and at most recomputes some microbatches.
     """
+    step = active[0].step
     if verdict.undecidable is not None:
         machines = " and ".join(m.machine for m in active)
         problem = (
             f"microbatch {verdict.undecidable} of step {step + 1} repeatedly gives different gradients on {machines}"
         )
-        return Leave(f"{problem}: one of them has silent data corruption; {HARDWARE_HINT}", retryable=False)
+        unchecked = merge(*(m.unchecked for m in active))
+        suspects = {m.machine: unchecked_range(unchecked, m.machine, step) for m in active}
+        return Undecidable(f"{problem}: one of them has silent data corruption; {HARDWARE_HINT}", False, step, suspects)
     if me.name in faulty:
-        return Leave(f"other groups detected silent data corruption on {me.machine}; {HARDWARE_HINT}", retryable=False)
-    verified_steps = [
-        m.verified_steps.get(machine, 0) for m in active if m.name not in faulty for machine in faulty.values()
-    ]
-    return RollBack(min(verified_steps), faulty) if verified_steps and min(verified_steps) < step else None
+        return Faulty(f"other groups detected silent data corruption on {me.machine}; {HARDWARE_HINT}", retryable=False)
+    if not faulty:
+        return None
+    quarantine = plan_quarantine({*faulty.values()}, step, [*active, *behind], rules, diverged_after=None)
+    is_unrecorded = len(faulty) == len(active) and any(quarantine.suspects.values())  # no attempt would record them
+    if quarantine.step < step or is_unrecorded:
+        return RollBack(quarantine.step, faulty, quarantine.detail, quarantine.suspects)
+    return None
 
 
 def semi_sync_hint(local: Mapping[str, str], peer: Mapping[str, str]) -> str:

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Generator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from statistics import median_low
 from typing import Any
 
 from outlast.errors import StorageError, UserError
@@ -18,9 +19,21 @@ from outlast.protocol import effects
 from outlast.protocol.assignment import pace_after_idle_round, pace_after_idle_step, smoothed_pace
 from outlast.protocol.catch_up import CatchUp
 from outlast.protocol.effects import Failed
-from outlast.protocol.quorum import Attempt, Finish, Heal, Leave, Replay, RollBack, Verify, next_lineage
+from outlast.protocol.quorum import (
+    Attempt,
+    Faulty,
+    Finish,
+    Heal,
+    Leave,
+    Replay,
+    RollBack,
+    Undecidable,
+    Verify,
+    next_lineage,
+)
 from outlast.protocol.state_machine import LONG_PAUSE_S, SEAL_MISMATCH, Action, AwaitQuorum, StepStateMachine
-from outlast.rollback_log import cause_of, is_host_key
+from outlast.rollback_log import cause_of, doubt_key, is_host_key
+from outlast.suspect_steps import find_suspects
 
 POLL_INTERVAL_S = 0.1
 """The polling interval of a group that is only waiting."""
@@ -52,6 +65,7 @@ class Replica:
         self._patience_s = patience_s
         self._linger_until = 0.0
         self._recent_unit_us = deque[float](maxlen=20)
+        self._recent_step_s = deque[float](maxlen=20)
         self._has_committed = self._has_finished = self._quorum_failed = False
         self._had_peers = False
         """Whether peers took part in the last commit, and so can verify this group's state."""
@@ -91,9 +105,10 @@ class Replica:
             case Finish():
                 yield effects.Sleep(POLL_INTERVAL_S)
                 return self.protocol.begin()
-            case RollBack(step, keys, detail):
-                return (yield from self._roll_back(step, keys, detail))
+            case RollBack():
+                return (yield from self._roll_back(action))
             case Leave(reason, retryable):
+                yield from self._record_corruption(action)
                 yield effects.Emit("refused", {"reason": reason})
                 yield effects.Disconnect()
                 raise (StorageError if retryable else UserError)(reason)
@@ -183,7 +198,8 @@ class Replica:
         elif action.pause_s:
             yield effects.Sleep(action.pause_s)
         optional = self.at_end and (self._quorum_failed or not p.num_quorums)  # the others may have finished and left
-        result = yield effects.RequestQuorum(action.request, bool(p.held), optional)
+        request = yield from self._with_checkpoints(action.request)
+        result = yield effects.RequestQuorum(request, bool(p.held), optional)
         self._quorum_failed = isinstance(result, Failed)
         if isinstance(result, Failed):
             yield from self._emit_retry(result.reason)
@@ -204,6 +220,14 @@ class Replica:
             if p.plan.checkpoint:
                 yield effects.SaveCheckpoint()
         return next_action
+
+    def _with_checkpoints(self, request: effects.Participant) -> EffectGenerator:
+        """Return a quorum request, with the checkpoints that a rollback could use if the quorum may decide on one."""
+        p = self.protocol
+        if not p.may_find_fault or not p.rules.checkpoints or not (targets := p.rollback_targets):
+            return request
+        p.restorable = yield effects.FindCheckpoints(tuple(targets))
+        return p.request()
 
     def _stay_away(self, action: AwaitQuorum) -> EffectGenerator:
         """Sleep for the action's pause, after asking the lighthouse to form quorums without this group meanwhile."""
@@ -276,6 +300,8 @@ class Replica:
         applied: effects.UpdateApplied = yield action
         p.on_update_applied(applied.work, applied.cached_from)
         self._has_committed = True
+        self._recent_step_s.append(applied.took_s)
+        p.measured_step_us = round(1e6 * median_low(self._recent_step_s))
         if not action.assignment.get(self.name):
             self._recent_unit_us.clear()
             p.set_pace(pace_after_idle_round(p.pace) if p.work else pace_after_idle_step(p.pace, 1e6 * applied.took_s))
@@ -305,7 +331,8 @@ class Replica:
             return
         p.state_hash = p.state_hash or (yield effects.HashState(always=True))
         for is_first in (True, False) if p.state_hash else ():  # peers that weren't stopping yet answer the second
-            result = yield effects.RequestQuorum(p.stop().request, holds_work=True, optional=is_first)
+            request = yield from self._with_checkpoints(p.stop().request)
+            result = yield effects.RequestQuorum(request, holds_work=True, optional=is_first)
             verdict = None if isinstance(result, Failed) else p.on_quorum(result)
             if isinstance(verdict, RollBack | Leave):
                 yield from self._perform(verdict)
@@ -331,15 +358,16 @@ class Replica:
                 yield from self._drop()
         return self.protocol.on_failure(failed.reason, failed.unanswered)
 
-    def _roll_back(self, step: int, keys_by_member: Mapping[str, str], detail: str) -> EffectGenerator:
+    def _roll_back(self, action: RollBack) -> EffectGenerator:
         """Exit together with all other groups, to resume from a verified checkpoint."""
         yield effects.Disconnect()
-        yield from self._log_rollbacks(step, keys_by_member)
-        keys = sorted(set(keys_by_member.values()))
+        step, keys = action.step, sorted(set(action.keys.values()))
+        yield from self._log_rollbacks(step, action.keys)
         cause = " and ".join(map(cause_of, keys))
         yield effects.Emit("undo", {"step": step, "machine": " and ".join(keys), "cause": cause})
+        yield effects.ReportSuspects(action.suspects)
         suffix = " and continuing without the faulty machine" if any(map(is_host_key, keys)) else ""
-        raise StorageError(f"{cause}{detail}: rolling back to step {step} or earlier{suffix}")
+        raise StorageError(f"{cause}{action.detail}: rolling back to step {step} or earlier{suffix}")
 
     def _log_rollbacks(self, step: int, keys: Mapping[str, str]) -> EffectGenerator:
         """Record a rollback to `step` under each of `keys`, and emit an event for each quarantined machine."""
@@ -347,6 +375,16 @@ class Replica:
             yield effects.LogRollback(key, step)
             if is_host_key(key):
                 yield effects.Emit("wrong", {"wrong": name, "machine": key, "sound": step})
+
+    def _record_corruption(self, action: Leave) -> EffectGenerator:
+        """Record why this group exits, if that is silent data corruption, so that its run directory shows it."""
+        p = self.protocol
+        if isinstance(action, Faulty):
+            yield effects.Emit("wrong", {"wrong": self.name, "machine": p.rules.machine, "sound": p.step})
+        elif isinstance(action, Undecidable):
+            for machine in action.suspects:
+                yield effects.LogRollback(doubt_key(machine, action.step), action.step)
+            yield effects.ReportSuspects(action.suspects)
 
     # Recovery --------------------------------------------------------------------------------------
 
@@ -449,6 +487,8 @@ class Replica:
         }
         yield effects.Emit("plan", fields)
         yield from self._log_rollbacks(self.protocol.step, plan.faulty)
+        if suspects := find_suspects(self.protocol.unchecked, self.protocol.rollbacks):
+            yield effects.ReportSuspects(suspects)
 
 
 def _extend_lineage(lineage: str, *hashes: str, update_hash: str = "") -> str:

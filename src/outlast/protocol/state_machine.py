@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from outlast.events import to_ranges
 from outlast.protocol import effects
 from outlast.protocol.assignment import StepWork
+from outlast.protocol.divergence import has_diverged_host
 from outlast.protocol.member_info import (
     LINEAGE_WINDOW,
     PROTOCOL_VERSION,
@@ -19,6 +20,7 @@ from outlast.protocol.member_info import (
     conflicting_protocol_version,
     parse_member,
 )
+from outlast.protocol.quarantine import retained_ranges, rollback_targets
 from outlast.protocol.quorum import (
     MAX_HEALS,
     START_WAIT_QUORUMS,
@@ -34,6 +36,7 @@ from outlast.protocol.quorum import (
     next_lineage,
     process_group_id,
 )
+from outlast.suspect_steps import StepRange, merge
 
 EXCLUSION_S = 2.0  # duration of a group's first exclusion; each further one lasts four times as long
 MAX_EXCLUSIONS = 3  # consecutive exclusions after which a group gives up
@@ -110,6 +113,10 @@ class StepStateMachine:
     gradient_hashes: dict[int, tuple[int, ...]] = field(default_factory=dict)
     verified_steps: dict[str, int] = field(default_factory=dict)
     rollbacks: dict[str, int] = field(default_factory=dict)
+    unchecked: dict[str, StepRange] = field(default_factory=dict)
+    restorable: tuple[int, ...] = ()
+    step_us: int = 0  # as the groups of the last attempt agreed
+    measured_step_us: int = 0  # as this group has measured
     state_hash: str = ""
     verified: int = field(init=False)
     checkpoint: int = 0
@@ -172,8 +179,32 @@ class StepStateMachine:
             "checkpoint": self.checkpoint,
             "stopping": self.stopping,
             "needs_snapshot": self.needs_snapshot,
+            "step_us": self.measured_step_us or self.step_us,
         }
+        if self.may_find_fault:
+            data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
+            data |= {"restorable": [*self.restorable]}
         return effects.Participant(r.name, self.step, r.address, r.store, data)
+
+    @property
+    def may_find_fault(self) -> bool:
+        """Whether the next quorum may quarantine a machine, or follows a failed attempt that not all groups saw.
+
+        Only then do requests carry the unchecked work, whose size grows with the number of groups.
+        """
+        return not self.work and bool(self.gradient_hashes or self.failures or has_diverged_host(self.rollbacks))
+
+    @property
+    def rollback_targets(self) -> list[int]:
+        """The steps to which the run would roll back to remove all unchecked work of one of its machines."""
+        return rollback_targets(self.unchecked, self.rollbacks)
+
+    @property
+    def retained_ranges(self) -> list[StepRange]:
+        """The ranges of steps whose newest checkpoint such a rollback needs, if it fits the time budget."""
+        if self.work or self.step == self.rules.steps:
+            return []
+        return retained_ranges(self.rollback_targets, self.step, self.step_us, self.rules.max_rollback_s)
 
     def on_failure(self, reason: str, unanswered: int = 0) -> Action:
         """Return the action after a failed attempt at a step: retry with the gradients so far, or eventually exit.
@@ -233,6 +264,7 @@ class StepStateMachine:
                 self.plan = decision
                 self.ran = True
                 self.rollbacks |= {**decision.rollbacks, **dict.fromkeys(decision.faulty.values(), self.step)}
+                self.unchecked, self.step_us = merge(self.unchecked, decision.unchecked), decision.step_us
                 if decision.verified:
                     self.verified, self.state_hash = self.step, ""
                 for machine in decision.machines.values():
@@ -321,7 +353,7 @@ class StepStateMachine:
 
     @property
     def trusted(self) -> int | None:
-        """The oldest step to which the run would roll back if a participating machine proved faulty, or None."""
+        """The oldest step at which a participating machine last passed a recheck, or None."""
         if not self.rules.recheck or not self.plan or self.step == self.rules.steps:
             return None
         return min(self.verified_steps.get(machine, 0) for machine in self.plan.machines.values())

@@ -42,6 +42,7 @@ from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.semisync.strategy import SemiSync
 from outlast.storage.checkpoint_files import checkpoints_dir, is_complete
+from outlast.suspect_steps import StepRange, stored_unchecked
 from outlast.tasks import Task, TaskKind
 from outlast.utils.atomic_fs import writer_progress
 
@@ -69,6 +70,8 @@ class ReplicatedCoordinator:
         self._loaded_window: Mapping[int, str] = {0: ROOT_LINEAGE}
         self._verified_hosts: Mapping[str, int] = {}
         self._rollbacks: dict[str, int] = {}
+        self._unchecked: dict[str, StepRange] = {}
+        self._step_us = 0
         self._pending_state: tuple[effects.FetchState, FetchedPayload, float] | None = None
         """A peer's state that arrived in the middle of a step, and is loaded after it."""
         self._result: Any = None
@@ -157,17 +160,16 @@ class ReplicatedCoordinator:
 
     def metadata(self) -> dict[str, Any]:
         """Return the protocol state stored with the weights: recent commit hashes, host checks and rollbacks."""
-        window, verified, rollbacks, trusted = self._loaded_window, self._verified_hosts, self._rollbacks, None
-        if self.replica:
-            protocol = self._protocol
-            window, verified, rollbacks, trusted = (
-                protocol.window,
-                protocol.verified_steps,
-                protocol.rollbacks,
-                protocol.trusted,
-            )
-        lineages = {str(step): lineage for step, lineage in window.items()}
-        return {"window": lineages, "sound": dict(verified), "barred": dict(rollbacks), "trusted": trusted}
+        p = self._protocol if self.replica else None
+        return {
+            "window": {str(step): lineage for step, lineage in (p.window if p else self._loaded_window).items()},
+            "sound": dict(p.verified_steps if p else self._verified_hosts),
+            "barred": dict(p.rollbacks if p else self._rollbacks),
+            "unchecked": {host: [*steps] for host, steps in (p.unchecked if p else self._unchecked).items()},
+            "step_us": p.step_us if p else self._step_us,
+            "trusted": p.trusted if p else None,
+            "retained": [[*steps] for steps in p.retained_ranges] if p else [],
+        }
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the protocol state that `metadata()` returned.
@@ -178,8 +180,13 @@ class ReplicatedCoordinator:
         self._loaded_window = window or {self.engine.step: ROOT_LINEAGE}
         self._verified_hosts = {str(host): int(step) for host, step in metadata.get("sound", {}).items()}
         self._rollbacks |= {str(key): int(step) for key, step in metadata.get("barred", {}).items()}
+        self._unchecked, self._step_us = stored_unchecked(metadata, self.engine.step), int(metadata.get("step_us", 0))
         if self.replica:
-            self._protocol.verified_steps, self._protocol.rollbacks = dict(self._verified_hosts), dict(self._rollbacks)
+            self._restore_host_history(self._protocol)
+
+    def _restore_host_history(self, protocol: StepStateMachine) -> None:
+        protocol.verified_steps, protocol.rollbacks = dict(self._verified_hosts), dict(self._rollbacks)
+        protocol.unchecked, protocol.step_us = dict(self._unchecked), self._step_us
 
     @contextmanager
     def busy(self, reason: str = "", timeout_s: float | None = None) -> Iterator[None]:
@@ -426,6 +433,8 @@ class ReplicatedCoordinator:
                 return effects.CheckpointScan(
                     newest, self.ranks.first(bool(writer_progress(checkpoints_dir(engine.run_dir))))
                 )
+            case effects.FindCheckpoints(steps):
+                return checkpoints.newest_until(steps) if self.ranks.rank == 0 else ()
             case effects.Sleep(seconds):
                 time.sleep(seconds)
             case effects.SetAway(reason):
@@ -459,6 +468,8 @@ class ReplicatedCoordinator:
                 self.emit(kind, fields)
             case effects.ReportWaiting(reason):
                 self.quorums.log_waiting(reason)
+            case effects.ReportSuspects(suspects):
+                checkpoints.suspects.report(suspects)
             case effects.LogRollback(key, step):
                 logged_at = time.time() if step < self._protocol.step else 0.0
                 checkpoints.record_rollback(rollback_log.Rollback(key, step, logged_at))
@@ -567,7 +578,7 @@ class ReplicatedCoordinator:
         protocol = StepStateMachine(rules, max(window), window, work=engine.sync.work, custom_loop=compares_updates)
         logged = {entry.machine: entry.step for entry in rollback_log.read_all(engine.run_dir)}
         self._rollbacks |= engine.checkpoints.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
-        protocol.verified_steps, protocol.rollbacks = dict(self._verified_hosts), dict(self._rollbacks)
+        self._restore_host_history(protocol)
         self.replica = replica = Replica(protocol, timeouts.quorum_request)
         if (step := max(engine.step, rules.floor)) < engine.total_steps:
             self._warm_up(step + 1)

@@ -175,8 +175,9 @@ class MicrobatchRunner:
         A mean may be wrong if a microbatch overflows, isn't finite or changes late, since every attempt finds that.
         """
         r, sums, truth = self.replica, self.replica.sums, self.truth
+        is_predictable = truth.is_ordinary and not truth.limit and not self.world.scenario.may_commit_corruption
         for chunk, held in enumerate(sums.chunks):
             if chunk not in sums.final and held.total != sums.own_totals[chunk]:
                 self.world.fail("chunk", f"chunk {chunk} of {r.name} isn't the sum of its microbatches")
-            if chunk in sums.final and held.total != truth.totals[chunk] and truth.is_ordinary and not truth.limit:
+            if chunk in sums.final and held.total != truth.totals[chunk] and is_predictable:
                 self.world.fail("chunk", f"chunk {chunk} of {r.name} is final, but isn't the step's mean")

@@ -15,7 +15,16 @@ from outlast.protocol.replica import Replica
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner
-from outlast.sim.model import FRESH, CachedUpdate, SimAccumulator, Snapshot, add_partial_sums, gradient, mix
+from outlast.sim.model import (
+    FRESH,
+    CachedUpdate,
+    HostHistory,
+    SimAccumulator,
+    Snapshot,
+    add_partial_sums,
+    gradient,
+    mix,
+)
 from outlast.sim.process import ProcessExit, SimCoroutine
 from outlast.sim.scenario import draw
 
@@ -40,7 +49,7 @@ class SimReplica(SimGroup):
         w, c = self.world, self.world.scenario
         floor = w.committed if c.shared_run_dir else 0
         yield w.between(0.02, 0.5)
-        saved = w.saved or FRESH
+        saved, self.logged_rollbacks = w.saved or FRESH, dict(w.checkpoints.rollbacks)
         self.saving = False
         self.install(saved)
         self.unit_s = c.unit_s * c.speed[self.group]
@@ -64,13 +73,14 @@ class SimReplica(SimGroup):
             store=self.address,
             machine=f"machine {self.group}",
             recheck=0.0 if self.work else c.recheck,
+            max_rollback_s=c.max_rollback_s,
             checkpoints=c.save_every > 0,
             has_log=self.has_log,
             kind=f"{self.unit_s} s a unit" if self.work else "",
         )
         window = dict(saved.window)
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)
-        self.load_machine_history()
+        self.load_host_history(saved.hosts)
         self.replica = Replica(self.protocol, w.times.ask)
         self.microbatches = MicrobatchRunner(self)
         self.reducer = SimAllReduce(self)
@@ -97,6 +107,10 @@ class SimReplica(SimGroup):
             case effects.ScanCheckpoints():
                 newest = w.saved.step if w.saved and w.saved.step > self.step else 0
                 return effects.CheckpointScan(newest, any(getattr(process, "saving", False) for process in w.alive))
+            case effects.FindCheckpoints(steps):
+                return w.checkpoints.newest_until(steps)
+            case effects.ReportSuspects(suspects):
+                w.suspects |= suspects
             case effects.HashState(always):
                 return self.state_hash() if always or self.is_due() else ""
             case effects.SaveCheckpoint():
@@ -169,10 +183,11 @@ class SimReplica(SimGroup):
         error = yield from self.microbatches.compute(effect)
         return error or effects.Computed(effect.units, (1e6 * self.unit_s,) * len(effect.units))
 
-    def load_machine_history(self) -> None:
-        """Load the run's rollbacks and each machine's last verified step, which a real group gets with its state."""
-        self.protocol.verified_steps |= self.world.verified_steps
-        self.protocol.rollbacks |= self.world.rollbacks
+    def load_host_history(self, hosts: HostHistory) -> None:
+        """Load what a checkpoint or a peer's state records about the machines that computed it."""
+        p = self.protocol
+        p.verified_steps, p.unchecked, p.step_us = dict(hosts.verified_steps), dict(hosts.unchecked), hosts.step_us
+        p.rollbacks = {**self.logged_rollbacks, **p.rollbacks, **hosts.rollbacks}
 
     def hash_gradient(self, unit: int) -> int:
         """Record the hash of a microbatch's gradient, which a simulated faulty machine may corrupt.
@@ -249,7 +264,6 @@ class SimReplica(SimGroup):
         self.drop_gradients()
         self.step += 1
         self.corrupt |= w.flips(self)
-        w.verified_steps |= self.protocol.verified_steps
         if effect.assignment:
             w.has_committed(self, effect)
             yield from self.save_if_due()
@@ -287,7 +301,10 @@ class SimReplica(SimGroup):
 
     def make_snapshot(self) -> Snapshot:
         """Return a copy of the simulated training state, for a checkpoint or a peer."""
-        return Snapshot(self.step, self.state, tuple(self.protocol.window.items()), corrupt=self.corrupt)
+        p = self.protocol
+        records = dict(p.verified_steps), dict(p.rollbacks), dict(p.unchecked)
+        hosts = HostHistory(*records, p.step_us, p.trusted, p.retained_ranges)
+        return Snapshot(self.step, self.state, tuple(p.window.items()), corrupt=self.corrupt, hosts=hosts)
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the simulated training state with a snapshot, and drop the accumulated gradients."""
@@ -325,7 +342,7 @@ class SimReplica(SimGroup):
             return result
         self.cached_from = None
         self.install(result)
-        self.load_machine_history()
+        self.load_host_history(result.hosts)
         return effects.FetchResult(dict(result.window), took_s=w.now - began, work=self.work)
 
     def receive_update(self, effect: effects.FetchUpdate) -> SimCoroutine:
@@ -336,5 +353,5 @@ class SimReplica(SimGroup):
         if isinstance(result, Failed):
             return result
         self.cached_from, self.reduced = None, result
-        self.load_machine_history()
+        self.load_host_history(result.after.hosts)
         return effects.FetchResult(dict(result.after.window), f"{result.bits:x}", w.now - began)

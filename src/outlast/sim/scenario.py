@@ -80,6 +80,7 @@ class Scenario:
         delay_steps: The number of inner steps that overlap with a fragment's all-reduce.
         sync_s: The maximum duration of a round's inner steps.
         recheck: The fraction of units that a second group recomputes.
+        max_rollback_s: The training time that may be repeated to remove a faulty machine's unchecked work.
         faulty_group: The group whose machine has silent data corruption.
         corruption_p: The probability that a unit of that group is corrupted.
         flip: A (group, step) pair: one bit of that group's state flips after it commits that step.
@@ -122,6 +123,7 @@ class Scenario:
     delay_steps: int = 0
     sync_s: float = math.inf
     recheck: float = 0.0
+    max_rollback_s: float = math.inf
     faulty_group: int = -1
     corruption_p: float = 0.0
     flip: tuple[int, int] | None = None
@@ -132,6 +134,11 @@ class Scenario:
     unfolded_p: float = 0.0
     protocol: type[StepStateMachine] = StepStateMachine
     times: SimTimeouts = SimTimeouts()
+
+    @property
+    def may_commit_corruption(self) -> bool:
+        """Whether a corrupt gradient can escape the rechecks."""
+        return self.corruption_p > 0 and (self.recheck < 1 or self.min_groups < 2)
 
     @property
     def patience_s(self) -> float:

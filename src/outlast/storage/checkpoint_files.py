@@ -11,7 +11,7 @@ import json
 import re
 import shlex
 import shutil
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -251,6 +251,7 @@ def superseded(
     every: int = 0,
     best: int | None = None,
     trusted: int | None = None,
+    retained: Iterable[Sequence[int]] = (),
 ) -> list[int]:
     """Return the steps of the checkpoints to delete after a new one was written.
 
@@ -263,12 +264,13 @@ def superseded(
         every: Also keep the first checkpoint at or after each multiple of this. 0 disables it.
         best: Also keep this step.
         trusted: Also keep the newest checkpoint up to this step, to which a rollback may have to return.
+        retained: Also keep the newest checkpoint within each of these `(first, last)` ranges, for the same reason.
     """
     past = sorted((s for s in steps if s <= newest), reverse=True)
     verified = [s for s in past if s in verified_steps]
     kept = {newest, best, *verified[:keep]}
-    if trusted is not None:
-        kept.add(next((s for s in verified if s <= trusted), None))
+    for first, last in retained if trusted is None else [(0, trusted), *retained]:
+        kept.add(next((s for s in verified if first <= s <= last), None))
     if every:
         kept.update({s // every: s for s in verified if s >= every}.values())  # the lowest step comes last and wins
     return [s for s in past if s not in kept] if keep else []
@@ -283,6 +285,7 @@ def prune(
     damaged: Collection[int] = (),
     in_use: Collection[int] = (),
     trusted: int | None = None,
+    retained: Iterable[Sequence[int]] = (),
 ) -> None:
     """Delete the checkpoints that the retention policy drops, and the unfinished ones of dead writers.
 
@@ -294,8 +297,9 @@ def prune(
     """
     steps = checkpoint_steps(run_dir)
     verified = [s for s in steps if s == newest or (s not in damaged and is_valid(run_dir, s, None))]
-    for step in (s for s in superseded(steps, verified, newest, keep, every, best, trusted) if s not in in_use):
-        remove_checkpoint(run_dir, step)
+    for step in superseded(steps, verified, newest, keep, every, best, trusted, retained):
+        if step not in in_use:
+            remove_checkpoint(run_dir, step)
     sweep(checkpoints_dir(run_dir))
 
 

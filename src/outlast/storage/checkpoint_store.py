@@ -26,7 +26,7 @@ from outlast.utils.atomic_fs import install_dir, staging_dir, sync
 Files = dict[str, int]
 """File name -> size in bytes."""
 
-_SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "losses")
+_SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "retained", "losses")
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
 
 

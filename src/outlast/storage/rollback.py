@@ -17,6 +17,7 @@ from outlast import rollback_log
 from outlast.rollback_log import Rollback
 from outlast.storage import checkpoint_files
 from outlast.storage.run_identity import NUMERICS_KEY
+from outlast.suspect_steps import SuspectSteps, as_list, find_suspects, stored_unchecked, unchecked_at
 from outlast.utils.atomic_fs import move
 
 _LOAD_STEP = re.compile(r"rollback: checkpoint\.load_step = \d+ #(\d+)-\w+")
@@ -61,6 +62,23 @@ def recover_log(run_dir: Path) -> None:
     """
     metadata = checkpoint_files.read_metadata(run_dir, checkpoint_files.newest_step(run_dir, None) or 0) or {}
     rollback_log.append_new(run_dir, (Rollback(key, step) for key, step in metadata.get("barred", {}).items()))
+
+
+def stored_suspects(run_dir: Path) -> list[SuspectSteps]:
+    """Return the suspect steps in the weights of a run's newest checkpoint."""
+    metadata = host_metadata(run_dir, checkpoint_files.newest_step(run_dir, None) or 0)
+    return as_list(find_suspects(metadata["unchecked"], metadata["barred"]))
+
+
+def host_metadata(run_dir: Path, step: int) -> dict[str, Any]:
+    """Return the checkpoint metadata that carries a run's faulty hosts, and its suspect steps up to `step`."""
+    newest = checkpoint_files.newest_step(run_dir, None) or 0
+    metadata = checkpoint_files.read_metadata(run_dir, newest) or {}
+    rollbacks = {**metadata.get("barred", {}), **{r.machine: r.step for r in rollback_log.read_all(run_dir)}}
+    return {
+        "barred": {key: min(kept, step) for key, kept in rollbacks.items() if rollback_log.accused_host(key)},
+        "unchecked": unchecked_at(stored_unchecked(metadata, newest), newest, step),
+    }
 
 
 def discard(run_dir: Path) -> None:

@@ -68,6 +68,9 @@ export function now(view) {
   const trouble = ["waiting", "failed", "silent"].includes(n.state);
   $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
   $("why").textContent = (trouble && n.state === "waiting" ? "Training is stalled: " : "") + n.why;
+  // Replacing unchanged text would clear the selection of someone who is copying the command.
+  const warnings = n.suspect.map((text) => `Warning: ${text}`);
+  if ($("suspect").textContent !== warnings.join("")) $("suspect").replaceChildren(...warnings.map((text) => make("p", text, "why")));
   $("damaged").hidden = !n.damaged;
   $("damaged").textContent = n.damaged && `The dashboard ${n.damaged}`;
   $("loss-unit").textContent = n.loss_unit;

@@ -1,0 +1,42 @@
+"""The steps of an audited run to which a faulty host contributed unchecked work."""
+
+from collections.abc import Iterator, Sequence
+
+from outlast.audit.records import Suspect, Undo, Wrong
+from outlast.audit.run_model import RecordedRun
+from outlast.event_checks import group_number
+from outlast.suspect_steps import StepRange, SuspectSteps, SuspectTracker
+
+
+def find_suspect_steps(run: RecordedRun) -> tuple[SuspectSteps, ...]:
+    """Return the suspect steps of a run from which the rolled-back commits have been removed.
+
+    Groups report them. Earlier versions didn't, nor does the faulty group itself, so the commits may have to show them.
+    """
+    tracker, findings = SuspectTracker(), dict[str, list[Wrong]]()
+    for incarnation in run.incarnations:
+        for report in incarnation.all(Suspect):
+            tracker.add_report(report.t, report.machine, report.steps)
+        for undo in incarnation.all(Undo):
+            tracker.add_rollback(undo.t, undo.machine, undo.step)
+        for wrong in incarnation.all(Wrong):
+            findings.setdefault(wrong.machine, []).append(wrong)
+    for host, same_host in findings.items():
+        if not tracker.has_report(host):
+            tracker.add_report(float("inf"), host, _bounds(_unchecked_steps(run, same_host)))
+    return tuple(tracker.suspects())
+
+
+def _unchecked_steps(run: RecordedRun, findings: Sequence[Wrong]) -> Iterator[int]:
+    """Yield the steps with an unchecked microbatch to which a faulty host's group contributed before it was found."""
+    groups = {group_number(wrong.wrong) for wrong in findings} - {None}  # a group that missed the finding names none
+    found_at = max(wrong.t for wrong in findings)
+    for step, commit in run.final_commits.items():
+        contributors = {group_number(name) for name, units in commit.holders.items() if units}
+        if commit.t <= found_at and commit.checked < commit.units and (contributors & groups or not groups):
+            yield step
+
+
+def _bounds(steps: Iterator[int]) -> StepRange | None:
+    found = list(steps)
+    return (min(found), max(found)) if found else None
