@@ -215,6 +215,14 @@ class Upgrade(Change):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Branch(Change):
+    """Event: `outlast branch` created the run from the first `step` steps of `parent`, without its steps `skip`."""
+
+    parent: str = _validated(field_validators.string)
+    skip: str = _validated(field_validators.string)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Wrong(Record):
     """Event: the host `machine`, on which the member `wrong` ran, was found to have silent data corruption."""
 
@@ -353,6 +361,7 @@ LAUNCHER_KINDS: dict[str, type[Record]] = {
     "lighthouse": Lighthouse,
     "join": Join,
     "leave": Leave,
+    "branch": Branch,
 }
 KINDS = GROUP_KINDS | LAUNCHER_KINDS
 

@@ -12,7 +12,7 @@ from outlast.audit.checks import allowed_differences, digests_by_step, find_viol
 from outlast.audit.incident_causes import Disruption, find_disruptions, incarnation_end_time
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
-from outlast.audit.records import Change, Checkpoint, Undo, Upgrade
+from outlast.audit.records import Branch, Change, Checkpoint, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
@@ -148,7 +148,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
     ]
     kept = tuple(incarnation for part in parts for incarnation in part.incarnations)
     run = RecordedRun(kept, recorded.launcher, recorded.unreadable)
-    current_start = parts[-1].reference
+    current_start = next((part.reference for part in reversed(parts) if part.reference), None)
     violated = {f.invariant for f in findings}
     disruptions = find_disruptions(run)
     history = tuple(_history(run))
@@ -231,6 +231,10 @@ def _describe_change(change: Change) -> str:
         old, new = change.changes[NUMERICS_KEY]
         return f"after step {change.step} the run continued with outlast's numerics {new} (previously {old})"
     changed = ", ".join(f"{display_name(key)} from {old!r} to {new!r}" for key, (old, new) in change.changes.items())
+    if isinstance(change, Branch):
+        text = f"branched from {change.parent} after step {change.step}"
+        text += f", without the data of that run's steps {change.skip}" if change.skip else ""
+        return f"{text}: {changed}" if changed else text
     return f"after step {change.step} the run continued with deliberately changed settings: {changed}"
 
 

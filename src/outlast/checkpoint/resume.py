@@ -9,6 +9,7 @@ from typing import Any
 from outlast import rollback_log
 from outlast.checkpoint.store_sync import StoreSync
 from outlast.config import Config
+from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog
 from outlast.storage import checkpoint_files, rollback
@@ -56,9 +57,12 @@ class ResumeRequest:
     def _check(self, metadata: Metadata, where: str | Path, elsewhere: str = "") -> dict[str, list[Any]]:
         """Return the settings that differ from a checkpoint's. Raise if `checkpoint.allow_change` lacks any."""
         allowed = self.config.checkpoint.allow_change
-        return checkpoint_files.check_changes(
+        changed = checkpoint_files.check_changes(
             metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere
         )
+        if self.uses_flags:
+            check_skip_change(changed, metadata["step"])
+        return changed
 
     def prepare(self, store: StoreSync | None, has_live_peers: Callable[[], bool]) -> None:
         """Prepare the run directory so that its newest checkpoint is the one to resume from.
