@@ -78,6 +78,8 @@ class CheckpointManager:
         self.rollbacks: dict[str, int] = {}
         """The step of each rollback that was known when the state was loaded, by key; see `outlast.rollback_log`."""
         self.suspects = SuspectLog(self.run_dir, events, log)
+        self.is_read_only = False
+        """Whether this process never writes a checkpoint, so that it needs no disk space."""
         self.awaits_peers = False
         """Whether a due checkpoint must wait until the other groups have verified the state."""
         self.buffer = HostBuffer(ranks.device)
@@ -187,6 +189,8 @@ class CheckpointManager:
         Raises:
             UnsavedError: There isn't enough free space.
         """
+        if self.is_read_only:
+            return
         free = free_bytes(self.run_dir)
         size = sum(t.numel() * t.itemsize for t in state.values())
         begun = self.config.fault_tolerance.enable and last_commit(self.run_dir) > 0

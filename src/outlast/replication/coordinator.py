@@ -25,7 +25,7 @@ from outlast.events import has_events, is_progress_lost, last_commit, seconds_si
 from outlast.lighthouse.client import LighthouseError
 from outlast.lighthouse.heartbeat import Heartbeat
 from outlast.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.optim.accumulator import Exchange, Totals
+from outlast.optim.accumulator import Exchange, Totals, mean_gradient_hash
 from outlast.optim.exchange import AttemptInfo
 from outlast.parallel.devices import check_nccl, synchronize
 from outlast.protocol import effects
@@ -81,7 +81,7 @@ class ReplicatedCoordinator:
         self._is_warm = False
         """Whether a microbatch has run. The first one's duration would make a restarted group idle as a straggler."""
         self._step_began_at = 0.0
-        self._previous_lineage = ""
+        self._previous_lineage = self._gradient_hash = ""
         self._warned_of_long_round = False
         self._warnings = QuorumWarnings(self.name, engine.log)
 
@@ -265,7 +265,8 @@ class ReplicatedCoordinator:
                 for name, held in effect.assignment.items()
             }
             checked = {"checked": len(self._plan.checks)} if self._plan.checks else {}
-            plan.commit_fields = {"key": effect.key, "by": by, "lineage": effect.lineage, **checked}
+            hashes = {"lineage": effect.lineage, "gradient": self._gradient_hash}
+            plan.commit_fields = {"key": effect.key, "by": by, **hashes, **checked}
         self._step_recovery.before_update(self.totals)
 
     def _begin_attempt(self, effect: effects.Compute) -> None:
@@ -491,6 +492,7 @@ class ReplicatedCoordinator:
         self.totals, self._previous_lineage, by_tensor = result, self.lineage, dict[str, str]()
         self.engine.checkpoints.awaits_peers = self.replica is not None and self.replica.needs_verification
         settled = effects.AllReduced(*self.recovery.hash_step(self._protocol.step, result.hash, result.seal, by_tensor))
+        self._gradient_hash = mean_gradient_hash(settled.gradient_hash.split()[::2])  # the others hash the state
         self._publish_tensor_hashes(by_tensor)
         return settled
 
