@@ -71,7 +71,7 @@ def test_a_machine_that_diverges_twice_is_quarantined():
     assert isinstance(first, RollBack)
     bad, *others = decide_all(*hashed(*"baa", rollbacks=dict.fromkeys(first.keys.values(), 2)))
     assert isinstance(bad, Leave) and not bad.retryable
-    assert others == [RollBack(2, {NAMES[0]: f"host {NAMES[0]}"})] * 2
+    assert others == [RollBack(2, {NAMES[0]: f"host {NAMES[0]}"}, suspects={f"host {NAMES[0]}": None})] * 2
 
 
 def test_a_group_that_missed_a_rollback_rolls_back_too():
