@@ -132,7 +132,7 @@ class CheckpointManager:
         self.rollbacks = self.ranks.first({u.machine: u.step for u in rollback_log.read_all(self.run_dir)})
         marker = checkpoint_files.done_marker(self.run_dir)  # before the listing: other groups may be about to finish
         saved = self._load_newest(request, load)
-        if saved:
+        if saved and not self.is_read_only:
             self.suspects.on_resume(saved.meta, self.rollbacks, self.config.fault_tolerance.enable)
         if self.settings.store:
             on_rank_zero(lambda: self._store.claim() if self._store else None)
