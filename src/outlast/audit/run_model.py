@@ -191,11 +191,11 @@ class RecordedRun:
 
 
 def run_changes(run: RecordedRun) -> list[Change]:
-    """Return a run's deliberate setting changes, rollbacks and numerics upgrades, deduplicated and in time order."""
+    """Return a run's setting changes, branch points, rollbacks and numerics upgrades, once each and in time order."""
     out: dict[str, Change] = {}
-    for c in sorted(
-        [*(c for incarnation in run.incarnations for c in incarnation.all(Change)), *run.upgrades], key=lambda c: c.t
-    ):
+    reported = (c for incarnation in run.incarnations for c in incarnation.all(Change))
+    branches = (r for r in run.launcher if isinstance(r, Change))
+    for c in sorted([*reported, *branches, *run.upgrades], key=lambda c: c.t):
         # each group reports a change, and repeats it whenever it resumes from the same checkpoint
         out.setdefault(f"{c.step} {c.dedup_key}", c)
     return list(out.values())

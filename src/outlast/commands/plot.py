@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeGuard
 from outlast.audit.event_source import open_run, report_skipped
 from outlast.audit.incident_causes import find_disruptions
 from outlast.audit.incidents import Incident, find_incidents
-from outlast.audit.records import Commit, Round, Validation
+from outlast.audit.records import Branch, Commit, Round, Validation
 from outlast.audit.run_model import RecordedRun
 from outlast.audit.semisync_history import round_history
 from outlast.audit.trainer_kind import loss_unit, trainer_kind
@@ -57,6 +57,7 @@ class PlotData:
         members: The steps to which each group contributed, ascending.
         incidents: The incidents, in time order.
         loss_unit: The unit of the loss, or "" if it is unknown.
+        branch_steps: The steps after which the run, or a run that it descends from, was branched.
     """
 
     name: str
@@ -66,6 +67,7 @@ class PlotData:
     members: dict[int, list[int]]
     incidents: tuple[Incident, ...]
     loss_unit: str = ""
+    branch_steps: tuple[int, ...] = ()
 
 
 def plot_data(name: str, run: RecordedRun) -> PlotData:
@@ -100,6 +102,7 @@ def plot_data(name: str, run: RecordedRun) -> PlotData:
         members=dict(sorted(members.items())),
         incidents=find_incidents(run, find_disruptions(run), history),
         loss_unit=loss_unit(trainer_kind(start.trainer, start.trajectory)) if start else "",
+        branch_steps=tuple(r.step for r in run.launcher if isinstance(r, Branch)),
     )
 
 
@@ -184,6 +187,9 @@ def _draw_loss(axes: "Axes", run: PlotData, color: str, is_only_run: bool) -> "d
     width = max(1, len(losses) // 50)
     for incident in run.incidents if is_only_run else ():
         axes.axvline(incident.step, color=RED, alpha=0.35, linewidth=0.9, linestyle=":")
+    for step in run.branch_steps:
+        axes.axvline(step, color=color, linewidth=0.9, linestyle="--")
+        axes.text(step, 0.02, " branch", color=color, fontsize=8, transform=axes.get_xaxis_transform(), clip_on=True)
     if len(losses) <= _MAX_POINTS:
         axes.plot(steps, losses, color=color, alpha=0.25, linewidth=0.8)
     else:

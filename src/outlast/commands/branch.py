@@ -1,0 +1,167 @@
+"""The command `outlast branch`, which starts a new run from a step of another, without the data of some steps."""
+
+import contextlib
+import json
+import shlex
+import shutil
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from outlast import rollback_log
+from outlast.audit.event_source import event_files, open_run
+from outlast.commands.branch_events import Cut, copy_events, to_line
+from outlast.commands.branch_plan import BranchPlan, branch_config, plan_branch
+from outlast.config import Config, kept_toml
+from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
+from outlast.errors import EXIT_OK, StorageError, UserError
+from outlast.events import VERSION
+from outlast.plain_text import single_line
+from outlast.storage import checkpoint_files, rollback
+from outlast.storage.run_config import CONFIG
+from outlast.storage.run_identity import differences
+from outlast.utils.atomic_fs import move, staging_dir, sync, unique_suffix, write_atomic
+from outlast.utils.cli_args import Parser
+
+
+def branch_command(args: Sequence[str]) -> int:
+    """Run `outlast branch RUN NEW [--skip STEPS] [--step N]` and return the exit code.
+
+    Raises:
+        UserError: The arguments are invalid, the run can't be branched, or NEW can't be written.
+    """
+    run_dir, new, skip, step = _parse_arguments(args)
+    _check_directories(run_dir, new)
+    rollbacks = rollback_log.read_all(run_dir)
+    with open_run(str(run_dir)) as recorded:
+        plan = plan_branch(str(run_dir), recorded, skip, step)
+    config = branch_config(run_dir, plan)
+    hosts = rollback.host_metadata(run_dir, step)
+    try:
+        with staging_dir(new.resolve()) as staged:
+            if step:
+                _write_checkpoint(run_dir, staged, plan, config, hosts)
+            _write_events(run_dir, staged, plan)
+            if (run_dir / "programs").is_dir():  # copied `start` events refer to these records
+                shutil.copytree(run_dir / "programs", staged / "programs")
+            rollback_log.append_new(staged, (rollback_log.Rollback(*entry) for entry in hosts["barred"].items()))
+            write_atomic(staged / CONFIG, kept_toml(config))
+            if rollback_log.read_all(run_dir) != rollbacks:
+                raise StorageError(f"{run_dir} was rolled back while it was being read: repeat the command")
+            sync(staged)
+            move(staged, new.resolve(), CONFIG)
+        sync(new.resolve().parent)
+    except OSError as e:
+        raise StorageError(
+            f"{new} can't be created: {e.strerror} ({e.filename or new}); check the disk space and the permissions"
+        ) from None
+    for line in _report(run_dir, new, plan, config):
+        print(single_line(line))
+    return EXIT_OK
+
+
+def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...], int]:
+    """Return the parent's directory, the branch's, the steps to skip, and the last shared step."""
+    description = "Start a new run from a step of another, without the data of some steps. RUN is not modified."
+    parser = Parser("outlast branch", description=description, allow_abbrev=False)
+    parser.add_argument("run", metavar="RUN", type=Path, help="run directory of the built-in trainer; may be live")
+    parser.add_argument("new", metavar="NEW", type=Path, help="run directory to create")
+    text = "steps of RUN whose data to leave out, such as 41330:41340,41400 (both ends included); can be repeated"
+    parser.add_argument("--skip", metavar="STEPS", action="append", default=[], help=text)
+    text = "last step that the branch shares with RUN (default: the one before the first skipped step)"
+    parser.add_argument("--step", metavar="N", type=int, help=text)
+    options = parser.parse_args(args)
+    skip = parse_spans(",".join(options.skip), "--skip")
+    if not skip and options.step is None:
+        raise UserError("neither --skip nor --step is given: expected the steps to skip, or the last step to share")
+    step = skip[0].start - 1 if options.step is None else options.step
+    if step < 0:
+        raise UserError(f"--step {step}: expected 0 or more")
+    if skip and step >= skip[0].start:
+        raise UserError(
+            f"--step {step} would keep step {skip[0].start}, which --skip leaves out: expected at most --step "
+            f"{skip[0].start - 1}"
+        )
+    return options.run.expanduser(), options.new.expanduser(), skip, step
+
+
+def _check_directories(run_dir: Path, new: Path) -> None:
+    try:
+        if not run_dir.is_dir():
+            raise UserError(f"{run_dir}: no such directory; pass the run directory that `train` or `launch` printed")
+        if new.resolve().is_relative_to(run_dir.resolve()):
+            raise UserError(f"{new} is inside {run_dir}: expected a separate directory for the branch")
+        if new.exists() and (not new.is_dir() or any(new.iterdir())):
+            raise UserError(f"{new} already exists: expected a new or empty directory for the branch")
+        if new.resolve() == Path.cwd():  # replacing it would leave the user's shell in a deleted directory
+            raise UserError(f"{new} is the working directory: expected another directory for the branch")
+    except (OSError, RuntimeError) as e:  # the latter for a loop of symbolic links
+        raise UserError(f"can't branch {run_dir} into {new}: {e}; check both paths") from None
+
+
+def _write_checkpoint(run_dir: Path, staged: Path, plan: BranchPlan, config: Config, hosts: Mapping[str, Any]) -> None:
+    """Write the state after the last shared step as a checkpoint of the branch, so that resuming it changes nothing."""
+    scratch = staged / "scratch"
+    if not _copy_checkpoint(run_dir, plan.step, scratch):
+        raise UserError(f"{run_dir} has no checkpoint of step {plan.step}: expected a --step that has one")
+    directory = checkpoint_files.checkpoint_path(scratch, plan.step)
+    metadata, files = checkpoint_files.read_metadata_in(directory), checkpoint_files.read_manifest(directory)["files"]
+    # The skipped batches count as set from the start, which tells the branch from its parent to a checkpoint store.
+    changed = differences(metadata["trajectory"], plan.fingerprint)
+    metadata["changes"] += [[plan.step, key, *values] for key, values in changed.items() if key != SKIP_BATCHES]
+    metadata |= {**hosts, "barred": metadata.get("barred", {}) | hosts["barred"], "trajectory": plan.fingerprint}
+    texts = {"state.json": json.dumps(metadata, indent=1, sort_keys=True) + "\n", CONFIG: kept_toml(config)}
+    for name, text in texts.items():
+        (directory / name).write_text(text, encoding="utf-8")
+        files[name] = checkpoint_files.manifest_entry(directory / name)
+    checkpoint_files.checkpoints_dir(staged).mkdir()
+    checkpoint_files.install(directory, staged, plan.step, files)
+    shutil.rmtree(scratch)
+
+
+def _copy_checkpoint(run_dir: Path, step: int, destination: Path) -> bool:
+    """Copy a run's checkpoint to another run directory. Return False, and copy nothing, if there is no valid one."""
+    if not checkpoint_files.is_valid(run_dir, step, None):
+        return False
+    source, copy = (checkpoint_files.checkpoint_path(directory, step) for directory in (run_dir, destination))
+    copy.mkdir(parents=True)
+    # A live run may prune the checkpoint meanwhile, so the copy is what gets verified.
+    with contextlib.suppress(FileNotFoundError):
+        for file in source.iterdir():
+            shutil.copyfile(file, copy / file.name)
+    if checkpoint_files.is_valid(destination, step):
+        return True
+    shutil.rmtree(destination)
+    return False
+
+
+def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
+    """Copy the events of the shared steps, and add the `branch` event."""
+    directory, parent = staged / "events", str(run_dir.resolve())
+    directory.mkdir()
+    if plan.last_commit:
+        cut = Cut(plan.step, plan.last_commit.t, f"branched from {parent} after step {plan.step}")
+        copy_events(event_files(str(run_dir)), directory, cut, plan.suspect)
+    fields = {"step": plan.step, "parent": parent, "skip": format_spans(plan.skip), "changes": plan.changes}
+    event = {"v": VERSION, "t": round(time.time(), 6), "kind": "branch", **fields}
+    write_atomic(directory / f"branch.{unique_suffix()[:8]}.jsonl", to_line(event))
+    sync(directory)
+
+
+def _report(run_dir: Path, new: Path, plan: BranchPlan, config: Config) -> Iterator[str]:
+    """Yield the lines that describe the new branch. The last one has the command that trains it."""
+    text = f"{new} branches from {run_dir} after step {plan.step}"
+    yield text + (f", without the data of steps {format_spans(plan.skip)}" if plan.skip else "")
+    if plan.later_changes:
+        yield f"note: {run_dir} later changed {', '.join(plan.later_changes)}; the branch keeps the earlier values"
+    yield from (f"warning: {suspect.describe(new)}" for suspect in plan.suspect)
+    yield f"to train it: {shlex.join(_train_command(new, plan, config))}"
+
+
+def _train_command(new: Path, plan: BranchPlan, config: Config) -> list[str]:
+    new = new.absolute() if str(new).startswith("-") else new
+    if not config.fault_tolerance.enable:
+        return ["outlast", "train", "--config", str(new / CONFIG), f"--job.run_dir={new}"]
+    ranks = ["--ranks-per-group", str(plan.ranks)] if plan.ranks > 1 else []
+    return ["outlast", "launch", "--run-dir", str(new), "--groups", str(config.fault_tolerance.group_size), *ranks]

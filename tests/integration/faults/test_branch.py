@@ -1,0 +1,50 @@
+"""Branches of launched runs, trained with the command that `outlast branch` prints."""
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from runs import Launch, Process, end_all, reference, same_bits
+
+from outlast.events import read_events
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(autouse=True)
+def cleanup() -> Iterator[None]:
+    """Kill the test's processes afterwards."""
+    yield
+    end_all()
+
+
+def branch(run_dir: Path, new: Path, *flags: str) -> list[str]:
+    """Create a branch, and return the arguments of the printed command."""
+    command = Process(new.with_suffix(".branch"), "branch", run_dir, new, *flags)
+    assert command.end() == 0, command.output()
+    return shlex.split(command.output().rpartition("to train it: outlast ")[2])
+
+
+def finish(out: Path, *args: str) -> None:
+    process = Process(out, *args)
+    assert process.end() == 0, process.output()
+
+
+def test_branch_of_a_live_run_survives_a_kill(tmp_path: Path) -> None:
+    slow = {"training__min_unit_ms": 30, "checkpoint__interval": 10, "checkpoint__keep_latest_k": 0}
+    parent = Launch(tmp_path / "run", 3, "kill g1 at step 5", checkpoint__store=tmp_path / "store", **slow)
+    parent.wait_step(26)
+    command = branch(parent.run_dir, tmp_path / "new", "--skip", "21:23,30")
+    assert command == ["launch", "--run-dir", str(tmp_path / "new"), "--groups", "3"]
+    finish(tmp_path / "new.out", *command, "--chaos=kill g0 at step 29")
+    report = same_bits(tmp_path / "new", reference(data__skip_batches="21:23,30"))
+    assert [(incident.kind, incident.group) for incident in report.incidents] == [("kill", 1), ("kill", 0)]
+    parent.same_bits()
+
+
+def test_branch_of_sharded_groups(tmp_path: Path) -> None:
+    Launch(tmp_path / "run", 1, ranks=2, training__steps=12, checkpoint__interval=5).end_in_order()
+    finish(tmp_path / "new.out", *branch(tmp_path / "run", tmp_path / "new", "--skip", "6"))
+    same_bits(tmp_path / "new", reference(2, training__steps=12, data__skip_batches="6"))
+    assert {e["ranks"] for e in read_events(tmp_path / "new") if e["kind"] == "start"} == {2}
