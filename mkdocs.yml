@@ -25,6 +25,7 @@ nav:
       - launch.md
       - checkpoints.md
       - watching.md
+      - replay.md
       - costs.md
       - gpus.md
       - machines.md

@@ -6,6 +6,7 @@ import uuid
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -26,7 +27,7 @@ from outlast.errors import (
 from outlast.events import EventLog, NullEventLog
 from outlast.parallel import Ranks, first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, set_numerics
-from outlast.storage import checkpoint_files
+from outlast.storage import checkpoint_files, rollback
 from outlast.trainer import Trainer
 from outlast.trainer_loader import load_trainer
 from outlast.utils.cpu_cores import usable_cores
@@ -80,6 +81,8 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         if done and not _should_continue(trainer, done):
             code, reason = EXIT_OK, f"{trainer.run_dir} is finished (step {done['step']}): nothing to do"
             trainer.say(reason)
+            for suspect in rollback.stored_suspects(Path(run_dir)) if ranks.rank == 0 else ():
+                trainer.say(f"warning: {suspect.describe(run_dir)}")
         else:
             trainer.train()
             finished = trainer.step == config.training.steps or ranks.first(trainer.is_done())

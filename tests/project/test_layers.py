@@ -35,6 +35,7 @@ LAYERS = (
     ("worker", "hf", "lightning", "titan"),
     ("unmodified",),
     ("script", "torchrun", "train", "sim", "audit", "alerts"),
+    ("replay",),
     ("commands", "launch"),
     ("dashboard", "healthcheck"),
     ("cli",),

@@ -90,6 +90,13 @@ def read_program(run_dir: Path, record_id: str) -> ProgramRecord | None:
     return None
 
 
+def launched_program(run_dir: Path) -> ProgramRecord | None:
+    """Return the script that `outlast launch` last ran in a directory. Earlier releases recorded nothing else."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return ProgramRecord(Program.from_dict(bounded_json.load(run_dir / "script.json")), "")
+    return None
+
+
 def _file(run_dir: Path, record_id: str) -> Path:
     return run_dir / "programs" / f"{record_id}.json"
 

@@ -1,0 +1,143 @@
+"""Follows the events of a replay, checks each against the record, and explains the first difference."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from outlast.audit.records import Commit, read_record
+from outlast.replay.comparison import Difference, changed_settings, compare_commits, pattern_causes, rounding_causes
+from outlast.replay.outcome import Contributor, Outcome
+from outlast.replay.record import CommitDetails, Process, RunRecord, Segment
+from outlast.replay.request import READY, ReplayRequest
+from outlast.storage.run_identity import describe_differences
+
+_SHOWN_FILES = 3
+
+
+class SegmentChecker:
+    """Compares the replay of one segment with the record, and updates an `Outcome`.
+
+    Args:
+        record: The run's record.
+        segment: The steps that are replayed.
+        request: How they are replayed.
+        outcome: The results of earlier segments.
+        is_other_program: Whether the user has replaced the script or its arguments.
+
+    Attributes:
+        is_rounding: Whether the difference may be only rounding, so that later steps still resemble the run's.
+        last_commit: The replay's latest commit.
+    """
+
+    def __init__(
+        self, record: RunRecord, segment: Segment, request: ReplayRequest, outcome: Outcome, is_other_program: bool
+    ) -> None:
+        self._record, self._segment, self._request, self._outcome = record, segment, request, outcome
+        self._is_other_program = is_other_program
+        self._replayed: dict[str, Any] = {"trajectory": request.trajectory}
+        """The fields of the replay's `start` event, with its own fingerprint."""
+        self._is_first, self._only_digests_differ = True, False
+        self.is_rounding = outcome.difference is not None
+        self.last_commit: Commit | None = None
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether a difference was found, and further steps can't change what it means."""
+        return self._outcome.difference is not None and not self._only_digests_differ
+
+    def observe(self, event: Mapping[str, Any]) -> None:
+        """Take the replay's next event."""
+        if event["kind"] == READY:  # paths that a script derives from its directory are within the mirror now
+            text = json.dumps(event["trajectory"]).replace(json.dumps(str(self._request.mirror_dir))[1:-1], "")
+            self._replayed["trajectory"] = json.loads(text)
+        elif event["kind"] == "start":
+            self._replayed = {**event, **self._replayed}
+        elif event["kind"] == "commit":
+            self._check_commit(event)
+        elif event["kind"] == "digest" and not self._outcome.difference:
+            self._check_digest(event["step"], event["sha256"])
+
+    def _check_commit(self, event: Mapping[str, Any]) -> None:
+        outcome, (replayed, _) = self._outcome, read_record(event) or (None, 0)
+        assert isinstance(replayed, Commit)
+        self.last_commit, outcome.last_step = replayed, replayed.step
+        if not (recorded := self._record.commit(replayed.step)):
+            outcome.unrecorded_steps += 1
+            return
+        process = self._record.process(recorded.life) or self._segment.process
+        arithmetic = process.start.arithmetic, self._replayed["arithmetic"]
+        outcome.has_exact_losses &= recorded.loss == replayed.loss or bool(recorded.skipped)
+        pair = (recorded, self._record.details(recorded)), (replayed, CommitDetails.of(event))
+        difference = compare_commits(*pair, arithmetic)
+        if self._only_digests_differ and outcome.difference:
+            self._only_digests_differ = not difference
+            self._explain(outcome.difference, is_harmless=not difference)
+        elif difference and not outcome.difference:
+            self._explain(difference)
+        outcome.matched_steps += not outcome.difference
+        if not outcome.difference and pair[0][1].gradient:  # only the right weights give the same gradient
+            outcome.verified_step = replayed.step - 1
+        self._is_first = False
+
+    def _check_digest(self, step: int, replayed: str) -> None:
+        outcome, recorded = self._outcome, self._record.digest(step)
+        if recorded == replayed:
+            outcome.matched_digests += step > self._segment.begin or step == outcome.checkpoint
+            outcome.verified_step = step
+        elif recorded:
+            # A script's state may include times and paths. Later steps show whether the weights differ too.
+            self._only_digests_differ = self._segment.process.is_script
+            self._explain(Difference(step, "digest", recorded, replayed))
+
+    def _explain(self, difference: Difference, is_harmless: bool = False) -> None:
+        """Record a difference, with the groups that computed its step and all innocent explanations."""
+        outcome, commit = self._outcome, self._record.commit(difference.step)
+        processes = self._record.committers(difference.step) or [self._segment.process]
+        start, has_user_code = processes[0].start, processes[0].is_script or processes[0].program is not None
+        recorded = {"trajectory": start.trajectory, "ranks": start.ranks, "several_groups": self._request.groups > 1}
+        rounding = rounding_causes(recorded, self._replayed, [process.platform for process in processes])
+        if self._is_first and not any(process.platform for process in processes):
+            rounding.append("the run didn't record its hardware and threads, which may differ from this host's")
+        causes, notes = self.changes(processes), list[str]()
+        self.is_rounding = bool(rounding) and not causes
+        if variables := min((p.program.changed_variables() for p in processes if p.program), key=len, default=[]):
+            (causes if self._is_first else notes).append(f"the environment has another {', '.join(variables)}")
+        if is_harmless:
+            causes.append("later gradients match, so the script may keep a time or a path in its state")
+        causes += rounding
+        if commit and not causes:
+            causes = pattern_causes(difference, commit, self._is_first, has_user_code)
+        if processes[0].is_script and difference.microbatches:
+            notes.append("outlast can't see a script's data: a changed sample would look the same")
+        is_exact = commit and difference.field != "digest" and self._record.details(commit).gradient
+        if outcome.verified_step + 1 < difference.step and not is_exact:
+            notes.append(
+                f"the fault may be earlier: the last state known to match is that of step {outcome.verified_step}"
+            )
+        outcome.difference, outcome.causes, outcome.notes = difference, causes, notes
+        outcome.computed_by = contributors(self._record, commit) if commit else []
+
+    def changes(self, processes: list[Process] | None = None) -> list[str]:
+        """Describe how the code, data and settings of the replay differ from those of the given processes."""
+        processes, found = processes or [self._segment.process], list[str]()
+        if self._is_other_program:
+            found.append("the script or its arguments were given on the command line")
+        elif files := min((p.program.changed_sources() for p in processes if p.program), key=len, default=[]):
+            names = ", ".join(Path(file).name for file in files[:_SHOWN_FILES]) + ", …" * (len(files) > _SHOWN_FILES)
+            found.append(f"{names} {'has' if len(files) == 1 else 'have'} changed since the run")
+        if settings := changed_settings(processes[0].start.trajectory, self._replayed["trajectory"]):
+            found.append(f"the run was trained with {describe_differences(settings).replace('this run', 'the replay')}")
+        return found
+
+
+def contributors(record: RunRecord, commit: Commit) -> list[Contributor]:
+    """Return the groups that computed a step's microbatches."""
+    found = []
+    for name, held in sorted(commit.holders.items()):
+        group, _, incarnation = name.partition(":")
+        found.append(Contributor(group, incarnation, "", tuple(sorted(held))))
+        if process := record.process(name):
+            found[-1] = replace(found[-1], host=process.host)
+    return [each for each in found if each.microbatches]

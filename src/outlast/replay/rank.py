@@ -1,0 +1,105 @@
+"""The main function of a replay's rank process: `python -m outlast.replay.rank REQUEST PARENT_PID`."""
+
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from outlast import engine_factory
+from outlast.api.run import Run
+from outlast.config import UNSAID, Config, FaultTolerance, Profiling, asked_trainer, kept_toml, leaf_values, load_config
+from outlast.config.script_options import ScriptOptions
+from outlast.fingerprint.random_init import first_seed
+from outlast.replay.coordinator import ReplayCoordinator, recorded_fault_tolerance
+from outlast.replay.mirror import Mirror
+from outlast.replay.request import ReplayRequest
+from outlast.script import run_program
+from outlast.storage.run_config import with_moved_inputs
+from outlast.trainer_loader import config_class, load_trainer
+from outlast.unmodified.after_training import AfterTraining
+from outlast.unmodified.supervision import prepare_script
+from outlast.utils.entry_point import run_command
+from outlast.utils.parent_death import die_with_parent
+from outlast.utils.safe_stdout import fast_exit
+from outlast.utils.user_program import Program
+from outlast.worker import run_rank
+
+INCARNATION = "replay"
+_NEVER = 2**31 - 1
+
+
+def main(args: list[str]) -> int:
+    """Recompute the requested steps. On success the coordinator ends the process, so this returns only an error."""
+    die_with_parent(int(args[1]))
+    request = ReplayRequest.read(args[0])
+    mirror = Mirror(request.mirror_dir, Path(request.run_dir), Path(request.output or request.scratch))
+    mirror.enter(request.directory)
+    return _run_script(request, mirror) if request.program else _run_trainer(request)
+
+
+def _run_trainer(request: ReplayRequest) -> int:
+    cls = config_class(load_trainer(asked_trainer(request.config_file, ())))
+    stored = load_config(request.config_file, request.overrides, cls=cls, check=False)
+    recorded = _with_settings(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
+    saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run
+    engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
+    quiet = replace(
+        recorded,
+        job=replace(recorded.job, callbacks=()),
+        training=replace(recorded.training, min_unit_ms=0.0),
+        parallelism=replace(recorded.parallelism, data_parallel_shard_degree=-1),
+        validation=replace(recorded.validation, interval=_NEVER, prompts=()),
+        metrics=replace(recorded.metrics, enable_tensorboard=False, enable_wandb=False, backends=()),
+        profiling=Profiling(),
+    )
+    return run_rank(_on_this_host(quiet, request), INCARNATION)
+
+
+def _with_settings(config: Config, fingerprint: Mapping[str, Any]) -> Config:
+    """Return a config with the values that a fingerprint has for its settings."""
+    for name, _ in [*leaf_values(config)]:
+        if name in fingerprint and not name.startswith("fault_tolerance."):
+            (section, _, key), value = name.partition("."), fingerprint[name]
+            part = replace(getattr(config, section), **{key: tuple(value) if isinstance(value, list) else value})
+            config = replace(config, **{section: part})
+    return config
+
+
+def _run_script(request: ReplayRequest, mirror: Mirror) -> int:
+    assert request.program
+    program, config = Program.from_dict(request.program), load_config(None, request.overrides, check=False)
+    if program.module_root:
+        program = replace(program, module_root=str(mirror.view_of(program.module_root)))
+    else:
+        program = replace(program, target=str(mirror.copy(program.target)))
+    accumulation = request.trajectory.get("accumulation", config.training.accumulation)
+    training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
+    config = replace(config, training=training)
+    engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text="")
+
+    def prepare() -> AfterTraining:
+        if seed := first_seed(Path(request.run_dir)):
+            torch.manual_seed(seed)
+        return prepare_script(program, recorded_fault_tolerance(config, request), ScriptOptions.from_env())
+
+    Run.occupied = True
+    return run_program(_on_this_host(config, request), INCARNATION, program, prepare)
+
+
+def _on_this_host(config: Config, request: ReplayRequest) -> Config:
+    """Return a config that trains in the scratch directory, without peers."""
+    return replace(
+        config,
+        job=replace(config.job, run_dir=str(request.scratch_run_dir)),
+        training=replace(config.training, threads=request.threads or config.training.threads),
+        checkpoint=replace(config.checkpoint, enable=True),
+        fault_tolerance=FaultTolerance(),
+    )
+
+
+if __name__ == "__main__":
+    fast_exit(run_command(main, sys.argv[1:]))

@@ -1,0 +1,77 @@
+"""What the command asks of its rank processes, and the files through which they answer."""
+
+import dataclasses
+import json
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+READY, DONE = "replay_ready", "replay_done"
+"""Kinds of events: the front end is set up, with its own fingerprint; the last step is applied."""
+
+
+@dataclass(frozen=True)
+class ReplayRequest:
+    """The recomputation of one segment of a run.
+
+    Attributes:
+        scratch: A temporary directory.
+        run_dir: The recorded run, which must not be changed.
+        end: The last step to compute.
+        trajectory: The recorded fingerprint.
+        groups: The number of groups that the run expected, or 0 without fault tolerance.
+        threads: The number of CPU threads, or 0 for the default.
+        deterministic: Whether GPUs may use only deterministic kernels.
+        directory: The program's working directory.
+        program: A user's script, as from `Program.to_dict`. None for a `Trainer`.
+        config_file: A `Trainer`'s config.
+        overrides: Settings that the user has passed, as arguments.
+        tokenizer: A tokenizer for the samples, if the user has named one.
+        allow_change: The entries in which the fingerprint differs from that of the checkpoint that is loaded.
+        inspects: Whether to examine the last step.
+        output: The run directory to which the last step's checkpoint is written, or "".
+        metadata: Further metadata of that checkpoint.
+    """
+
+    scratch: str
+    run_dir: str
+    end: int
+    trajectory: dict[str, Any]
+    groups: int
+    threads: int
+    deterministic: bool
+    directory: str
+    program: dict[str, Any] | None
+    config_file: str
+    overrides: list[str]
+    tokenizer: str
+    allow_change: list[str] = field(default_factory=list)
+    inspects: bool = False
+    output: str = ""
+    metadata: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def scratch_run_dir(self) -> Path:
+        """The replay's own run directory, which has the checkpoint to start from and receives the events."""
+        return Path(self.scratch, "run")
+
+    @property
+    def mirror_dir(self) -> Path:
+        """The root of the program's copy-on-write view of the file system."""
+        return Path(self.scratch, "mirror")
+
+    @property
+    def inspection_file(self) -> Path:
+        """Where rank 0 writes what it has found in the last step, as JSON. Samples may be too long for an event."""
+        return Path(self.scratch, "inspection.json")
+
+    def write(self) -> Path:
+        """Store the request in its scratch directory, and return the file."""
+        file = Path(self.scratch, "request.json")
+        file.write_text(json.dumps(dataclasses.asdict(self)))
+        return file
+
+    @classmethod
+    def read(cls, file: str) -> "ReplayRequest":
+        """Load a stored request."""
+        return cls(**json.loads(Path(file).read_text()))

@@ -1,0 +1,145 @@
+"""Prepares the replay of one segment: the command that trained it, and a scratch run directory with its checkpoint."""
+
+import json
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from outlast.config import DEFAULT_TRAINER
+from outlast.config.script_options import SCRIPT_OPTIONS, ScriptOptions
+from outlast.errors import ConfigError, UserError
+from outlast.replay.record import Segment
+from outlast.replay.request import ReplayRequest
+from outlast.storage import checkpoint_files
+from outlast.storage.rollback import host_metadata
+from outlast.storage.run_config import trained_config_file
+from outlast.storage.run_identity import differences
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.user_program import Program
+
+_STARTING_POINTS = ("trainer", "torchtitan")
+"""Where the integrations record, in the run directory, the framework checkpoint from which a run began."""
+
+
+@dataclass(frozen=True)
+class ReplayOptions:
+    """What a user may change in a replay.
+
+    Attributes:
+        program: A script to run instead of the recorded one.
+        program_args: Arguments instead of the recorded ones.
+        overrides: Settings, as `--section.key=value`.
+        ranks: The number of ranks, or 0 for the run's.
+        tokenizer: A tokenizer for the samples.
+        shows_output: Whether the program's output goes to stderr.
+    """
+
+    program: Program | None = None
+    program_args: tuple[str, ...] | None = None
+    overrides: tuple[str, ...] = ()
+    ranks: int = 0
+    tokenizer: str = ""
+    shows_output: bool = False
+
+
+def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratch: Path) -> ReplayRequest:
+    """Return the request that recomputes a segment from the initial weights, and neither inspects nor saves.
+
+    Raises:
+        UserError: The program is unknown or missing, or an option contradicts the record.
+    """
+    process, trajectory = segment.process, dict(segment.process.start.trajectory)
+    for name in (arg.lstrip("-").partition("=")[0] for arg in options.overrides):
+        if name in trajectory:
+            raise ConfigError(
+                f"--{name} affects the weights, so a replay uses the recorded {trajectory[name]!r}: omit it"
+            )
+    directory = process.program.directory if process.program and not options.program else ""
+    program = _script(run_dir, segment, options) if process.is_script else None
+    threads = process.platform.get("threads") or trajectory.get("threads")
+    has_own_threads = any(arg.startswith("--training.threads") for arg in options.overrides)
+    return ReplayRequest(
+        scratch=str(scratch),
+        run_dir=str(run_dir.absolute()),
+        end=segment.end,
+        trajectory=trajectory,
+        groups=(process.groups or 2) * segment.is_replicated,
+        threads=threads if type(threads) is int and not has_own_threads else 0,
+        deterministic=process.platform.get("deterministic") is not False,
+        directory=directory if directory and Path(directory).is_dir() else str(Path.cwd()),
+        program=program and program.to_dict(),
+        config_file="" if program else str(_config_file(run_dir, segment, options).absolute()),
+        overrides=[*options.overrides],
+        tokenizer=options.tokenizer,
+    )
+
+
+def _script(run_dir: Path, segment: Segment, options: ReplayOptions) -> Program:
+    recorded = segment.process.program and segment.process.program.program
+    remedy = "name it, as in `outlast replay RUN --step N train.py -- ARGS`"
+    if not (program := options.program or recorded):
+        raise UserError(f"{run_dir} doesn't record a script file, so a notebook or an earlier release ran it: {remedy}")
+    if not program.module_root and not Path(program.target).is_file():
+        raise UserError(
+            f"{program.target}, which a replay of {run_dir} has to run, doesn't exist: restore it or {remedy}"
+        )
+    args = options.program_args if options.program_args is not None else recorded.args if recorded else ()
+    return replace(
+        program, target=program.target if program.module_root else os.path.realpath(program.target), args=args
+    )
+
+
+def _config_file(run_dir: Path, segment: Segment, options: ReplayOptions) -> Path:
+    """Return the stored config whose input paths are most likely the segment's."""
+    start = segment.process.start
+    if options.program or options.program_args is not None:
+        raise ConfigError(f"{run_dir} was trained by a Trainer, not by a script: omit the script and its arguments")
+    if start.trainer != "Trainer" and start.trajectory.get("job.trainer") == DEFAULT_TRAINER:
+        raise UserError(
+            f"{run_dir} was trained by the class {start.trainer}, which its config doesn't name: only runs that set "
+            "job.trainer can be replayed"
+        )
+    steps = checkpoint_files.checkpoint_steps(run_dir)
+    stored = ((step, checkpoint_files.read_metadata(run_dir, step) or {}) for step in steps)
+    same = next((step for step, metadata in stored if metadata.get("trajectory") == start.trajectory), -1)
+    return trained_config_file(run_dir, same)
+
+
+def script_environment(segment: Segment) -> dict[str, str]:
+    """Return the environment variables through which the launcher passed its options to a script."""
+    options = segment.process.program.options if segment.process.program else ScriptOptions()
+    return {SCRIPT_OPTIONS: json.dumps(options.to_dict()), BATCH_MULTIPLIER: str(options.batch_multiplier or 1)}
+
+
+def with_checkpoint(request: ReplayRequest, source: Path, step: int) -> ReplayRequest:
+    """Fill the scratch run directory, and return the request that starts from a checkpoint in `source`.
+
+    Files are linked one by one, so that removing a directory of the replay can't remove the run's.
+    """
+    scratch = request.scratch_run_dir
+    scratch.mkdir()
+    for name in _STARTING_POINTS:
+        _link_tree(Path(request.run_dir, name), scratch / name)
+    if not step:
+        return request
+    _link_tree(
+        checkpoint_files.checkpoint_path(source.absolute(), step), checkpoint_files.checkpoint_path(scratch, step)
+    )
+    metadata = checkpoint_files.read_metadata(source, step)
+    if not metadata:
+        raise UserError(f"the checkpoint of step {step} has just been removed from {source}: run the command again")
+    if metadata.get("ends"):  # the run has later steps, so it was reopened
+        (scratch / "reopened.json").write_text(json.dumps({"step": step, "ended_at": metadata.get("ended_at", 0.0)}))
+    return replace(request, allow_change=[*differences(metadata["trajectory"], request.trajectory)])
+
+
+def with_output(request: ReplayRequest, output: Path) -> ReplayRequest:
+    """Return the request that also writes its last step's checkpoint into a run directory."""
+    return replace(request, output=str(output.absolute()), metadata=host_metadata(Path(request.run_dir), request.end))
+
+
+def _link_tree(source: Path, destination: Path) -> None:
+    for file in filter(Path.is_file, source.rglob("*")):
+        link = destination / file.relative_to(source)
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(file)
