@@ -90,6 +90,7 @@ class MemberInfo:
     needs_snapshot: bool = False  # the bucket's log doesn't lead from its state to that of its peers
     unchecked: UncheckedWork = field(default_factory=dict)  # only sent if `StepStateMachine.may_find_fault`
     restorable: tuple[int, ...] = ()  # steps of the checkpoints that it could roll back to; sent with `unchecked`
+    changed_at: int = 0  # the last step after which a setting was deliberately changed; sent with `unchecked`
     step_us: int = 0  # microseconds per step; 0 if unknown
 
     @property
@@ -149,6 +150,7 @@ def parse_member(p: Participant) -> MemberInfo:
             needs_snapshot=bool(d.get("needs_snapshot")),
             unchecked=parse_unchecked(d.get("unchecked", {})),
             restorable=tuple(map(int, d.get("restorable", ()))),
+            changed_at=int(d.get("changed_at", 0)),
             step_us=min(max(int(d.get("step_us", 0)), 0), 1 << 50),
         )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:

@@ -46,26 +46,33 @@ def plan_quarantine(
     # The faulty groups' share falls to the others, and their run directories may be out of reach.
     step_s = typical_step_us(members) / 1e6 * len(members) / max(1, len(healthy)) or math.inf
     checkpoints = {0, *(saved for m in healthy for saved in m.restorable)}
+    changed_at = max(m.changed_at for m in members)  # earlier steps would be recomputed with the wrong settings
 
     kept, detail = step if diverged_after is None else diverged_after, ""
     for host in sorted(hosts):
         if not (steps := unchecked_range(unchecked, host, step)):
             continue
         first, last = steps
-        cost_s = (step - max(saved for saved in checkpoints if saved < first)) * step_s
-        if cost_s <= budget_s:
+        restart = max(saved for saved in checkpoints if saved < first)
+        cost_s = (step - restart) * step_s
+        if restart >= changed_at and cost_s <= budget_s:
             kept = min(kept, first - 1 if rules.checkpoints else 0)
             continue
-        duration = f"take about {format_duration(cost_s)}, which exceeds" if cost_s < math.inf else "possibly exceed"
-        detail = f" (recomputing all its work would {duration} fault_tolerance.max_rollback_s = {budget_s:g})"
+        obstacle = _describe_cost(cost_s, budget_s) if restart >= changed_at else "undo a change of settings"
+        detail = f" (recomputing all its work would {obstacle})"
         peers = [m for m in healthy if m.step == step] or members
-        verified = max(first - 1, min(m.verified_steps.get(host, 0) for m in peers))
+        verified = max(first - 1, changed_at, min(m.verified_steps.get(host, 0) for m in peers))
         # No checkpoint is kept for a host that has long been absent, so that rollback could undo the entire run.
         is_long_gone = last < step and (step - last) * step_s > budget_s
         if rules.checkpoints and verified < last and not is_long_gone:
             kept = min(kept, verified)
     suspects = {host: unchecked_range(unchecked, host, kept) for host in sorted(hosts)}
     return Quarantine(kept, suspects, detail if any(suspects.values()) else "")
+
+
+def _describe_cost(cost_s: float, budget_s: float) -> str:
+    duration = f"take about {format_duration(cost_s)}, which exceeds" if cost_s < math.inf else "possibly exceed"
+    return f"{duration} fault_tolerance.max_rollback_s = {budget_s:g}"
 
 
 def typical_step_us(members: Sequence[MemberInfo]) -> int:

@@ -115,6 +115,7 @@ class StepStateMachine:
     rollbacks: dict[str, int] = field(default_factory=dict)
     unchecked: dict[str, StepRange] = field(default_factory=dict)
     restorable: tuple[int, ...] = ()
+    changed_at: int = 0
     step_us: int = 0  # as the groups of the last attempt agreed
     measured_step_us: int = 0  # as this group has measured
     state_hash: str = ""
@@ -183,7 +184,7 @@ class StepStateMachine:
         }
         if self.may_find_fault:
             data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
-            data |= {"restorable": [*self.restorable]}
+            data |= {"restorable": [*self.restorable], "changed_at": self.changed_at}
         return effects.Participant(r.name, self.step, r.address, r.store, data)
 
     @property
@@ -197,7 +198,7 @@ class StepStateMachine:
     @property
     def rollback_targets(self) -> list[int]:
         """The steps to which the run would roll back to remove all unchecked work of one of its machines."""
-        return rollback_targets(self.unchecked, self.rollbacks)
+        return [step for step in rollback_targets(self.unchecked, self.rollbacks) if step >= self.changed_at]
 
     @property
     def retained_ranges(self) -> list[StepRange]:

@@ -187,6 +187,7 @@ class ReplicatedCoordinator:
     def _restore_host_history(self, protocol: StepStateMachine) -> None:
         protocol.verified_steps, protocol.rollbacks = dict(self._verified_hosts), dict(self._rollbacks)
         protocol.unchecked, protocol.step_us = dict(self._unchecked), self._step_us
+        protocol.changed_at = max((step for step, *_ in self.engine.changes), default=0)
 
     @contextmanager
     def busy(self, reason: str = "", timeout_s: float | None = None) -> Iterator[None]:
@@ -560,6 +561,7 @@ class ReplicatedCoordinator:
         engine, timeouts = self.engine, self.timeouts
         if self.ranks.rank == 0:
             self._warnings.committed_step = last_commit(engine.run_dir)
+        if self.ranks.rank == 0 and not rollback_log.last_rollback_time(engine.run_dir):  # it may have undone them all
             with suppress(LighthouseError):  # torchft's lighthouse lacks this call
                 self._warnings.lighthouse_step = self.lighthouse.client.highest_step(self.name, timeouts.heartbeat)
         if self._bucket:

@@ -3,11 +3,13 @@
 import hashlib
 from pathlib import Path
 
+from outlast import rollback_log
 from outlast.config import is_folder, job_token
 from outlast.engine.core import Engine
 from outlast.events import is_progress_lost, last_commit
 from outlast.models.numerics_probe import describe_hardware, describe_processor, numerics_probe
 from outlast.protocol.member_info import ProtocolRules
+from outlast.storage.rollback import load_step_floor
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import is_loopback
 
@@ -81,4 +83,5 @@ def _floor(engine: Engine) -> int:
     """Return the step that the run is known to have reached and must not recompute from initial weights, or 0."""
     config = engine.config
     may_recompute = not is_progress_lost(engine.run_dir, config.checkpoint.enable)
-    return max(0 if may_recompute else last_commit(engine.run_dir, "round"), config.checkpoint.load_step)
+    loaded = load_step_floor(config.checkpoint.load_step, rollback_log.read_all(engine.run_dir))
+    return max(0 if may_recompute else last_commit(engine.run_dir, "round"), loaded)

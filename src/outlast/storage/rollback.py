@@ -7,9 +7,10 @@ Imports no torch.
 
 import contextlib
 import hashlib
+import itertools
 import json
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +46,12 @@ def load_step_key(step: int, trajectory: Mapping[str, Any], known: Collection[Ro
         rollback_log.rollback_key(f"checkpoint.load_step = {step}", f"{n}-{settings}") for n in (latest, latest + 1)
     )
     return None if any(u.machine == applied for u in known) else new
+
+
+def load_step_floor(step: int, known: Sequence[Rollback]) -> int:
+    """Return the step that `checkpoint.load_step` = `step` requires the run to have, unless it rolled back further."""
+    later = itertools.takewhile(lambda r: not _LOAD_STEP.fullmatch(r.machine), reversed(known))
+    return min([step, *(r.step for r in later if r.t)])
 
 
 def archive_of(key: str) -> Path | None:

@@ -6,15 +6,16 @@ import pytest
 from forked import Forked, outlast
 from paths import SUPPORT
 
+from outlast.audit import audit
 from outlast.events import read_events
 from outlast.storage import checkpoint_files
 
 SCRIPT = SUPPORT / "rechecked_loop.py"
 
 
-def launch(directory, *args, groups=2, ranks=1, moments=""):
+def launch(directory, *args, groups=2, ranks=1, moments="", flags=()):
     options = [f"--groups={groups}", f"--ranks-per-group={ranks}", "--fault_tolerance.detection=0.2"]
-    command = ["launch", SCRIPT, *options, f"--run-dir={directory / 'run'}", "--", *args]
+    command = ["launch", SCRIPT, *options, *flags, f"--run-dir={directory / 'run'}", "--", *args]
     done = outlast(*command, cwd=directory, STRUCK=str(directory), MOMENTS=moments)
     return done.returncode, done.stdout + done.stderr
 
@@ -53,6 +54,21 @@ def test_a_heal_costs_one_recheck_if_all_state_is_registered(tmp_path, expected)
 def test_a_group_that_miscomputes_is_found_and_nothing_wrong_is_committed(tmp_path, expected):
     _, out = launch(tmp_path, "corrupt", groups=3)
     assert "silent data corruption" in out and digest(tmp_path) == expected, out
+
+
+@pytest.mark.full
+def test_the_unchecked_work_of_a_faulty_group_is_recomputed(tmp_path, expected):
+    code, out = launch(tmp_path, "intermittent", groups=3)
+    assert code == 0 and "rolling back" in out and digest(tmp_path) == expected, out
+    assert audit(read_events(tmp_path / "run")).broken == ()
+
+
+@pytest.mark.full
+def test_the_rollback_budget_applies_to_scripts(tmp_path):
+    flags = ["--fault_tolerance.max_rollback_s=0", "--checkpoint.enable=false"]
+    code, out = launch(tmp_path, "intermittent", groups=3, flags=flags)
+    (suspect,) = audit(read_events(tmp_path / "run")).suspect
+    assert code == 0 and suspect.describe(tmp_path / "run") in out, out
 
 
 @pytest.mark.full
