@@ -4,6 +4,7 @@ import contextlib
 import json
 import shlex
 import shutil
+import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -18,11 +19,13 @@ from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spa
 from outlast.errors import EXIT_OK, StorageError, UserError
 from outlast.events import VERSION
 from outlast.plain_text import single_line
+from outlast.replay import save_checkpoint
 from outlast.storage import checkpoint_files, rollback
 from outlast.storage.run_config import CONFIG
 from outlast.storage.run_identity import differences
 from outlast.utils.atomic_fs import move, staging_dir, sync, unique_suffix, write_atomic
 from outlast.utils.cli_args import Parser
+from outlast.utils.signals import handle_stop_signals
 
 
 def branch_command(args: Sequence[str]) -> int:
@@ -104,7 +107,8 @@ def _write_checkpoint(run_dir: Path, staged: Path, plan: BranchPlan, config: Con
     """Write the state after the last shared step as a checkpoint of the branch, so that resuming it changes nothing."""
     scratch = staged / "scratch"
     if not _copy_checkpoint(run_dir, plan.step, scratch):
-        raise UserError(f"{run_dir} has no checkpoint of step {plan.step}: expected a --step that has one")
+        handle_stop_signals(signal.default_int_handler)  # unwinding stops the replay and removes its files
+        save_checkpoint(run_dir, plan.step, scratch)
     directory = checkpoint_files.checkpoint_path(scratch, plan.step)
     metadata, files = checkpoint_files.read_metadata_in(directory), checkpoint_files.read_manifest(directory)["files"]
     # The skipped batches count as set from the start, which tells the branch from its parent to a checkpoint store.
