@@ -135,6 +135,7 @@ def test_new_branch_looks_stopped_at_its_step(parent: Path, tmp_path: Path, caps
     assert (list(plot.loss), plot.branch_steps) == ([1, 2, 3, 4], (4,))
 
 
+@pytest.mark.full
 def test_branch_of_a_branch_names_its_own_steps(parent: Path, tmp_path: Path) -> None:
     first = branch(parent, tmp_path / "first", "--skip", "3:4")
     assert branch(tmp_path / "first", tmp_path / "early", "--skip", "3").data.skip_batches == "3:5"
@@ -149,6 +150,7 @@ def test_subclass_with_its_own_batches(tmp_path: Path) -> None:
     assert batches(report) == [1, 2, 4, 5, 6, 7]
 
 
+@pytest.mark.full
 def test_branch_follows_the_history_after_a_rollback(parent: Path, tmp_path: Path) -> None:
     run = shutil.copytree(parent, tmp_path / "run")
     allowed = {"load_step": 2, "allow_change": ("optimizer.lr",)}
@@ -157,6 +159,7 @@ def test_branch_follows_the_history_after_a_rollback(parent: Path, tmp_path: Pat
         assert train(branch(run, tmp_path / f"new{step}", "--step", str(step))).digests == expected.digests
 
 
+@pytest.mark.full
 def test_branch_keeps_the_settings_and_corpus_of_its_step(tmp_path: Path, capsys: Capture) -> None:
     run = tmp_path / "run"
     expected = train(tiny_config(run, training={"steps": 4}))
