@@ -167,7 +167,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
         accumulation="exact" if run.exact else "float",
         units_exactly_once=not violated & {"steps", "units"},
         samples_exactly_once=not violated & {"steps", "units", "samples"},
-        digests_equal=all(len({d.sha256 for d in same_step}) == 1 for same_step in logged.values()) if logged else None,
+        digests_equal=all(map(_digests_equal, parts)) if logged else None,
         final_digest=logged[last][-1].sha256 if last in logged else None,
         final_loss=history[-1].loss if history else None,
         goodput=_goodput(useful_s, run, disruptions),
@@ -221,6 +221,11 @@ def _audit_rounds(history: RoundHistory) -> Audit:
         rounds=rounds.compute_stats(history, findings),
         suspect=suspect,
     )
+
+
+def _digests_equal(part: RecordedRun) -> bool:
+    """Return whether each step's digests are equal within a part of a run. A rollback may repair earlier parts."""
+    return all(len({d.sha256 for d in same_step}) == 1 for same_step in digests_by_step(part).values())
 
 
 def _describe_change(change: Change) -> str:

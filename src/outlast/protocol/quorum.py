@@ -295,7 +295,8 @@ def decide(
         active = [m for m in active if m.name not in failed]
 
     verdict = compare_hashes({m.name: m.gradient_hashes for m in active})
-    faulty = {m.name: m.machine for m in active if m.name in verdict.faulty}
+    faulty_machines = {m.machine for m in active if m.name in verdict.faulty}  # other groups may share one
+    faulty = {m.name: m.machine for m in active if m.machine in faulty_machines}
     if decision := _handle_corruption(me, active, behind, verdict, faulty, rules):
         return decision
     reported = [m.unchecked for m in active if m.unchecked]

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 from paths import SUPPORT
-from runs import Launch, Process, Train, end_all, reference
+from runs import Launch, Process, Train, end_all, eventually, reference
 
 from outlast.audit import audit
 from outlast.dashboard.status import run_status
-from outlast.events import read_events
+from outlast.events import last_commit, read_events
 from outlast.storage import checkpoint_files, rollback
 from outlast.storage.checkpoint_store import CheckpointStore
 from outlast.suspect_steps import SuspectSteps
@@ -102,6 +102,23 @@ def test_a_rollback_passes_a_loaded_step_but_not_a_change_of_settings(tmp_path: 
     report = audit(run.events())
     assert report.finished and len(report.broken) == len(report.suspect) == 1
     assert [step.lr for step in report.history[:20]] == [step.lr for step in reference().history[:20]]
+
+
+@pytest.mark.full
+def test_a_faulty_hosts_own_run_directory_is_not_clean(tmp_path: Path) -> None:
+    options = {"training__steps": 200, "training__min_unit_ms": 20}
+    run = launch(tmp_path / "run", "-1 0 0", groups=2, **options)
+    run.wait_step(12)
+    (tmp_path / "run-apart.wrong").write_text("-1 0 0")
+    same = {"fault_tolerance__recheck": 0.5, "fault_tolerance__min_replica_size": 2, "fault_tolerance__replica_id": 2}
+    apart = run.stranger("apart", run.job()["token"], **FAULTY | options | same)
+    eventually(lambda: last_commit(tmp_path / "run-apart"), "the third group commits")
+    (tmp_path / "next").write_text(f"2 {run.step() + 15} 1")
+    (tmp_path / "next").replace(tmp_path / "run-apart.wrong")
+    assert apart.end() == 2
+    assert_cleared(run, training__steps=200)
+    assert min(e["step"] for e in run.events("undo")) >= 12
+    assert audit(read_events(tmp_path / "run-apart")).suspect
 
 
 def test_steps_beyond_the_budget_are_reported_everywhere(tmp_path: Path) -> None:

@@ -89,6 +89,22 @@ def test_labels_and_the_gradient_norm_depend_on_the_run(page: Chrome, tmp_path: 
     listener.close()
 
 
+@pytest.mark.full
+def test_suspect_steps_are_shown_as_text(page: Chrome, tmp_path: Path) -> None:
+    run = FakeRun()
+    run.start(0, 1)
+    run.run(4).emit("suspect", 0, machine=MARKUP, steps=[2, 4])
+    write_run(tmp_path, run.run(8).end())
+    listener, token, address = listen_at("127.0.0.1:0")
+    server = serve(DashboardApp(tmp_path, token), listener)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    page.get(address)
+    warning = eventually(lambda: text(page, "#suspect"), "the warning")
+    assert MARKUP in warning and warning.endswith(f"outlast replay {tmp_path} --verify --steps 2:4")
+    server.shutdown()
+    listener.close()
+
+
 def test_a_finished_run_can_be_zoomed_and_compared(page: Chrome, tmp_path: Path) -> None:
     for name in ("first", "second"):
         fake = FakeRun(steps=200)

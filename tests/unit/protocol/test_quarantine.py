@@ -111,6 +111,11 @@ def test_a_second_divergence_makes_a_hosts_work_suspect(budget_s: float, expecte
     assert outcome([a, b, replace(c, state_hash="bad")], budget_s) == expected
 
 
+def test_all_groups_on_a_faulty_host_exit() -> None:
+    quorum = [*members(), make_member("g3:x", STEP, machine="c")]
+    assert [isinstance(decide(m, quorum, RULES), Faulty) for m in quorum] == [False, False, True, True]
+
+
 def test_both_hosts_are_suspect_if_neither_is_outvoted() -> None:
     a, _, c = members()
     pair = [replace(a, gradient_hashes={0: (7,) * 5}), replace(c, gradient_hashes={0: (9,) * 5})]
