@@ -22,7 +22,10 @@ UNUSED_BYTE = 250
 class Flips(Trainer):
     def batch(self, samples: range) -> Tensor:
         fault_file = self.run_dir.with_suffix(".flip")
-        group, step, name, *extra = fault_file.read_text().split() if fault_file.exists() else ("-1", "0", "")
+        try:
+            group, step, name, *extra = fault_file.read_text().split()
+        except FileNotFoundError:  # a peer may delete it at any moment
+            return super().batch(samples)
         due = self.current is not None and self.step == int(step) and not getattr(self, "flipped", False)
         if due and self.config.fault_tolerance.replica_id == int(group):
             self.flipped = True

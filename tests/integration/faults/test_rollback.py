@@ -105,10 +105,10 @@ def launch_with_flip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
     return Launch(tmp_path / "run", groups, **UNTIED, **defaults | others)
 
 
-def assert_clean(run: Launch, rolled_back_to: int) -> None:
+def assert_clean(run: Launch, *rolled_back_to: int) -> None:
     run.end_in_order()
     report = audit(run.events())
-    assert {e["step"] for e in run.events("undo")} == {rolled_back_to}
+    assert {e["step"] for e in run.events("undo")} == {*rolled_back_to}
     assert report.finished and report.broken == ()
     clean = reference(**UNTIED).digests
     assert report.final_digest == clean[50]
@@ -144,7 +144,7 @@ def test_a_machine_that_keeps_diverging_does_not_stall_the_run(tmp_path: Path, m
     run = launch_with_flip(
         tmp_path, monkeypatch, f"1 24 {USED} always", 3, fault_tolerance__min_replica_size=2, training__min_unit_ms=30
     )
-    assert_clean(run, 20)
+    assert_clean(run, 20, 0)  # the second time, all of its work is recomputed
     assert "diverged from its peers twice" in run.output()
 
 
