@@ -26,6 +26,8 @@ from typing import Any, NoReturn
 
 from paths import ROOT, SUPPORT
 
+from outlast.utils.user_program import note_start
+
 PRELOAD = (
     "outlast.worker",
     "outlast.data.grain_shuffle",
@@ -243,6 +245,7 @@ def _run(words: list[str]) -> None:
     paths += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.path[:] = [*paths, *(p for p in sys.path if p not in ("", str(SUPPORT), str(ROOT)))]
     sys.argv = [target, *args]
+    note_start()  # as `import outlast` does in a new interpreter
     if words[at] == "-m":
         sys.modules.pop(target, None)  # it runs as __main__
         runpy.run_module(target, run_name="__main__", alter_sys=True)

@@ -5,6 +5,7 @@ import json
 import runpy
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ PROGRAM = "OUTLAST_SCRIPT"
 LAUNCHED_AT = "OUTLAST_LAUNCHED_AT"
 """Environment variable with the Unix time at which the launcher started, if it runs all groups of the job."""
 MODULE_FLAGS = ("-m", "--module")
+_started: dict[str, Any] = {}
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,7 @@ class Program:
         Raises:
             ConfigError: The module doesn't exist.
         """
-        _started.update(program=self, directory=_working_directory())
+        note_start(self)
         if self.module_root:
             sys.argv = ["-m", *self.args]  # runpy replaces "-m" with the module's file
             self.check_module()
@@ -96,15 +98,11 @@ class Program:
             runpy.run_path(self.target, run_name="__main__")
 
 
-def _working_directory() -> str:
-    try:
-        return str(Path.cwd())
-    except OSError:  # it has been deleted
-        return ""
-
-
-_started: dict[str, Any] = {"args": tuple(sys.argv[1:]), "directory": _working_directory()}
-"""How this process started. `import outlast` records it, because a program may change both values later."""
+def note_start(program: Program | None = None) -> None:
+    """Remember this process's arguments and working directory, which a program may change before it trains."""
+    _started.update(program=program, args=tuple(sys.argv[1:]), directory="")
+    with suppress(OSError):  # the directory has been deleted
+        _started["directory"] = str(Path.cwd())
 
 
 def running_program() -> tuple[Program | None, str]:
@@ -113,7 +111,7 @@ def running_program() -> tuple[Program | None, str]:
     The program is None in a notebook, in an interactive session and with `python -c`.
     """
     main, args, directory = vars(sys.modules["__main__"]), _started["args"], _started["directory"]
-    if program := _started.get("program"):
+    if program := _started["program"]:
         return program, directory
     if not Path(file := main.get("__file__") or "").is_file():
         return None, directory
