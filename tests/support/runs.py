@@ -147,7 +147,7 @@ class Process:
         self.out = out
         out.parent.mkdir(parents=True, exist_ok=True)
         words = ["-m", module, *map(str, args)]
-        self.popen: Forked | subprocess.Popen[bytes] = Forked(words, out, None, _user_env() | (env or {}))
+        self.popen: Forked | subprocess.Popen[bytes] = Forked(words, out, None, user_env() | (env or {}))
         _started.append(self)
 
     @property
@@ -178,7 +178,7 @@ class Process:
 _started: list[Process] = []
 
 
-def _user_env() -> dict[str, str]:
+def user_env() -> dict[str, str]:
     """Return the environment without the variables that in-process trainers set, or that users don't usually have."""
     return {
         name: value
@@ -244,7 +244,7 @@ class Shell(Process):
         assignments, command = _ASSIGNMENTS.match(line).groups()  # pyright: ignore
         words = ["bash", "-c", f"{assignments}exec {command}"]
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        env = _user_env() | {"PATH": path, "XDG_STATE_HOME": str(cwd)} | (env or {})
+        env = user_env() | {"PATH": path, "XDG_STATE_HOME": str(cwd)} | (env or {})
         invocation = out.with_suffix(".invocation")
         stub_env = {} if anew else {"PATH": f"{_stub_dir()}:{path}", "INVOCATION_FILE": str(invocation)}
         with out.open("wb") as f:

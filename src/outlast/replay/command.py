@@ -24,7 +24,7 @@ from outlast.utils.cli_args import Parser
 from outlast.utils.signals import handle_stop_signals
 from outlast.utils.user_program import split_program
 
-MAX_RANKS = 1024
+MAX_RANKS = 1000
 _DESCRIPTION = """\
 Recompute steps of a synchronous run and compare them with its record. The run is not changed.
 

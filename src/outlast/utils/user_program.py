@@ -6,7 +6,7 @@ import runpy
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -112,12 +112,14 @@ def running_program() -> tuple[Program | None, str]:
     """
     main, args, directory = vars(sys.modules["__main__"]), _started["args"], _started["directory"]
     if program := _started["program"]:
-        return program, directory
-    if not Path(file := main.get("__file__") or "").is_file():
+        return program if program.module_root else replace(
+            program, target=str(Path(directory, program.target))
+        ), directory
+    if not (file := Path(directory, main.get("__file__") or "")).is_file():
         return None, directory
     if (spec := main.get("__spec__")) and spec.name != "__main__":
         return Program(spec.name.removesuffix(".__main__"), args, directory), directory
-    return Program(file, args), directory
+    return Program(str(file), args), directory
 
 
 def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple[str, ...] | None]:

@@ -1,0 +1,148 @@
+"""`outlast replay` on runs of users' scripts."""
+
+import json
+from pathlib import Path
+
+import pytest
+from forked import Forked, outlast
+from paths import SUPPORT
+from replays import files_of, rejection, replay_json
+from runs import user_env
+
+from outlast.events import read_events
+
+SCRIPT = """
+import os, sys
+from pathlib import Path
+import torch
+from tokenizers import Tokenizer, models
+import outlast
+
+words = Path("../words.txt").read_text().split(" ")
+tokenizer = Tokenizer(models.WordLevel({word: i for i, word in enumerate(dict.fromkeys(words))}, "a"))
+ids = torch.tensor([*map(tokenizer.token_to_id, words)]).view(-1, 2, 4)
+
+
+class Root(torch.nn.Module):
+    def forward(self, x, number):
+        return (x * (number != 13)).abs().sqrt()
+
+
+if "unseeded" not in sys.argv:
+    torch.manual_seed(0)
+model = torch.nn.ModuleDict({"embed": torch.nn.Embedding(9, 4), "root": Root()})
+optimizer = torch.optim.AdamW(model.parameters(), float(os.environ.get("RATE", "0.1")))
+options = {"checkpoint_every": 3, "digest_every": 2, "store": "store"}
+with outlast.run("run", model, optimizer, steps=8, microbatches=3, **options) as run:
+    for step in run:
+        for microbatch in step:
+            x = model.root(model.embed(ids[microbatch.number]), microbatch.number)
+            microbatch.backward(x.mean() * 1.0, 8)
+        optimizer.step()
+        optimizer.zero_grad()
+        if "timed" in sys.argv:
+            run.state["process"] = os.getpid()
+        if run.is_leader:
+            os.system(f"echo {step} >> {sys.argv[1]}/uploads.txt")
+        for folder in (".", Path(__file__).parent / "..", sys.argv[1]):
+            torch.save(model.state_dict(), f"{folder}/last.pt")
+            with open(f"{folder}/log.txt", "a") as log:
+                print(step, file=log)
+os.system(f"echo end >> {sys.argv[1]}/uploads.txt")
+"""
+WORDS = ["a", "b", "c"] * 64
+WORDS[13 * 8] = "\x1b[2J\x1b[31mevil\r\u202e"
+
+
+def run_python(directory: Path, *words: str | Path) -> None:
+    out = directory.parent / f"{directory.name}.out"
+    assert Forked([*map(str, words)], out, None, user_env(), directory).wait(240) == 0, out.read_text()
+
+
+def train(root: Path, *args: str, launch: tuple[str, ...] = ()) -> Path:
+    """Train in `root/project`, and return the run directory."""
+    (project := root / "project").mkdir()
+    (root / "words.txt").write_text(" ".join(WORDS))
+    (project / "train.py").write_text(SCRIPT)
+    command = ("-m", "outlast.cli", "launch", "train.py", "--run-dir=run", *launch, "--") if launch else ("train.py",)
+    run_python(project, *command, root, *args)
+    return project / "run"
+
+
+def test_a_script_is_explained_and_repeats_no_write(tmp_path):
+    run_dir = train(tmp_path)
+    before = files_of(tmp_path)
+    done = outlast("replay", run_dir, "--step", "5", "--samples", "1")
+    assert done.returncode == 0, done.stderr
+    assert "first non-finite value: root (Root), in SqrtBackward0, in the backward pass of microbatch 1" in done.stdout
+    assert done.stdout.endswith("(number 13):\n  | \\x1b[2J\\x1b[31mevil\\r\\u202e a b c\n")
+    assert replay_json(run_dir, "--verify")["matched_steps"] == 8
+    assert files_of(tmp_path) == before
+
+    script = run_dir.parent / "train.py"
+    script.write_text(SCRIPT.replace("x.mean() * 1.0", "x.mean() * 1.5"))
+    assert "can't confirm step 1: train.py has changed since the run" in rejection(run_dir, "--verify")
+
+
+@pytest.mark.full
+def test_each_innocent_difference_gets_its_explanation(tmp_path):
+    run_dir = train(tmp_path, "unseeded")
+    script, words = run_dir.parent / "train.py", tmp_path / "words.txt"
+    script.write_text(f"{SCRIPT}\n# a comment changes no result\n")
+    assert replay_json(run_dir, "--verify")["verdict"] == "match"
+    script.write_text(SCRIPT)
+    assert "lr = 0.1, the replay has 0.2" in (line := rejection(run_dir, "--verify", RATE="0.2")) and "RATE" in line
+    words.write_text(" ".join(WORDS[:3] + WORDS[:2:-1]))
+    assert "other data or code" in rejection(run_dir, "--verify")
+    words.unlink()
+    assert "FileNotFoundError" in rejection(run_dir, "--step", "2")
+    words.write_text(" ".join(WORDS))
+    moved = script.rename(script.with_name("moved.py"))
+    assert "train.py, which a replay of" in rejection(run_dir, "--verify")
+    assert outlast("replay", run_dir, "--verify", moved, cwd=moved.parent).returncode == 0
+
+
+@pytest.mark.full
+def test_a_value_of_the_process_in_the_state_is_not_corruption(tmp_path):
+    report = replay_json(train(tmp_path, "timed"), "--step", "3", code=2)
+    assert "may keep a time or a path" in str(report["causes"]) and report["step"]["step"] == 3
+
+
+@pytest.mark.full
+def test_a_nondeterministic_script_is_not_corruption(tmp_path, monkeypatch):
+    monkeypatch.setitem(globals(), "SCRIPT", SCRIPT.replace("* 1.0", "* (1 + os.getpid() * (step == 3))"))
+    assert "two replays differ from each other" in rejection(train(tmp_path), "--verify")
+
+
+@pytest.mark.full
+def test_a_launched_script_keeps_its_seed_and_multiplier(tmp_path):
+    run_dir = train(tmp_path, "unseeded", launch=("--groups=2", "--ranks-per-group=2", "--chaos=kill g0 at step 2"))
+    report = replay_json(run_dir, "--step", "3")
+    assert report["checkpoint"] == 0 and [len(m["samples"]) for m in report["step"]["microbatches"]] == [2, 2, 2]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("ranks", "words"),
+    [
+        (1, ["hf_trainer.py", "causal"]),
+        (1, ["lightning_trainer.py"]),
+        (1, ["stream_program.py", "shuffled"]),
+        (2, ["own_ranks.py", "sharded", "run"]),
+        (2, ["normalized_loop.py", "unsharded", "3"]),
+        (4, ["mesh_loop.py", "dp_shard2-tp2-fsdp"]),
+    ],
+)
+def test_every_front_end_replays(tmp_path, ranks, words):
+    """The microbatches' norms bound that of the step, which the run has recorded."""
+    (project := tmp_path / "project").mkdir()
+    launch = ["-m", "outlast.cli", "launch", SUPPORT / words[0], "--groups=2", f"--ranks-per-group={ranks}"]
+    run_python(project, *launch, "--run-dir=run", "--", *words[1:])
+    before, commits = files_of(project), [e for e in read_events(project / "run") if e["kind"] == "commit"]
+    assert replay_json(project / "run", "--verify")["matched_steps"] == commits[-1]["step"]
+    step = replay_json(project / "run", "--step", "3")["step"]
+    norm, microbatches = step["recorded"]["grad_norm"], step["microbatches"]
+    assert sum(layer["grad_norm"] ** 2 for layer in step["layers"]) == pytest.approx(norm**2, rel=1e-4)
+    bound = sum(m["grad_norm"] * m["targets"] for m in microbatches) / step["tokens"]
+    assert norm * 0.999 <= bound < 10 * norm and all(m["samples"] for m in microbatches), json.dumps(step)[:2000]
+    assert files_of(project) == before
