@@ -114,6 +114,7 @@ def pattern_causes(difference: Difference, commit: Commit, is_first: bool, is_op
     wrong = set(difference.microbatches)
     if sum(bool(wrong & held) for held in commit.holders.values()) > 1:
         return ["microbatches of several groups differ, which points to other data or code rather than to one host"]
-    if is_first and is_opaque and len(wrong) == commit.units:
-        return ["every microbatch of the first replayed step differs, which points to other data or code"]
+    has_witness = len(wrong) < commit.units and (len(wrong) <= 1 or len([*filter(None, commit.holders.values())]) > 1)
+    if is_first and is_opaque and not has_witness:
+        return ["the losses differ from the first replayed step on, which points to other data or code"]
     return []

@@ -60,7 +60,7 @@ class ReplayCoordinator(LocalCoordinator):
 
     def __iter__(self) -> Iterator[StepPlan]:
         engine, request = self.engine, self._request
-        if engine.step:
+        if request.checks_start:
             engine.events.emit("digest", step=engine.step, sha256=engine.digest())
         while engine.step < request.end:
             if not engine.has_next_step():

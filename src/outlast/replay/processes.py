@@ -29,13 +29,12 @@ class ReplayFailedError(UserError):
 
 
 def run_ranks(
-    request: ReplayRequest, num_ranks: int, env: Mapping[str, str], stall_s: float, shows_output: bool
+    request: ReplayRequest, env: Mapping[str, str], stall_s: float, shows_output: bool
 ) -> Generator[dict[str, Any], None, None]:
     """Start a group's ranks on this host, and yield their events until they are done. Closing the iterator kills them.
 
     Args:
         request: What they compute.
-        num_ranks: How many there are.
         env: Additional environment variables.
         stall_s: How long to wait for the next event.
         shows_output: Whether their output goes to stderr, instead of a file in the scratch directory.
@@ -43,7 +42,7 @@ def run_ranks(
     Raises:
         ReplayFailedError: They didn't finish.
     """
-    logs = [Path(request.scratch, f"rank{rank}.log") for rank in range(num_ranks)]
+    logs = [Path(request.scratch, f"rank{rank}.log") for rank in range(request.ranks)]
     inherited = {name: value for name, value in os.environ.items() if name not in _INHERITED_JOB}
     command = [sys.executable, "-P", "-m", "outlast.replay.rank", str(request.write()), str(os.getpid())]
     with ExitStack() as stack:
@@ -51,7 +50,7 @@ def run_ranks(
         with listen(FaultTolerance.host) as store:
             for rank, log in enumerate(logs):
                 variables = {**inherited, **env, **_NO_SIDE_EFFECTS}
-                variables |= torchrun_variables(rank, num_ranks, rank, *store.getsockname()[:2])
+                variables |= torchrun_variables(rank, request.ranks, rank, *store.getsockname()[:2])
                 with log.open("wb") as file:
                     process = subprocess.Popen(
                         command,

@@ -20,6 +20,7 @@ class ReplayRequest:
         end: The last step to compute.
         trajectory: The recorded fingerprint.
         groups: The number of groups that the run expected, or 0 without fault tolerance.
+        ranks: The number of rank processes.
         threads: The number of CPU threads, or 0 for the default.
         deterministic: Whether GPUs may use only deterministic kernels.
         directory: The program's working directory.
@@ -28,6 +29,7 @@ class ReplayRequest:
         overrides: Settings that the user has passed, as arguments.
         tokenizer: A tokenizer for the samples, if the user has named one.
         allow_change: The entries in which the fingerprint differs from that of the checkpoint that is loaded.
+        checks_start: Whether the loaded state must have its recorded digest, which other settings or ranks change.
         inspects: Whether to examine the last step.
         output: The run directory to which the last step's checkpoint is written, or "".
         metadata: Further metadata of that checkpoint.
@@ -38,6 +40,7 @@ class ReplayRequest:
     end: int
     trajectory: dict[str, Any]
     groups: int
+    ranks: int
     threads: int
     deterministic: bool
     directory: str
@@ -46,6 +49,7 @@ class ReplayRequest:
     overrides: list[str]
     tokenizer: str
     allow_change: list[str] = field(default_factory=list)
+    checks_start: bool = False
     inspects: bool = False
     output: str = ""
     metadata: dict[str, Any] = field(default_factory=dict)

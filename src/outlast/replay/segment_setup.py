@@ -64,6 +64,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         end=segment.end,
         trajectory=trajectory,
         groups=(process.groups or 2) * segment.is_replicated,
+        ranks=options.ranks or process.start.ranks,
         threads=threads if type(threads) is int and not has_own_threads else 0,
         deterministic=process.platform.get("deterministic") is not False,
         directory=directory if directory and Path(directory).is_dir() else str(Path.cwd()),
@@ -130,7 +131,9 @@ def with_checkpoint(request: ReplayRequest, source: Path, step: int) -> ReplayRe
         raise UserError(f"the checkpoint of step {step} has just been removed from {source}: run the command again")
     if metadata.get("ends"):  # the run has later steps, so it was reopened
         (scratch / "reopened.json").write_text(json.dumps({"step": step, "ended_at": metadata.get("ended_at", 0.0)}))
-    return replace(request, allow_change=[*differences(metadata["trajectory"], request.trajectory)])
+    changed = [*differences(metadata["trajectory"], request.trajectory)]
+    is_unchanged = not changed and not metadata.get("ends") and metadata.get("ranks") == request.ranks
+    return replace(request, allow_change=changed, checks_start=is_unchanged)
 
 
 def with_output(request: ReplayRequest, output: Path) -> ReplayRequest:

@@ -137,11 +137,8 @@ class Replay:
         options, stall_s = self._options, max(MIN_STALL_S, STALL_STEPS * self.step_seconds())
         is_other_program = bool(options.program) or options.program_args is not None
         checker = SegmentChecker(self.record, segment, request, outcome, is_other_program)
-        ranks = options.ranks or segment.process.start.ranks
         try:
-            with closing(
-                run_ranks(request, ranks, script_environment(segment), stall_s, options.shows_output)
-            ) as events:
+            with closing(run_ranks(request, script_environment(segment), stall_s, options.shows_output)) as events:
                 for event in events:
                     checker.observe(event)
                     on_step(max(outcome.last_step, segment.begin))

@@ -51,7 +51,7 @@ with outlast.run("run", model, optimizer, steps=8, microbatches=3, **options) as
 os.system(f"echo end >> {sys.argv[1]}/uploads.txt")
 """
 WORDS = ["a", "b", "c"] * 64
-WORDS[13 * 8] = "\x1b[2J\x1b[31mevil\r\u202e"
+WORDS[13 * 8] = "\x1b[2J\x1b[31mevil\x07\u202e"
 
 
 def run_python(directory: Path, *words: str | Path) -> None:
@@ -75,7 +75,7 @@ def test_a_script_is_explained_and_repeats_no_write(tmp_path):
     done = outlast("replay", run_dir, "--step", "5", "--samples", "1")
     assert done.returncode == 0, done.stderr
     assert "first non-finite value: root (Root), in SqrtBackward0, in the backward pass of microbatch 1" in done.stdout
-    assert done.stdout.endswith("(number 13):\n  | \\x1b[2J\\x1b[31mevil\\r\\u202e a b c\n")
+    assert done.stdout.endswith("(number 13):\n  | \\x1b[2J\\x1b[31mevil\\x07\\u202e a b c\n")
     assert replay_json(run_dir, "--verify")["matched_steps"] == 8
     assert files_of(tmp_path) == before
 
@@ -125,8 +125,8 @@ def test_a_launched_script_keeps_its_seed_and_multiplier(tmp_path):
 @pytest.mark.parametrize(
     ("ranks", "words"),
     [
-        (1, ["hf_trainer.py", "causal"]),
-        (1, ["lightning_trainer.py"]),
+        (1, ["replayed_frameworks.py", "transformers"]),
+        (1, ["replayed_frameworks.py", "lightning"]),
         (1, ["stream_program.py", "shuffled"]),
         (2, ["own_ranks.py", "sharded", "run"]),
         (2, ["normalized_loop.py", "unsharded", "3"]),
@@ -146,3 +146,4 @@ def test_every_front_end_replays(tmp_path, ranks, words):
     bound = sum(m["grad_norm"] * m["targets"] for m in microbatches) / step["tokens"]
     assert norm * 0.999 <= bound < 10 * norm and all(m["samples"] for m in microbatches), json.dumps(step)[:2000]
     assert files_of(project) == before
+    assert "transformers" not in words or microbatches[0]["samples"][0]["text"].endswith(" of forty")
