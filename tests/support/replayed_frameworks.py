@@ -11,15 +11,17 @@ TEXTS = [f"sentence number {i} of forty" for i in range(40)]
 
 def transformers_script():
     import transformers
-    from hf_trainer import byte_level_tokenizer, gpt2
 
-    tokenizer = byte_level_tokenizer()
+    tokenizer = transformers.ByT5Tokenizer()
+    model = transformers.GPT2LMHeadModel(
+        transformers.GPT2Config(vocab_size=len(tokenizer), n_embd=16, n_layer=1, n_head=2)
+    )
     rows = [tokenizer(text) for text in TEXTS]
     every = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "logging_steps": 1}
     sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 3, "num_train_epochs": 1}
     args = transformers.TrainingArguments(OUTPUT, **every, **sizes, save_total_limit=1, load_best_model_at_end=True)
     collator = transformers.DataCollatorForLanguageModeling(tokenizer, mlm=False)
-    trainer = transformers.Trainer(gpt2(len(tokenizer)), args, collator, rows, rows[:4])
+    trainer = transformers.Trainer(model, args, collator, rows, rows[:4])
     trainer.train()
     trainer.save_model()
 

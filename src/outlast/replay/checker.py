@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -100,10 +99,9 @@ class SegmentChecker:
         rounding = rounding_causes(recorded, self._replayed, [process.platform for process in processes])
         if self._is_first and not any(process.platform for process in processes):
             rounding.append("the run didn't record its hardware and threads, which may differ from this host's")
-        causes, notes = self.changes(processes), list[str]()
+        causes, notes = self._changes(processes), list[str]()
         self.is_rounding = bool(rounding) and not causes
-        if variables := min((p.program.changed_variables() for p in processes if p.program), key=len, default=[]):
-            (causes if self._is_first else notes).append(f"the environment has another {', '.join(variables)}")
+        (causes if self._is_first else notes).extend(_changed_variables(processes))
         if is_harmless:
             causes.append("later gradients match, so the script may keep a time or a path in its state")
         causes += rounding
@@ -119,9 +117,13 @@ class SegmentChecker:
         outcome.difference, outcome.causes, outcome.notes = difference, causes, notes
         outcome.computed_by = contributors(self._record, commit) if commit else []
 
-    def changes(self, processes: list[Process] | None = None) -> list[str]:
+    def explain_failure(self) -> list[str]:
+        """Describe the differences from the run that may have made the program fail."""
+        return self._changes([self._segment.process]) + _changed_variables([self._segment.process])
+
+    def _changes(self, processes: list[Process]) -> list[str]:
         """Describe how the code, data and settings of the replay differ from those of the given processes."""
-        processes, found = processes or [self._segment.process], list[str]()
+        found: list[str] = []
         if self._is_other_program:
             found.append("the script or its arguments were given on the command line")
         elif files := min((p.program.changed_sources() for p in processes if p.program), key=len, default=[]):
@@ -132,12 +134,16 @@ class SegmentChecker:
         return found
 
 
+def _changed_variables(processes: list[Process]) -> list[str]:
+    names = min((p.program.changed_variables() for p in processes if p.program), key=len, default=[])
+    return [f"the run had another value of the environment variable {name}" for name in names]
+
+
 def contributors(record: RunRecord, commit: Commit) -> list[Contributor]:
     """Return the groups that computed a step's microbatches."""
-    found = []
+    found: list[Contributor] = []
     for name, held in sorted(commit.holders.items()):
-        group, _, incarnation = name.partition(":")
-        found.append(Contributor(group, incarnation, "", tuple(sorted(held))))
-        if process := record.process(name):
-            found[-1] = replace(found[-1], host=process.host)
-    return [each for each in found if each.microbatches]
+        (group, _, incarnation), process = name.partition(":"), record.process(name)
+        if held:
+            found.append(Contributor(group, incarnation, process.host if process else "", tuple(sorted(held))))
+    return found

@@ -87,10 +87,11 @@ class Mirror:
         """
         if not (path := self._path(name)):
             return
+        destroys = event in _DESTROYS and not (event == "open" and path.is_dir())  # which makes a temporary file
         if path.is_relative_to(self._root):
             with self._exclusively():
                 self._detach(path.parent if is_entry else path, keeps_contents)
-        elif event in _DESTROYS and self._is_precious(path):
+        elif destroys and self._is_precious(path):
             raise PermissionError(f"the program changes {path} although it isn't the leader: check run.is_leader first")
 
     def _divert(self, name: str, parameter: str, module: ModuleType) -> None:
@@ -115,7 +116,7 @@ class Mirror:
         writes = bool(set(mode) & set("wax+"))
         if not (writes or self._redirected) or not (path := self._path(name)):
             return name
-        if writes and not path.is_relative_to(self._root) and self._is_precious(path):
+        if writes and not path.is_relative_to(self._root) and not path.is_dir() and self._is_precious(path):
             self._redirected.add(path)
         if path in self._redirected:
             name = str(path := self.view_of(path))

@@ -77,6 +77,11 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
 
 def _script(run_dir: Path, segment: Segment, options: ReplayOptions) -> Program:
     recorded = segment.process.program and segment.process.program.program
+    if earlier := segment.process.program and not options.program and segment.process.program.earlier_runs:
+        raise UserError(
+            f"{run_dir} is run number {earlier + 1} of its process, and a replay would have to repeat the others: "
+            "name a script that starts only this run, as in `outlast replay RUN --step N train.py -- ARGS`"
+        )
     remedy = "name it, as in `outlast replay RUN --step N train.py -- ARGS`"
     if not (program := options.program or recorded):
         raise UserError(f"{run_dir} doesn't record a script file, so a notebook or an earlier release ran it: {remedy}")

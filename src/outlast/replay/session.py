@@ -146,8 +146,11 @@ class Replay:
                     if checker.is_settled and not is_worthwhile:
                         return False
         except ReplayFailedError as e:
-            hint = "; ".join(checker.changes()) or ("" if options.shows_output else "--verbose shows its output")
-            raise UserError(f"can't replay {self.run_dir}: {e}{f' ({hint})' if hint else ''}") from None
+            hint = "; ".join(checker.explain_failure()) or (
+                "" if options.shows_output else "--verbose shows its output"
+            )
+            problem = str(e).replace(str(request.mirror_dir), "")
+            raise UserError(f"can't replay {self.run_dir}: {problem}{f' ({hint})' if hint else ''}") from None
         if request.inspects and checker.last_commit:
             outcome.step = self._describe_step(checker.last_commit) | json.loads(request.inspection_file.read_text())
         return True

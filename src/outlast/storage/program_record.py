@@ -5,6 +5,7 @@
 Arguments may hold secrets, so these files stay in the run directory, whereas events are uploaded to the store.
 """
 
+import itertools
 import json
 import os
 import re
@@ -25,6 +26,7 @@ from outlast.utils.user_sources import MAX_FILES, imported_user_files
 
 _VARIABLE_READ = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
 _SET_BY_LAUNCHERS = re.compile(r"\w*(RANK|WORLD_SIZE)|(MASTER|OUTLAST|TORCHELASTIC|SLURM|REPLICA|OMP|CUDA|WANDB)_\w+")
+_runs = itertools.count()
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,7 @@ class ProgramRecord:
         options: The launcher's options for scripts.
         sources: The path of each of the user's imported files -> a hash of its contents.
         variables: Each environment variable that these files read -> a short hash of its value.
+        earlier_runs: The number of runs that the process had started before, as in a sweep.
     """
 
     program: Program | None
@@ -44,6 +47,7 @@ class ProgramRecord:
     options: ScriptOptions = field(default_factory=ScriptOptions)
     sources: Mapping[str, str] = field(default_factory=dict)
     variables: Mapping[str, str] = field(default_factory=dict)
+    earlier_runs: int = 0
 
     def changed_sources(self) -> list[str]:
         """Return the source files that have since been edited or removed."""
@@ -65,6 +69,7 @@ def record_program(run_dir: Path) -> str | None:
         "options": replace(ScriptOptions.from_env(), batch_multiplier=batch_multiplier()).to_dict(),
         "sources": {path: _hash(text) for path, text in sorted(texts.items()) if text},
         "variables": {name: _hash_variable(name) for name in names if not _SET_BY_LAUNCHERS.fullmatch(name)},
+        "earlier_runs": next(_runs),
     }
     text = json.dumps(record, indent=1) + "\n"
     file = _file(run_dir, _hash(text.encode()))
@@ -86,6 +91,7 @@ def read_program(run_dir: Path, record_id: str) -> ProgramRecord | None:
             ScriptOptions.from_dict(stored["options"]),
             dict(stored["sources"]),
             dict(stored["variables"]),
+            int(stored.get("earlier_runs", 0)),
         )
     return None
 

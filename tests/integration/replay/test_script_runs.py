@@ -115,6 +115,17 @@ def test_a_nondeterministic_script_is_not_corruption(tmp_path, monkeypatch):
 
 
 @pytest.mark.full
+def test_a_later_run_of_one_process_gets_one_line(tmp_path, monkeypatch):
+    repeated = (
+        f"for name in 'first', 'run':\n    exec({SCRIPT!r}.replace('\"run\"', 'name').replace('\"store\"}}', '\"\"}}'))"
+    )
+    monkeypatch.setitem(globals(), "SCRIPT", repeated)
+    run_dir = train(tmp_path)
+    assert "is run number 2 of its process" in rejection(run_dir, "--verify")
+    assert replay_json(run_dir.with_name("first"), "--verify")["verdict"] == "match"
+
+
+@pytest.mark.full
 def test_a_launched_script_keeps_its_seed_and_multiplier(tmp_path):
     run_dir = train(tmp_path, "unseeded", launch=("--groups=2", "--ranks-per-group=2", "--chaos=kill g0 at step 2"))
     report = replay_json(run_dir, "--step", "3")
@@ -146,4 +157,4 @@ def test_every_front_end_replays(tmp_path, ranks, words):
     bound = sum(m["grad_norm"] * m["targets"] for m in microbatches) / step["tokens"]
     assert norm * 0.999 <= bound < 10 * norm and all(m["samples"] for m in microbatches), json.dumps(step)[:2000]
     assert files_of(project) == before
-    assert "transformers" not in words or microbatches[0]["samples"][0]["text"].endswith(" of forty")
+    assert "transformers" not in words or " of forty" in microbatches[0]["samples"][0]["text"]

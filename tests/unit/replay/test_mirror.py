@@ -68,6 +68,9 @@ def test_relative_writes_act_as_in_a_copy(project, tmp_path):
 
 def test_absolute_writes_are_diverted_or_rejected(project):
     code = """
+import tempfile
+for make in (tempfile.TemporaryFile, tempfile.NamedTemporaryFile):
+    make(dir=project.parents[1]).close()
 open(project / "log.txt", "a").write(" more")
 (project / "run/new.txt").write_text("new")
 print((project / "log.txt").read_text(), (project / "run/new.txt").read_text())
