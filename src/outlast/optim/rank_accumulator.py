@@ -47,6 +47,8 @@ class PerRankAccumulator:
         on_join: Called at the start of each `join`.
     """
 
+    means: list[Tensor]
+
     def __init__(
         self, rank_sums: GradientAccumulator, group: GradientAccumulator, ranks: Ranks, on_join: Callable[[], None]
     ) -> None:
@@ -101,6 +103,9 @@ class PerRankAccumulator:
 
     def _reduce_ranks(self) -> None:
         """Reduce the ranks' gradient sums into the group's sums."""
+
+    def spread(self) -> None:
+        """Distribute the reduced gradient within the group, unless each rank needs only its own shards."""
 
     @property
     def settled(self) -> StepCounters:
@@ -292,9 +297,6 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self.ranks.sum_(total := self.rank_sums.begin())
         for target, part in zip(self.group.split(self.group.begin()), self.rank_sums.split(total), strict=True):
             self.group.buffer.add_sums(int(target.storage_offset()), part)
-
-    def spread(self) -> None:
-        """Skip the all-gather of the reduced gradient, because each rank needs only its own shards."""
 
     def drop(self) -> None:
         """Discard the gradients of the current microbatch."""

@@ -109,6 +109,8 @@ class SegmentChecker:
             causes = pattern_causes(difference, commit, self._is_first, has_user_code)
         if processes[0].is_script and difference.microbatches:
             notes.append("outlast can't see a script's data: a changed sample would look the same")
+        if difference.step == outcome.checkpoint:
+            notes.append("it is the checkpoint of this step that differs from the state that the run logged")
         is_exact = commit and difference.field != "digest" and self._record.details(commit).gradient
         if outcome.verified_step + 1 < difference.step and not is_exact:
             notes.append(

@@ -68,7 +68,11 @@ class Replay:
 
     def rollback_step(self, outcome: Outcome) -> int:
         """Return the newest checkpoint whose state a difference certainly doesn't affect, or 0."""
-        return self._checkpoint_before(outcome.verified_step + 1) if outcome.difference else 0
+        return (
+            self._checkpoint_before(min(outcome.verified_step + 1, outcome.difference.step))
+            if outcome.difference
+            else 0
+        )
 
     def step_seconds(self) -> float:
         """Return the time that the run's groups together took for a typical step of the range."""
@@ -95,7 +99,7 @@ class Replay:
         """Recompute the wrong step once more, because this host or a nondeterministic program may be to blame."""
         assert outcome.difference
         step = outcome.difference.step
-        begin = max(self._checkpoint_before(step), self.begin)
+        begin = max(self.rollback_step(outcome), self.begin)
         again = self._recompute(begin, step, False, None, "confirming") if step > begin else outcome
         if repr(again.difference) != repr(outcome.difference):  # NaN isn't equal to itself
             outcome.causes.append(
