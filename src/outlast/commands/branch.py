@@ -156,7 +156,8 @@ def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
 def _report(run_dir: Path, new: Path, plan: BranchPlan, config: Config) -> Iterator[str]:
     """Yield the lines that describe the new branch. The last one has the command that trains it."""
     text = f"{new} branches from {run_dir} after step {plan.step}"
-    yield text + (f", without the data of steps {format_spans(plan.skip)}" if plan.skip else "")
+    plural = "s" * (sum(map(len, plan.skip)) > 1)
+    yield text + (f", without the data of step{plural} {format_spans(plan.skip)}" if plan.skip else "")
     if plan.later_changes:
         yield f"note: {run_dir} later changed {', '.join(plan.later_changes)}; the branch keeps the earlier values"
     yield from (f"warning: {suspect.describe(new)}" for suspect in plan.suspect)

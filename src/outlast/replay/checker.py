@@ -75,6 +75,7 @@ class SegmentChecker:
             self._explain(outcome.difference, is_harmless=not difference)
         elif difference and not outcome.difference:
             self._explain(difference)
+        outcome.has_gradient_hashes &= bool(pair[0][1].gradient)
         outcome.matched_steps += not outcome.difference
         if not outcome.difference and pair[0][1].gradient:  # only the right weights give the same gradient
             outcome.verified_step = replayed.step - 1
@@ -145,7 +146,9 @@ def contributors(record: RunRecord, commit: Commit) -> list[Contributor]:
     """Return the groups that computed a step's microbatches."""
     found: list[Contributor] = []
     for name, held in sorted(commit.holders.items()):
-        (group, _, incarnation), process = name.partition(":"), record.process(name)
+        group, _, incarnation = name.partition(":")
         if held:
-            found.append(Contributor(group, incarnation, process.host if process else "", tuple(sorted(held))))
+            found.append(
+                Contributor(group, incarnation, record.host(name), tuple(sorted(held)), record.is_quarantined(name))
+            )
     return found

@@ -96,9 +96,9 @@ def _run(replay: Replay, inspects: bool, destination: Path | None, write: Callab
     return outcome
 
 
-def _print_report(replay: Replay, outcome: Outcome, num_samples: int, saved: Path | None) -> None:
+def _print_report(replay: Replay, outcome: Outcome, num_samples: int | None, saved: Path | None) -> None:
     if outcome.verdict != "inconclusive":
-        print(*report.verdict_lines(replay.run_dir, outcome, replay.rollback_step(outcome)), sep="\n")
+        print(*report.verdict_lines(replay.run_dir, outcome, replay.is_script), sep="\n")
     if outcome.step:
         print("", *report.step_lines(outcome.step, num_samples), sep="\n")
     if saved:
@@ -133,7 +133,7 @@ def _parse(args: Sequence[str]) -> argparse.Namespace:
     p.add_argument(
         "--save", type=Path, metavar="DIR", help="with --step: write its checkpoint into a new run directory"
     )
-    p.add_argument("--samples", type=int, default=4, metavar="N", help="number of samples to show (default: 4)")
+    p.add_argument("--samples", type=int, metavar="N", help="number of samples to show, worst first")
     p.add_argument("--tokenizer", default="", metavar="PATH", help="tokenizer for the samples (default: the run's)")
     p.add_argument("--ranks-per-group", type=int, metavar="N", help="number of ranks (default: the run's)")
     p.add_argument("--json", action="store_true", help="print the report as JSON, with all samples and layers")

@@ -15,12 +15,14 @@ class Contributor:
         incarnation: The id of its process.
         host: Its host, or "" if that wasn't recorded in this run directory.
         microbatches: The indices of its microbatches.
+        is_quarantined: Whether the run has found it faulty.
     """
 
     group: str
     incarnation: str
     host: str
     microbatches: tuple[int, ...]
+    is_quarantined: bool
 
 
 @dataclass
@@ -34,6 +36,7 @@ class Outcome:
         matched_digests: The same for the digests of the state.
         verified_step: The last step whose resulting state is known to be right, given the checkpoint's.
         unrecorded_steps: How many steps have no event in the run directory.
+        has_gradient_hashes: Whether every step had a hash of its gradient, which only replica groups record.
         has_exact_losses: Whether all losses were compared bitwise. Earlier releases rounded them differently.
         difference: The first difference from the record.
         computed_by: The groups that computed its step.
@@ -48,6 +51,7 @@ class Outcome:
     matched_digests: int = 0
     verified_step: int = 0
     unrecorded_steps: int = 0
+    has_gradient_hashes: bool = True
     has_exact_losses: bool = True
     difference: Difference | None = None
     computed_by: list[Contributor] = field(default_factory=list)

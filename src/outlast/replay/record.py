@@ -11,7 +11,7 @@ from outlast.audit.run_model import RecordedRun, split_at_changes
 from outlast.errors import UserError
 from outlast.storage.program_record import ProgramRecord, launched_program, read_program
 
-_KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint")
+_KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint", "wrong")
 
 
 @dataclass(frozen=True)
@@ -98,6 +98,7 @@ class RunRecord:
         self._starts: dict[str, Mapping[str, Any]] = {}
         self._details: dict[tuple[int, str], CommitDetails] = {}
         self._processes: dict[str, Process] = {}
+        self._faulty = set[str]()
         with open_run(str(run_dir), kinds=_KINDS, on_event=self._keep) as recorded:
             if any(x.first(Round) for x in recorded.incarnations):
                 raise UserError(
@@ -114,6 +115,8 @@ class RunRecord:
         name = f"g{event.get('group')}:{event.get('life')}"
         if event["kind"] == "start":
             self._starts[name] = {key: event.get(key) for key in ("host", "groups", "platform", "program")}
+        elif event["kind"] == "wrong":
+            self._faulty.add(_typed(event, "wrong", str))
         elif event["kind"] == "commit" and _typed(event, "step", int) in self._steps:
             self._details[event["step"], _typed(event, "key", str) or name] = CommitDetails.of(event)
 
@@ -142,6 +145,15 @@ class RunRecord:
             values = _typed(event, "host", str), _typed(event, "groups", int), _typed(event, "platform", dict)
             self._processes[name] = Process(start, *values, program)
         return self._processes.get(name)
+
+    def host(self, name: str) -> str:
+        """Return the host of a process, or "" if it is unknown."""
+        return process.host if (process := self.process(name)) else ""
+
+    def is_quarantined(self, name: str) -> bool:
+        """Return whether a recheck has found a process faulty, or another incarnation of its group on its host."""
+        group = name.partition(":")[0]
+        return any(other.startswith(f"{group}:") and self.host(other) == self.host(name) for other in self._faulty)
 
     def committers(self, step: int) -> list[Process]:
         """Return the known processes that took part in a step."""

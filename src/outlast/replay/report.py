@@ -15,6 +15,7 @@ from outlast.utils.formatting import format_duration, pluralize
 
 MAX_MICROBATCH_ROWS = 32
 NUM_LAYERS = 5
+NUM_SAMPLES, MAX_SAMPLES = 4, 32
 _MAX_SHOWN_IDS = 64
 _MIN_ANNOUNCED_S = 30.0
 _FIELDS = {
@@ -64,21 +65,10 @@ def describe_inconclusive(outcome: Outcome) -> str:
     )
 
 
-def verdict_lines(run_dir: Path, outcome: Outcome, rollback_step: int) -> Iterator[str]:
-    """Yield the lines that report a match or a mismatch.
-
-    Args:
-        run_dir: The run directory.
-        outcome: The outcome.
-        rollback_step: The newest checkpoint that a mismatch doesn't affect, or 0.
-    """
+def verdict_lines(run_dir: Path, outcome: Outcome, is_script: bool) -> Iterator[str]:
+    """Yield the lines that report a match or a mismatch."""
     if not (difference := outcome.difference):
-        steps = _describe_steps(outcome.checkpoint + 1, outcome.last_step)
-        digests = f", and {pluralize(outcome.matched_digests, 'digest')} of the state" * bool(outcome.matched_digests)
-        rounded = "" if outcome.has_exact_losses else " (losses to 1e-6, as an earlier release logged them)"
-        yield f"verified: the replay of {steps} is bitwise identical to the record{digests}{rounded}"
-        if outcome.unrecorded_steps:
-            yield f"note: {pluralize(outcome.unrecorded_steps, 'step')} without an event here, confirmed by later ones"
+        yield from _match_lines(outcome)
         return
     yield f"MISMATCH: step {difference.step} is the first wrong step: {_describe_values(difference)}"
     for each in outcome.computed_by:
@@ -86,10 +76,28 @@ def verdict_lines(run_dir: Path, outcome: Outcome, rollback_step: int) -> Iterat
         mark = f"; WRONG LOSS in {_describe_microbatches(wrong)}" if wrong else ""
         yield single_line(f"  {_describe_group(each)} computed {_describe_microbatches(each.microbatches)}{mark}")
     if outcome.matched_steps:
-        yield f"{_describe_steps(outcome.checkpoint + 1, difference.step - 1)} matched"
+        yield f"{_describe_steps(outcome.checkpoint + 1, outcome.checkpoint + outcome.matched_steps)} matched"
     yield from (single_line(f"note: {note}") for note in outcome.notes)
-    remedy = f"resume {shlex.quote(str(run_dir))} with --checkpoint.load_step={rollback_step}"
-    yield single_line(f"test the hosts with `outlast check`, and {remedy if rollback_step else 'train again'}")
+    yield "to test a host: outlast check"
+    run, step = shlex.quote(str(run_dir)), min(outcome.verified_step, difference.step - 1)
+    if not is_script:
+        yield single_line(f"to continue from a verified state: outlast branch {run} NEW --step {step}")
+    elif step:
+        yield single_line(
+            f"to continue from a verified state, resume in NEW after: outlast replay {run} --step {step} --save NEW"
+        )
+
+
+def _match_lines(outcome: Outcome) -> Iterator[str]:
+    losses = "losses" if outcome.has_exact_losses else "losses as an earlier release rounded them"
+    compared = [losses, "gradient hashes" if outcome.has_gradient_hashes else "gradient norms"]
+    compared += [pluralize(outcome.matched_digests, "state digest")] * bool(outcome.matched_digests)
+    steps = _describe_steps(outcome.checkpoint + 1, outcome.last_step)
+    yield f"verified: the replay of {steps} is bitwise identical to the record ({', '.join(compared)})"
+    if outcome.unrecorded_steps:
+        yield f"note: {pluralize(outcome.unrecorded_steps, 'step')} had no event here; later steps confirm them"
+    if not outcome.step and not outcome.has_gradient_hashes and outcome.verified_step < outcome.last_step:
+        yield f"note: no digest follows step {outcome.verified_step}, so an error too small for the norms could remain"
 
 
 def _describe_values(difference: Difference) -> str:
@@ -106,13 +114,14 @@ def _describe_microbatches(indices: Sequence[int]) -> str:
 
 
 def _describe_group(group: Contributor) -> str:
-    return f"{group.group}:{group.incarnation} on {group.host or 'an unrecorded host'}"
+    mark = " (quarantined)" * group.is_quarantined
+    return f"{group.group}:{group.incarnation} on {group.host or 'an unrecorded host'}{mark}"
 
 
 # The inspected step --------------------------------------------------------------------------------
 
 
-def step_lines(step: Mapping[str, Any], num_samples: int) -> Iterator[str]:
+def step_lines(step: Mapping[str, Any], num_samples: int | None) -> Iterator[str]:
     """Yield the lines that explain an inspected step, with the `num_samples` most suspicious samples."""
     rate = "" if step["lr"] is None else f", learning rate {_number(step['lr'])}"
     summary = f"loss {_number(step['loss'])}, gradient norm {_number(step['grad_norm'])}{rate}"
@@ -158,11 +167,13 @@ def _describe_non_finite(found: Mapping[str, Any] | None, microbatches: Sequence
     return "no non-finite values"
 
 
-def _sample_lines(microbatches: Sequence[Mapping[str, Any]], count: int) -> Iterator[str]:
-    """Yield the samples with the highest loss. Without their own losses, yield all of the worst microbatches'."""
+def _sample_lines(microbatches: Sequence[Mapping[str, Any]], count: int | None) -> Iterator[str]:
+    """Yield the samples with the highest loss. If they have none of their own, the default is the worst microbatch."""
     samples = [(m, i, sample) for m in microbatches for i, sample in enumerate(m["samples"])]
     has_losses = all("loss" in sample for _, _, sample in samples)
     samples.sort(key=lambda x: (math.isfinite(x[0]["grad_norm"]), _rank(x[2].get("loss", x[0]["loss"]))))
+    if count is None:
+        count = NUM_SAMPLES if has_losses else min(len(samples[0][0]["samples"]), MAX_SAMPLES)
     shown = samples[:count]
     if shown:
         order = "by their loss" if has_losses else "by the loss of their microbatch"

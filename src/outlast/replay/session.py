@@ -62,17 +62,14 @@ class Replay:
         for segment in self.record.segments(self.begin, self.end):  # rejects a missing script before any work
             make_request(self.run_dir, segment, options, Path())
 
+    @property
+    def is_script(self) -> bool:
+        """Whether a user's script trained the run."""
+        return any(process.is_script for process in self.record.committers(self.end))
+
     def _checkpoint_before(self, step: int) -> int:
         earlier = (each for each in checkpoint_files.checkpoint_steps(self.run_dir) if each < step)
         return next((each for each in earlier if checkpoint_files.is_valid(self.run_dir, each)), 0)
-
-    def rollback_step(self, outcome: Outcome) -> int:
-        """Return the newest checkpoint whose state a difference certainly doesn't affect, or 0."""
-        return (
-            self._checkpoint_before(min(outcome.verified_step + 1, outcome.difference.step))
-            if outcome.difference
-            else 0
-        )
 
     def step_seconds(self) -> float:
         """Return the time that the run's groups together took for a typical step of the range."""
@@ -99,7 +96,7 @@ class Replay:
         """Recompute the wrong step once more, because this host or a nondeterministic program may be to blame."""
         assert outcome.difference
         step = outcome.difference.step
-        begin = max(self.rollback_step(outcome), self.begin)
+        begin = max(self._checkpoint_before(outcome.verified_step + 1), self.begin)
         again = self._recompute(begin, step, False, None, "confirming") if step > begin else outcome
         if repr(again.difference) != repr(outcome.difference):  # NaN isn't equal to itself
             outcome.causes.append(

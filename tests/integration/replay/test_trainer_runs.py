@@ -108,7 +108,7 @@ def test_one_wrong_microbatch_that_no_recheck_saw_is_located(tmp_path, monkeypat
         return
     text = outlast("replay", run_dir, "--verify", "--steps", "7:9").stdout
     (culprit,) = (line for line in text.splitlines() if f"WRONG LOSS in microbatch {index}" in line)
-    assert index in named[culprit.split()[0]] and "--checkpoint.load_step=5" in text
+    assert index in named[culprit.split()[0]] and text.endswith(f"outlast branch {run_dir} NEW --step 7\n")
     assert replay_json(run_dir, "--verify", "--steps", ":7")["verdict"] == "match"
     assert replay_json(run_dir, "--step", str(step), "--save", tmp_path / "saved", code=5)["step"]["step"] == step
     assert not checkpoint_path(tmp_path / "saved", step).exists()
