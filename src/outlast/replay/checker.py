@@ -68,17 +68,17 @@ class SegmentChecker:
         process = self._record.process(recorded.life) or self._segment.process
         arithmetic = process.start.arithmetic, self._replayed["arithmetic"]
         outcome.has_exact_losses &= recorded.loss == replayed.loss or bool(recorded.skipped)
-        pair = (recorded, self._record.details(recorded)), (replayed, CommitDetails.of(event))
-        difference = compare_commits(*pair, arithmetic)
+        details = self._record.details(recorded)
+        difference = compare_commits((recorded, details), (replayed, CommitDetails.of(event)), arithmetic)
         if self._only_digests_differ and outcome.difference:
             self._only_digests_differ = not difference
             self._explain(outcome.difference, is_harmless=not difference)
         elif difference and not outcome.difference:
             self._explain(difference)
-        outcome.has_gradient_hashes &= bool(pair[0][1].gradient)
+        outcome.has_gradient_hashes &= bool(details.gradient)
         outcome.matched_steps += not outcome.difference
-        if not outcome.difference and pair[0][1].gradient:  # only the right weights give the same gradient
-            outcome.verified_step = replayed.step - 1
+        if not outcome.difference and details.gradient and not recorded.skipped:
+            outcome.verified_step = replayed.step - 1  # only the right weights give the same gradient
         self._is_first = False
 
     def _check_digest(self, step: int, replayed: str) -> None:
@@ -104,7 +104,7 @@ class SegmentChecker:
         self.is_rounding = bool(rounding) and not causes
         (causes if self._is_first else notes).extend(_changed_variables(processes))
         if is_harmless:
-            causes.append("later gradients match, so the script may keep a time or a path in its state")
+            causes.append("later steps match, so only state that doesn't affect them differs, such as a time or a path")
         causes += rounding
         if commit and not causes:
             causes = pattern_causes(difference, commit, self._is_first, has_user_code)

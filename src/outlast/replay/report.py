@@ -17,6 +17,7 @@ MAX_MICROBATCH_ROWS = 32
 NUM_LAYERS = 5
 NUM_SAMPLES, MAX_SAMPLES = 4, 32
 _MAX_SHOWN_IDS = 64
+_MAX_NAMED_GROUPS = 3
 _MIN_ANNOUNCED_S = 30.0
 _FIELDS = {
     "tokens": "number of targets",
@@ -55,13 +56,17 @@ def _finite(value: Any) -> Any:
 
 
 def describe_inconclusive(outcome: Outcome) -> str:
-    """Return the one line that explains why a difference doesn't show corruption."""
-    assert outcome.difference
-    earlier = f", after {pluralize(outcome.matched_steps, 'matching step')}" if outcome.matched_steps else ""
+    """Return the one line that explains why a difference need not be corruption."""
+    difference = outcome.difference
+    assert difference
+    earlier = groups = ""
+    if outcome.matched_steps:  # then the cause matters only now, if at all
+        earlier, wrong = f", after {pluralize(outcome.matched_steps, 'matching step')}", {*difference.microbatches}
+        names = [_describe_group(x) for x in outcome.computed_by if not wrong or wrong & {*x.microbatches}]
+        groups = f", computed by {', '.join(names[:_MAX_NAMED_GROUPS])}{', …' * (len(names) > _MAX_NAMED_GROUPS)}"
     return single_line(
-        f"can't confirm step {outcome.difference.step}{earlier}: {'; '.join(outcome.causes)}. So the difference "
-        f"({_describe_values(outcome.difference)}) is no evidence of corruption; replay with the run's code, data and "
-        "platform"
+        f"can't confirm step {difference.step}{earlier}: {'; '.join(outcome.causes)}. So the difference need not be "
+        f"corruption ({_describe_values(difference)}{groups}); replay with the run's code, data and platform"
     )
 
 

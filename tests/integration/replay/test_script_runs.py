@@ -105,7 +105,7 @@ def test_each_innocent_difference_gets_its_explanation(tmp_path):
 @pytest.mark.full
 def test_a_value_of_the_process_in_the_state_is_not_corruption(tmp_path):
     report = replay_json(train(tmp_path, "timed"), "--step", "3", code=2)
-    assert "may keep a time or a path" in str(report["causes"]) and report["step"]["step"] == 3
+    assert "such as a time or a path" in str(report["causes"]) and report["step"]["step"] == 3
 
 
 @pytest.mark.full
