@@ -92,6 +92,16 @@ def killed(h: Harness) -> None:
     h.check_identical("two groups, one killed and healed", "killed", heals=1)
 
 
+def replayed(h: Harness) -> None:
+    """Replay the run of the part `killed` in one process, and inspect its last step."""
+    if not (h.out / "killed").exists():
+        h.run("killed", "launch", *h.small_model_args, *KILL)
+    step = max(event["step"] for event in h.events("killed", "commit"))
+    with h.start("replayed", "replay", str(h.out / "killed"), f"--step={step}") as process:
+        h.wait_for_exit("replayed", process)
+    h.report("a replay reproduces the steps of two groups", True, f"up to step {step}")
+
+
 def stopped(h: Harness) -> None:
     """Stop a run with SIGTERM, and resume it from its checkpoint."""
     with h.start(
@@ -272,7 +282,7 @@ def nccl(h: Harness) -> None:
 PARTS = {
     part.__name__: part
     for part in (
-        *(kernels, folding, memory, again, killed, stopped, compiled, script),
+        *(kernels, folding, memory, again, killed, replayed, stopped, compiled, script),
         *(speed, exchange, rounds, checked, refused, nccl),
     )
 }

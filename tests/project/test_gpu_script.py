@@ -13,7 +13,7 @@ SCRIPT = ROOT / "scripts" / "gpu"
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="on a GPU the script takes ten minutes")
 @pytest.mark.parametrize(
-    ("parts", "count"), [("--parts kernels folding killed", 4), pytest.param("", 18, marks=pytest.mark.full)]
+    ("parts", "count"), [("--parts kernels folding killed", 4), pytest.param("", 19, marks=pytest.mark.full)]
 )
 def test_without_a_gpu_the_script_runs_its_cpu_checks(parts: str, count: int, tmp_path: Path) -> None:
     shell = Shell(tmp_path / "output", f"PYTHON=python {SCRIPT} --out out {parts}", tmp_path)
