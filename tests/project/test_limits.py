@@ -41,6 +41,8 @@ CONSTANTS = {
     "Size of a tracked tensor attribute that is no parameter or buffer": "state/script_attributes.py:MAX_BYTES",
     "Values in an attribute of a transformers callback": "hf/attributes.py:MAX_VALUES",
     "Recorded side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",
+    "Outputs of a script that a replay copies in advance": "replay/mirror_tree.py:MAX_COPIED_BYTES",
+    "Files that a replay searches for those outputs": "replay/mirror_tree.py:MAX_SEARCHED_FILES",
     "Failed heals": "protocol/quorum.py:MAX_HEALS",
     "Consecutive failed attempts at a step": "protocol/state_machine.py:MAX_FAILURES",
     "Consecutive exclusions of a group by its peers": "protocol/state_machine.py:MAX_EXCLUSIONS",

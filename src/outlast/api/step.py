@@ -19,6 +19,9 @@ from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
 from outlast.parallel.parallelize import full_tensor, reshard
 
+OWN_MEAN = "outlast.own_mean"
+"""The key of the side value that `Unit.report_own_mean` sets."""
+
 
 class Scaling:
     """Records how a script that calls `backward()` itself scales and reports its loss.
@@ -63,6 +66,7 @@ class Unit:
         self.factor: float | None = None
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
         self._expected_weight: int | None = None
+        self._is_inspected = bool(loop and loop.is_inspected)
         self._gradients = loop.gradients if loop else None
         self._scale, self._scaling = scale, scaling or Scaling()
         self._params = loop.gradients.params if loop else []
@@ -190,6 +194,16 @@ class Unit:
             self.factor = factor
         value = self._plain(loss) if isinstance(loss, Tensor) else loss
         self._add(float(value) if weight else 0.0, weight)
+
+    def report_own_mean(self, describe: Callable[[], tuple[int, float]]) -> None:
+        """Tell a replay about a loss that isn't the mean over this microbatch's own targets.
+
+        Args:
+            describe: Returns their number, and the factor that turns the counted loss into their mean. It is called
+                only if a replay examines this step.
+        """
+        if self._is_inspected:
+            self.values[OWN_MEAN] = [*describe()]
 
     def count_unreported(self, losses: Sequence[Tensor], multiplier: float, scale: float) -> None:
         """Count the losses of plain `loss.backward()` calls, if the script has reported none to this microbatch.

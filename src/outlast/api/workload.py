@@ -59,6 +59,8 @@ class CustomLoop(Workload):
         self.spec = WorkSpec(config.own_units(), 1, is_user_program=True, recheck_after_heal=recheck_after_heal)
         self._recheck_rate = recheck_rate
         self.objects = objects
+        self.is_inspected = False
+        """Whether a replay examines the current step; see `Unit.report_own_mean`."""
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)

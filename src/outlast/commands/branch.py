@@ -20,12 +20,18 @@ from outlast.errors import EXIT_OK, StorageError, UserError
 from outlast.events import VERSION
 from outlast.plain_text import single_line
 from outlast.replay import save_checkpoint
+from outlast.replay.record import RunRecord
+from outlast.replay.segment_setup import STARTING_POINTS
 from outlast.storage import checkpoint_files, rollback
+from outlast.storage.new_run import check_new_run_dir
 from outlast.storage.run_config import CONFIG
 from outlast.storage.run_identity import differences
 from outlast.utils.atomic_fs import move, staging_dir, sync, unique_suffix, write_atomic
 from outlast.utils.cli_args import Parser
 from outlast.utils.signals import handle_stop_signals
+
+_SHARED_DIRS = ("programs", "start", *STARTING_POINTS)
+"""The records of how a run's processes were started, to which the copied events and a script's resume refer."""
 
 
 def branch_command(args: Sequence[str]) -> int:
@@ -35,21 +41,23 @@ def branch_command(args: Sequence[str]) -> int:
         UserError: The arguments are invalid, the run can't be branched, or NEW can't be written.
     """
     run_dir, new, skip, step = _parse_arguments(args)
-    _check_directories(run_dir, new)
+    check_new_run_dir(new, run_dir)
     rollbacks = rollback_log.read_all(run_dir)
     with open_run(str(run_dir)) as recorded:
         plan = plan_branch(str(run_dir), recorded, skip, step)
-    config = branch_config(run_dir, plan)
+    config = None if plan.is_script else branch_config(run_dir, plan)
+    command = _train_command(new, plan, config) if config else _script_command(run_dir, new, plan)
     hosts = rollback.host_metadata(run_dir, step)
     try:
         with staging_dir(new.resolve()) as staged:
             if step:
                 _write_checkpoint(run_dir, staged, plan, config, hosts)
             _write_events(run_dir, staged, plan)
-            if (run_dir / "programs").is_dir():  # copied `start` events refer to these records
-                shutil.copytree(run_dir / "programs", staged / "programs")
+            for name in (name for name in _SHARED_DIRS if (run_dir / name).is_dir()):
+                shutil.copytree(run_dir / name, staged / name, ignore=shutil.ignore_patterns("output-*"))
             rollback_log.append_new(staged, (rollback_log.Rollback(*entry) for entry in hosts["barred"].items()))
-            write_atomic(staged / CONFIG, kept_toml(config))
+            if config:
+                write_atomic(staged / CONFIG, kept_toml(config))
             if rollback_log.read_all(run_dir) != rollbacks:
                 raise StorageError(f"{run_dir} was rolled back while it was being read: repeat the command")
             sync(staged)
@@ -59,7 +67,7 @@ def branch_command(args: Sequence[str]) -> int:
         raise StorageError(
             f"{new} can't be created: {e.strerror} ({e.filename or new}); check the disk space and the permissions"
         ) from None
-    for line in _report(run_dir, new, plan, config):
+    for line in _report(run_dir, new, plan, command):
         print(single_line(line))
     return EXIT_OK
 
@@ -68,9 +76,9 @@ def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...]
     """Return the parent's directory, the branch's, the steps to skip, and the last shared step."""
     description = "Start a new run from a step of another, without the data of some steps. RUN is not modified."
     parser = Parser("outlast branch", description=description, allow_abbrev=False)
-    parser.add_argument("run", metavar="RUN", type=Path, help="run directory of the built-in trainer; may be live")
+    parser.add_argument("run", metavar="RUN", type=Path, help="run directory; may be live")
     parser.add_argument("new", metavar="NEW", type=Path, help="run directory to create")
-    text = "steps of RUN whose data to leave out, such as 41330:41340,41400 (both ends included); can be repeated"
+    text = "built-in trainer: steps whose data to leave out, such as 41330:41340,41400 (both ends included)"
     parser.add_argument("--skip", metavar="STEPS", action="append", default=[], help=text)
     text = "last step that the branch shares with RUN (default: the one before the first skipped step)"
     parser.add_argument("--step", metavar="N", type=int, help=text)
@@ -89,21 +97,9 @@ def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...]
     return options.run.expanduser(), options.new.expanduser(), skip, step
 
 
-def _check_directories(run_dir: Path, new: Path) -> None:
-    try:
-        if not run_dir.is_dir():
-            raise UserError(f"{run_dir}: no such directory; pass the run directory that `train` or `launch` printed")
-        if new.resolve().is_relative_to(run_dir.resolve()):
-            raise UserError(f"{new} is inside {run_dir}: expected a separate directory for the branch")
-        if new.exists() and (not new.is_dir() or any(new.iterdir())):
-            raise UserError(f"{new} already exists: expected a new or empty directory for the branch")
-        if new.resolve() == Path.cwd():  # replacing it would leave the user's shell in a deleted directory
-            raise UserError(f"{new} is the working directory: expected another directory for the branch")
-    except (OSError, RuntimeError) as e:  # the latter for a loop of symbolic links
-        raise UserError(f"can't branch {run_dir} into {new}: {e}; check both paths") from None
-
-
-def _write_checkpoint(run_dir: Path, staged: Path, plan: BranchPlan, config: Config, hosts: Mapping[str, Any]) -> None:
+def _write_checkpoint(
+    run_dir: Path, staged: Path, plan: BranchPlan, config: Config | None, hosts: Mapping[str, Any]
+) -> None:
     """Write the state after the last shared step as a checkpoint of the branch, so that resuming it changes nothing."""
     scratch = staged / "scratch"
     if not _copy_checkpoint(run_dir, plan.step, scratch):
@@ -115,7 +111,8 @@ def _write_checkpoint(run_dir: Path, staged: Path, plan: BranchPlan, config: Con
     changed = differences(metadata["trajectory"], plan.fingerprint)
     metadata["changes"] += [[plan.step, key, *values] for key, values in changed.items() if key != SKIP_BATCHES]
     metadata |= {**hosts, "barred": metadata.get("barred", {}) | hosts["barred"], "trajectory": plan.fingerprint}
-    texts = {"state.json": json.dumps(metadata, indent=1, sort_keys=True) + "\n", CONFIG: kept_toml(config)}
+    texts = {"state.json": json.dumps(metadata, indent=1, sort_keys=True) + "\n"}
+    texts |= {CONFIG: kept_toml(config)} if config else {}
     for name, text in texts.items():
         (directory / name).write_text(text, encoding="utf-8")
         files[name] = checkpoint_files.manifest_entry(directory / name)
@@ -153,7 +150,7 @@ def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
     sync(directory)
 
 
-def _report(run_dir: Path, new: Path, plan: BranchPlan, config: Config) -> Iterator[str]:
+def _report(run_dir: Path, new: Path, plan: BranchPlan, command: str) -> Iterator[str]:
     """Yield the lines that describe the new branch. The last one has the command that trains it."""
     text = f"{new} branches from {run_dir} after step {plan.step}"
     plural = "s" * (sum(map(len, plan.skip)) > 1)
@@ -161,12 +158,37 @@ def _report(run_dir: Path, new: Path, plan: BranchPlan, config: Config) -> Itera
     if plan.later_changes:
         yield f"note: {run_dir} later changed {', '.join(plan.later_changes)}; the branch keeps the earlier values"
     yield from (f"warning: {suspect.describe(new)}" for suspect in plan.suspect)
-    yield f"to train it: {shlex.join(_train_command(new, plan, config))}"
+    if plan.is_script:
+        yield "note: the script's own outputs and store= are still those of the parent: change them first"
+    yield f"to train it: {command}"
 
 
-def _train_command(new: Path, plan: BranchPlan, config: Config) -> list[str]:
+def _train_command(new: Path, plan: BranchPlan, config: Config) -> str:
+    if config.fault_tolerance.enable:
+        return shlex.join(["outlast", "launch", *_launch_options(new, config.fault_tolerance.group_size, plan.ranks)])
     new = new.absolute() if str(new).startswith("-") else new
-    if not config.fault_tolerance.enable:
-        return ["outlast", "train", "--config", str(new / CONFIG), f"--job.run_dir={new}"]
-    ranks = ["--ranks-per-group", str(plan.ranks)] if plan.ranks > 1 else []
-    return ["outlast", "launch", "--run-dir", str(new), "--groups", str(config.fault_tolerance.group_size), *ranks]
+    return shlex.join(["outlast", "train", "--config", str(new / CONFIG), f"--job.run_dir={new}"])
+
+
+def _launch_options(new: Path, groups: int, ranks: int) -> list[str]:
+    new = new.absolute() if str(new).startswith("-") else new
+    return ["--run-dir", str(new), "--groups", str(groups), *(["--ranks-per-group", str(ranks)] if ranks > 1 else [])]
+
+
+def _script_command(run_dir: Path, new: Path, plan: BranchPlan) -> str:
+    """Return the command that launches a run's script as it was started, but in the branch's directory."""
+    record = RunRecord(run_dir, range(0))
+    process = record.committers(min(plan.step + 1, record.last_step))[0]
+    if not (recorded := process.program) or not (program := recorded.program) or recorded.earlier_runs:
+        return f"run the script with {new.absolute()} as its run directory"
+    words = ["outlast", "launch", *["-m"] * bool(program.module_root), program.target]
+    words += _launch_options(new.absolute(), process.groups or 1, plan.ranks)
+    words += [f"--survive={recorded.options.survive}"] * (recorded.options.survive is not None)
+    threads = plan.fingerprint.get("threads", 1)
+    words += [f"--training.threads={threads}"] * (threads != 1)
+    command = shlex.join([*words, *(["--", *program.args] if program.args else [])])
+    return (
+        f"cd {shlex.quote(recorded.directory)} && {command}"
+        if recorded.directory not in ("", str(Path.cwd()))
+        else command
+    )

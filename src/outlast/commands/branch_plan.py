@@ -37,6 +37,7 @@ class BranchPlan:
         changes: How it differs from the fingerprint of the last shared step, as key -> [old, new].
         later_changes: The fingerprint entries that the parent changed later, which the branch doesn't adopt.
         ranks: The number of ranks per group.
+        is_script: Whether a user's script trained the parent, rather than a `Trainer`.
         is_replicated: Whether the parent was trained with fault tolerance.
         suspect: The shared steps to which a faulty host contributed unchecked work.
     """
@@ -48,6 +49,7 @@ class BranchPlan:
     changes: Mapping[str, list[Any]]
     later_changes: tuple[str, ...]
     ranks: int
+    is_script: bool
     is_replicated: bool
     suspect: tuple[SuspectSteps, ...]
 
@@ -64,7 +66,7 @@ def plan_branch(name: str, run: RecordedRun, skip: Sequence[range], step: int) -
     Raises:
         UserError: The run can't be branched, or not at this step.
     """
-    _check_kind(name, run.reference)
+    _check_kind(name, run.reference, bool(skip))
     kept = RecordedRun(tuple(x for part in split_at_changes(run) for x in part.incarnations))
 
     def commit_of(step: int) -> Commit | None:
@@ -102,6 +104,7 @@ def plan_branch(name: str, run: RecordedRun, skip: Sequence[range], step: int) -
         changes=differences(shared.trajectory, fingerprint),
         later_changes=tuple(key for key in differences(fingerprint, latest.trajectory) if key != SKIP_BATCHES),
         ranks=start.ranks,
+        is_script=_is_script(start),
         is_replicated=following.by is not None,
         suspect=tuple(dataclasses.replace(s, last=min(s.last, step)) for s in suspect if s.first <= step),
     )
@@ -117,11 +120,15 @@ def _current_skips(run: RecordedRun, latest: Start) -> SkippedBatches:
     return SkippedBatches.parse(str(newer[-1])) if newer else SkippedBatches.of_run(latest.trajectory)
 
 
-def _check_kind(name: str, start: Start | None) -> None:
-    if start and trainer_kind(start.trainer, start.trajectory) == "program":
+def _is_script(start: Start) -> bool:
+    return trainer_kind(start.trainer, start.trajectory) == "program"
+
+
+def _check_kind(name: str, start: Start | None, skips: bool) -> None:
+    if start and skips and _is_script(start):
         raise UserError(
-            f"{name} was trained by a script, which chooses its own data: expected a run of the built-in trainer; to "
-            "go back in a script, use outlast.run(…, load_step=STEP)"
+            f"{name} was trained by a script, which chooses its own data, so --skip can't apply: branch with --step, "
+            "and leave the data out in the script"
         )
     if start and start.trajectory.get("fault_tolerance.semi_sync_method"):
         raise UserError(

@@ -202,7 +202,15 @@ class MicrobatchRunner:
             unit.values.update(loss=loss, flos=float(sum(self._original.floating_point_ops(b) for b, _ in trained)))
             unit.values["tokens"] = sum(self._count_tokens(b) for b, _ in trained)
             unit.values.update({"read": record} if record else {})
+            unit.report_own_mean(lambda: self._own_mean(batch, items, size))
         return unit.count(loss / self._scale, self._weight, scale=self._scale)
+
+    def _own_mean(self, batch: Any, items: Any, size: int) -> tuple[int, float]:
+        """Return a batch's number of targets, and the factor that undoes the division by those of the whole step."""
+        if items is None:
+            return 1, 1.0
+        own = int(self._items_of([batch]))
+        return own, 1.0 if self._ignores_count or not own else float(items) / size / own
 
     def _position(self, unit: Unit) -> tuple[int, int]:
         """Return the step whose data a microbatch has, and the microbatch's index in that step."""

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +110,7 @@ class SegmentChecker:
         if commit and not causes:
             causes = pattern_causes(difference, commit, self._is_first, has_user_code)
         if processes[0].is_script and difference.microbatches:
-            notes.append("outlast can't see a script's data: a changed sample would look the same")
+            notes.append("a sample that has changed in the script's data would look the same")
         if difference.step == outcome.checkpoint:
             notes.append("it is the checkpoint of this step that differs from the state that the run logged")
         is_exact = commit and difference.field != "digest" and self._record.details(commit).gradient
@@ -130,11 +131,17 @@ class SegmentChecker:
         if self._is_other_program:
             found.append("the script or its arguments were given on the command line")
         elif files := min((p.program.changed_sources() for p in processes if p.program), key=len, default=[]):
-            names = ", ".join(Path(file).name for file in files[:_SHOWN_FILES]) + ", …" * (len(files) > _SHOWN_FILES)
-            found.append(f"{names} {'has' if len(files) == 1 else 'have'} changed since the run")
+            found.append(f"{_describe_files(files)} {'has' if len(files) == 1 else 'have'} changed since the run")
+        with suppress(FileNotFoundError):
+            inputs = dict.fromkeys(map(json.loads, self._request.modified_inputs_file.read_text().splitlines()))
+            found.append(f"the program reads {_describe_files([*inputs])}, modified after the run began")
         if settings := changed_settings(processes[0].start.trajectory, self._replayed["trajectory"]):
             found.append(f"the run was trained with {describe_differences(settings).replace('this run', 'the replay')}")
         return found
+
+
+def _describe_files(files: list[str]) -> str:
+    return ", ".join(Path(file).name for file in files[:_SHOWN_FILES]) + ", …" * (len(files) > _SHOWN_FILES)
 
 
 def _changed_variables(processes: list[Process]) -> list[str]:

@@ -11,13 +11,13 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from outlast.config.skipped_batches import parse_spans
 from outlast.errors import EXIT_CORRUPTION, EXIT_OK, ConfigError, StorageError, UserError
 from outlast.replay import report
 from outlast.replay.outcome import Outcome
 from outlast.replay.segment_setup import ReplayOptions
 from outlast.replay.session import Replay
 from outlast.storage import checkpoint_files
+from outlast.storage.new_run import check_new_run_dir
 from outlast.storage.run_config import CONFIG
 from outlast.utils.atomic_fs import move, staging_dir
 from outlast.utils.cli_args import Parser
@@ -48,7 +48,7 @@ def replay_command(args: Sequence[str]) -> int:
     )
     handle_stop_signals(_interrupt)
     if given.save:
-        _check_destination(Path(given.run), given.step, given.save)
+        check_new_run_dir(given.save, Path(given.run))
     replay = Replay(given.run, *(_parse_steps(given.steps) if given.verify else (given.step, given.step)), options)
     outcome = _run(replay, not given.verify, given.save, sys.stderr.write if given.json else sys.stdout.write)
     if given.json:
@@ -83,22 +83,21 @@ def _run(replay: Replay, inspects: bool, destination: Path | None, write: Callab
     sys.stdout.flush()
     if not destination:
         return replay.run(inspects)
-    final = checkpoint_files.checkpoint_path(destination, replay.end)
     try:
-        with staging_dir(final) as staged:
+        with staging_dir(destination.resolve()) as staged:
             outcome = replay.run(inspects, staged)
             if outcome.verdict == "match":
-                move(checkpoint_files.checkpoint_path(staged, replay.end), final, checkpoint_files.MANIFEST)
-                if not (destination / CONFIG).exists() and (final / CONFIG).stat().st_size:
-                    shutil.copyfile(final / CONFIG, destination / CONFIG)
+                if (config := checkpoint_files.checkpoint_path(staged, replay.end) / CONFIG).stat().st_size:
+                    shutil.copyfile(config, staged / CONFIG)
+                move(staged, destination.resolve())
     except OSError as e:
-        raise StorageError(f"{e.filename or final} can't be written: {e.strerror}; choose another directory") from None
+        raise StorageError(f"{destination} can't be written: {e.strerror}; choose another directory") from None
     return outcome
 
 
 def _print_report(replay: Replay, outcome: Outcome, num_samples: int | None, saved: Path | None) -> None:
     if outcome.verdict != "inconclusive":
-        print(*report.verdict_lines(replay.run_dir, outcome, replay.is_script), sep="\n")
+        print(*report.verdict_lines(replay.run_dir, outcome), sep="\n")
     if outcome.step:
         print("", *report.step_lines(outcome.step, num_samples), sep="\n")
     if saved:
@@ -176,15 +175,9 @@ def _absolute(value: str) -> str:
 
 def _parse_steps(text: str | None) -> tuple[int, int | None]:
     """Return the first and last step of `A:B`, `A:`, `:B` or `A`. None stands for the run's last."""
-    text = f"1{text}" if text and text.startswith(":") else "1:" if text is None else text
-    spans = parse_spans(text.removesuffix(":"), "--steps")
-    if len(spans) != 1:
-        raise ConfigError(f"--steps {text!r:.60}: expected one range, such as 100:200")
-    return spans[0].start, None if text.endswith(":") else spans[0][-1]
-
-
-def _check_destination(run_dir: Path, step: int, destination: Path) -> None:
-    if destination.resolve() == run_dir.resolve() or (destination / "events").exists():
-        raise ConfigError(f"--save {destination} holds a run, which a replay never changes: name a new directory")
-    if (path := checkpoint_files.checkpoint_path(destination, step)).exists():
-        raise ConfigError(f"{path} exists: remove it, or name another directory")
+    span = ":" if text is None else f"{text}:{text}" if text.isdecimal() else text
+    match = re.fullmatch(r"([0-9]{0,10}):([0-9]{0,10})", span)
+    first, last = (match[1] or "1", match[2]) if match else ("0", "")
+    if not 1 <= int(first) <= int(last or first):
+        raise ConfigError(f"--steps {text!r:.60}: expected FIRST:LAST in ascending order from 1, such as 100:200")
+    return int(first), int(last) if last else None

@@ -44,7 +44,7 @@ def compare_commits(
         arithmetic: Their arithmetic versions. If those differ, the last digits of the loss may.
     """
     (old, old_details), (new, new_details) = recorded, replayed
-    pairs = [(name, getattr(old, name), getattr(new, name)) for name in ("tokens", "loss", "grad_norm", "lr")]
+    pairs = [(name, getattr(old, name), getattr(new, name)) for name in ("lr", "tokens", "loss", "grad_norm")]
     pairs.append(("skipped", bool(old.skipped), bool(new.skipped)))
     hashes = ((name, getattr(old_details, name), getattr(new_details, name)) for name in ("data", "gradient"))
     pairs += [(name, a, b) for name, a, b in hashes if a]
@@ -112,8 +112,12 @@ def pattern_causes(difference: Difference, commit: Commit, is_first: bool, is_op
         is_opaque: Whether the run has inputs that outlast can't compare, as a script's data.
     """
     wrong = set(difference.microbatches)
+    if difference.field == "lr":
+        return ["the program sets another learning rate, as it would if that depended on run.is_leader or the time"]
     if sum(bool(wrong & held) for held in commit.holders.values()) > 1:
         return ["microbatches of several groups differ, which points to other data or code rather than to one host"]
+    if is_opaque and len(wrong) == commit.units > 1:
+        return ["the loss of every microbatch differs, which points to other data or code"]
     has_witness = len(wrong) < commit.units and (len(wrong) <= 1 or len([*filter(None, commit.holders.values())]) > 1)
     if is_first and is_opaque and not has_witness:
         return ["the losses differ from the first replayed step on, which points to other data or code"]

@@ -56,6 +56,8 @@ class ReplayCoordinator(LocalCoordinator):
         engine = self.engine
         engine.events.emit(READY, trajectory=engine.fingerprint())
         engine.pinned_fingerprint, engine.checkpoints.is_read_only = self._request.trajectory, True
+        training = replace(engine.config.training, max_skipped_steps=sys.maxsize)  # the run may have ended by it
+        engine.config = replace(engine.config, training=training)
         return self
 
     def __iter__(self) -> Iterator[StepPlan]:

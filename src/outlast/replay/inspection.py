@@ -2,7 +2,7 @@
 
 import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any
@@ -10,8 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.api.loss_scaling import LossScaling
+from outlast.api.step import OWN_MEAN
 from outlast.api.workload import CustomLoop
 from outlast.engine.core import Engine
+from outlast.optim import side_values
 from outlast.optim.accumulator import GradientAccumulator, Totals
 from outlast.optim.microbatch_stats import TOKENS
 from outlast.optim.optimizer import norm_by_rows, sum_of_squares
@@ -47,6 +50,9 @@ class StepInspector:
         self._names = [self._short(name) for name in self._accumulator.ranges.names]
         trainer = engine.workload.trainer if isinstance(engine.workload, TrainerWorkload) else None
         self._decode = find_decoder(tokenizer, getattr(trainer, "corpus", None))
+        self._loss_scale = 1.0
+        if isinstance(loop := engine.workload, CustomLoop):
+            loop.is_inspected, self._loss_scale = True, LossScaling(loop).scale
         self._squares: dict[int, list[float]] = {}
         """For each microbatch, the squared norm of each parameter's gradient."""
         self._samples: dict[int, list[Sample]] = {}
@@ -70,8 +76,12 @@ class StepInspector:
                 self._accumulator.join()
             engine.ranks.sum_(squares)
             self._squares[index] = squares.tolist()
-        losses = single_rank_accumulators(engine)[-1].ledger.losses.tolist()
+        counters = single_rank_accumulators(engine)[-1].ledger
+        losses = counters.losses.tolist()
         for index in self._indices:
+            values = side_values.decode(counters.values.get(index, b""))
+            for param in values.get(LossScaling.key, {}).get("parameters", ()):  # the sums have zeros in their place
+                self._squares[index][param] = math.inf
             is_finite = math.isfinite(sum(self._squares[index]) + losses[index])
             if index not in self._non_finite and not (is_finite and index in self._samples):
                 yield from self._trace(index, is_finite)
@@ -113,27 +123,29 @@ class StepInspector:
     def findings(self, totals: Totals) -> dict[str, Any]:
         """Return what was found, as JSON, once the step is all-reduced."""
         accumulator, ranks = self._accumulator, self._engine.ranks
-        microbatches = [self._describe(index, loss) for index, loss in enumerate(accumulator.mean_losses())]
+        microbatches = [*map(self._describe, self._indices, accumulator.mean_losses(), accumulator.side_values())]
         layers: list[dict[str, Any]] = []
-        if not totals.bad_units:
+        if not totals.bad_units and not any(math.inf in squares for squares in self._squares.values()):
             accumulator.spread()
-            norms = (norm_by_rows([mean], ranks) for mean in accumulator.means)
+            norms = (norm_by_rows([mean], ranks) / self._loss_scale for mean in accumulator.means)
             layers = [{"name": name, "grad_norm": norm} for name, norm in zip(self._names, norms, strict=True)]
         layers.sort(key=lambda layer: -layer["grad_norm"])
         origins = ({"microbatch": index, **found} for index, found in self._non_finite.items() if found)
         return {"microbatches": microbatches, "layers": layers, "non_finite": next(origins, None)}
 
-    def _describe(self, index: int, loss: float) -> dict[str, Any]:
+    def _describe(self, index: int, loss: float, values: Mapping[str, Any]) -> dict[str, Any]:
         """Describe a microbatch. Its gradient norm is that of its mean loss, as if it were a step of its own."""
         engine, squares = self._engine, self._squares[index]
-        targets = int(self._accumulator.settled.slots[index, TOKENS])
+        counted = int(self._accumulator.settled.slots[index, TOKENS])
+        weight, factor = values.get(OWN_MEAN, (counted, 1.0))
+        norm = math.sqrt(sum(squares)) / self._accumulator.scale / max(counted, 1) / self._loss_scale
         largest = max(range(len(squares)), key=lambda i: (math.isnan(squares[i]), squares[i]), default=0)
         return {
             "index": index,
             "number": engine.sync.microbatch_number(engine.step + 1, index),
-            "loss": loss,
-            "targets": targets,
-            "grad_norm": math.sqrt(sum(squares)) / self._accumulator.scale / max(targets, 1),
+            "loss": loss * factor,
+            "weight": weight,
+            "grad_norm": norm * factor,
             "largest_gradient": self._names[largest] if any(squares) else None,
             "samples": self._samples[index],
         }

@@ -1,8 +1,6 @@
-"""A copy-on-write view of the file system, in which a replayed program reads its usual files but changes none.
+"""Runs a replayed program in a copy-on-write view of the file system, so that it reads its files but changes none.
 
-The view starts as a symbolic link to `/`. Before a write, the directories on the way are replaced by real ones that
-hold links, and the file by a copy. Python's audit hooks report the writes, so those of other libraries' C code are not
-seen, except for `torch.save` and safetensors.
+Python's audit hooks report the writes. Those of native code are not seen, except for `torch.save` and safetensors.
 """
 
 import builtins
@@ -11,16 +9,16 @@ import functools
 import io
 import os
 import re
-import shutil
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from outlast.replay.mirror_tree import MirrorTree
 from outlast.utils.import_hooks import when_imported
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
@@ -34,7 +32,7 @@ _SHARED = re.compile(r"^/(dev|proc|sys)/|/(\.cache|\.triton|__pycache__|torchind
 
 
 class Mirror:
-    """A copy-on-write view of the file system, which a replay's ranks share.
+    """Diverts one process's writes into a `MirrorTree`, which a replay's ranks share.
 
     Args:
         root: Where the view is kept. Its parent directory belongs to the replay.
@@ -47,8 +45,11 @@ class Mirror:
         self._own_dirs = root.parent, output
         self._inside = threading.local()
         self._redirected = set[Path]()
-        with suppress(FileExistsError):
-            root.symlink_to("/")
+        self._tree = MirrorTree(root)
+        self.written = set[Path]()
+        """The files that the program has opened for writing, by their paths outside the view."""
+        self.on_read: Callable[[Path], None] = lambda path: None
+        """Called with the path outside the view of each file that the program opens for reading."""
 
     def enter(self, directory: str) -> None:
         """Make the view of a directory the working directory, and divert this process's writes from now on."""
@@ -56,23 +57,13 @@ class Mirror:
         builtins.open = io.open = self._diverting(io.open, 0, "file", mode_at=1)
         when_imported("torch", functools.partial(self._divert, "save", "f"))
         when_imported("safetensors.torch", functools.partial(self._divert, "save_file", "filename"))
-        os.chdir(self.view_of(directory))
-
-    def view_of(self, path: str | Path) -> Path:
-        """Return the place of an absolute path in the view."""
-        return self._root / Path(path).relative_to("/")
-
-    def copy(self, path: str) -> Path:
-        """Return the view of a file after making it a real one, so that resolving its path stays within the view."""
-        with self._exclusively():
-            self._detach(view := self.view_of(path), keeps_contents=True)
-        return view
-
-    # Intercepting writes ---------------------------------------------------------------------------
+        os.chdir(self._tree.view_of(directory))
 
     def _on_event(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open" and args[2] & _WRITE_FLAGS:
             self._before_write(event, args[0], keeps_contents=not args[2] & os.O_TRUNC)
+        elif event == "open" and (path := self._path(args[0])):
+            self.on_read(self._outside(path))
         elif event in _CHANGES_CONTENTS or event in _ENTERS:
             self._before_write(event, args[0], keeps_contents=True)
         elif event in _CHANGES_ENTRIES:
@@ -87,10 +78,11 @@ class Mirror:
         """
         if not (path := self._path(name)):
             return
+        self.written.add(self._outside(path))
         destroys = event in _DESTROYS and not (event == "open" and path.is_dir())  # which makes a temporary file
         if path.is_relative_to(self._root):
             with self._exclusively():
-                self._detach(path.parent if is_entry else path, keeps_contents)
+                self._tree.detach(path.parent if is_entry else path, keeps_contents)
         elif destroys and self._is_precious(path):
             raise PermissionError(f"the program changes {path} although it isn't the leader: check run.is_leader first")
 
@@ -119,7 +111,7 @@ class Mirror:
         if writes and not path.is_relative_to(self._root) and not path.is_dir() and self._is_precious(path):
             self._redirected.add(path)
         if path in self._redirected:
-            name = str(path := self.view_of(path))
+            name = str(path := self._tree.view_of(path))
         if writes:
             self._before_write("open", path, keeps_contents="w" not in mode)
         return name
@@ -129,6 +121,9 @@ class Mirror:
         if getattr(self._inside, "is_set", False) or not isinstance(name, str | bytes | os.PathLike):
             return None
         return Path(os.path.abspath(os.fsdecode(name)))  # noqa: PTH100 (`resolve` would leave the view)
+
+    def _outside(self, path: Path) -> Path:
+        return "/" / path.relative_to(self._root) if path.is_relative_to(self._root) else path
 
     def _is_precious(self, path: Path) -> bool:
         """Return whether a path outside the view is in the recorded run, or holds data from before the replay."""
@@ -142,8 +137,6 @@ class Mirror:
             return False
         return status.st_size > 0 and status.st_mtime < self._started and not _SHARED.search(f"{path}/")
 
-    # Copying ---------------------------------------------------------------------------------------
-
     @contextmanager
     def _exclusively(self) -> Iterator[None]:
         self._inside.is_set = True
@@ -153,30 +146,3 @@ class Mirror:
                 yield
         finally:
             self._inside.is_set = False
-
-    def _detach(self, path: Path, keeps_contents: bool) -> None:
-        """Replace each link on the way to a path in the view, and the path itself, by a real directory or file."""
-        chain = [each for each in (*reversed(path.parents), path) if each.is_relative_to(self._root)]
-        for link, child in zip(chain, [*chain[1:], None], strict=True):
-            if not link.is_symlink():
-                continue
-            original, staged = link.resolve(), self._root.with_suffix(".staged")
-            if original.is_dir():
-                staged.mkdir()
-                for name in _entries(original, child):
-                    (staged / name).symlink_to(original / name)
-            elif original.is_file() and keeps_contents:
-                shutil.copyfile(original, staged)
-            elif original.exists() and not original.is_file():  # a device or a pipe
-                return
-            link.unlink()
-            with suppress(FileNotFoundError):
-                staged.rename(link)
-
-
-def _entries(directory: Path, needed: Path | None) -> list[str]:
-    """Return the names in a directory. If it can't be listed, return only that of the entry that is needed."""
-    try:
-        return [entry.name for entry in directory.iterdir()]
-    except PermissionError:
-        return [needed.name] if needed else []

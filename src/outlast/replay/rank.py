@@ -1,7 +1,11 @@
 """The main function of a replay's rank process: `python -m outlast.replay.rank REQUEST PARENT_PID`."""
 
+import json
+import os
+import re
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,6 +34,8 @@ from outlast.worker import run_rank
 
 INCARNATION = "replay"
 _NEVER = 2**31 - 1
+_MAX_NOTED_INPUTS = 10
+_NOT_AN_INPUT = re.compile(r"^/(dev|proc|sys|etc|run)/|/(site-packages|dist-packages|\.cache)/|\.(pyc?|lock)$")
 
 
 def main(args: list[str]) -> int:
@@ -37,13 +43,27 @@ def main(args: list[str]) -> int:
     die_with_parent(int(args[1]))
     request = ReplayRequest.read(args[0])
     mirror = Mirror(request.mirror_dir, Path(request.run_dir), Path(request.output or request.scratch))
+    mirror.on_read = partial(_note_if_modified, request, mirror, set())
     mirror.enter(request.directory)
-    return _run_script(request, mirror) if request.program else _run_trainer(request)
+    return _run_script(request) if request.program else _run_trainer(request)
+
+
+def _note_if_modified(request: ReplayRequest, mirror: Mirror, noted: set[Path], path: Path) -> None:
+    """Report a file that the program reads if it is newer than the run, because it may hold other data or settings."""
+    if path in noted or len(noted) >= _MAX_NOTED_INPUTS or path in mirror.written or _NOT_AN_INPUT.search(str(path)):
+        return
+    with suppress(OSError):
+        is_own = any(map(path.is_relative_to, (request.run_dir, Path(request.scratch).parent)))
+        if not is_own and path.is_file() and request.trained_at < path.stat().st_mtime < request.replayed_at:
+            noted.add(path)
+            with request.modified_inputs_file.open("a") as file:
+                print(json.dumps(str(path)), file=file)
 
 
 def _run_trainer(request: ReplayRequest) -> int:
-    cls = config_class(load_trainer(asked_trainer(request.config_file, ())))
-    stored = load_config(request.config_file, request.overrides, cls=cls, check=False)
+    (file := Path(request.scratch, f"config.{os.getpid()}.toml")).write_text(request.config_text, encoding="utf-8")
+    cls = config_class(load_trainer(asked_trainer(file, ())))
+    stored = load_config(file, request.overrides, cls=cls, check=False)
     recorded = _with_settings(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
     saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run
     engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
@@ -69,13 +89,9 @@ def _with_settings(config: Config, fingerprint: Mapping[str, Any]) -> Config:
     return config
 
 
-def _run_script(request: ReplayRequest, mirror: Mirror) -> int:
+def _run_script(request: ReplayRequest) -> int:
     assert request.program
     program, config = Program.from_dict(request.program), load_config(None, request.overrides, check=False)
-    if program.module_root:
-        program = replace(program, module_root=str(mirror.view_of(program.module_root)))
-    else:
-        program = replace(program, target=str(mirror.copy(program.target)))
     accumulation = request.trajectory.get("accumulation", config.training.accumulation)
     training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
     config = replace(config, training=training)

@@ -109,6 +109,7 @@ class RunRecord:
             self.last_step = max(self._run.commits, default=0)
         if not self.last_step:
             raise UserError(f"{run_dir} has no committed step to replay")
+        self.started_at = min(x.first_t for x in recorded.incarnations)
         self._reopened = {c.step for x in self._run.incarnations for c in x.all(Checkpoint) if c.action == "reopen"}
 
     def _keep(self, event: Mapping[str, Any]) -> None:

@@ -70,7 +70,7 @@ def describe_inconclusive(outcome: Outcome) -> str:
     )
 
 
-def verdict_lines(run_dir: Path, outcome: Outcome, is_script: bool) -> Iterator[str]:
+def verdict_lines(run_dir: Path, outcome: Outcome) -> Iterator[str]:
     """Yield the lines that report a match or a mismatch."""
     if not (difference := outcome.difference):
         yield from _match_lines(outcome)
@@ -85,12 +85,7 @@ def verdict_lines(run_dir: Path, outcome: Outcome, is_script: bool) -> Iterator[
     yield from (single_line(f"note: {note}") for note in outcome.notes)
     yield "to test a host: outlast check"
     run, step = shlex.quote(str(run_dir)), min(outcome.verified_step, difference.step - 1)
-    if not is_script:
-        yield single_line(f"to continue from a verified state: outlast branch {run} NEW --step {step}")
-    elif step:
-        yield single_line(
-            f"to continue from a verified state, resume in NEW after: outlast replay {run} --step {step} --save NEW"
-        )
+    yield single_line(f"to continue from a verified state: outlast branch {run} NEW --step {step}")
 
 
 def _match_lines(outcome: Outcome) -> Iterator[str]:
@@ -151,13 +146,13 @@ def _microbatch_table(microbatches: Sequence[Mapping[str, Any]], groups: Sequenc
     shown = {m["index"] for m in (*by_loss[: MAX_MICROBATCH_ROWS // 2], *by_norm[: MAX_MICROBATCH_ROWS // 2])}
     rows = [
         (
-            *(str(m["index"]), _number(m["loss"]), _number(m["grad_norm"]), str(m["targets"])),
+            *(str(m["index"]), _number(m["loss"]), _number(m["grad_norm"]), str(m["weight"])),
             *(m["largest_gradient"] or "", owners.get(m["index"], "")),
         )
         for m in microbatches
         if m["index"] in shown or len(microbatches) <= MAX_MICROBATCH_ROWS
     ]
-    yield from _table(("microbatch", "loss", "gradient norm", "targets", "largest in", "computed by"), rows, ">>>><<")
+    yield from _table(("microbatch", "loss", "gradient norm", "weight", "largest in", "computed by"), rows, ">>>><<")
     if hidden := len(microbatches) - len(rows):
         yield f"… and {hidden:,} with lower losses and norms; --json lists all"
 

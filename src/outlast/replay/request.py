@@ -23,9 +23,11 @@ class ReplayRequest:
         ranks: The number of rank processes.
         threads: The number of CPU threads, or 0 for the default.
         deterministic: Whether GPUs may use only deterministic kernels.
+        trained_at: The Unix time at which the run's process was ready to train.
+        replayed_at: The same for the start of the replay.
         directory: The program's working directory.
         program: A user's script, as from `Program.to_dict`. None for a `Trainer`.
-        config_file: A `Trainer`'s config.
+        config_text: A `Trainer`'s config, as TOML.
         overrides: Settings that the user has passed, as arguments.
         tokenizer: A tokenizer for the samples, if the user has named one.
         allow_change: The entries in which the fingerprint differs from that of the checkpoint that is loaded.
@@ -43,9 +45,11 @@ class ReplayRequest:
     ranks: int
     threads: int
     deterministic: bool
+    trained_at: float
+    replayed_at: float
     directory: str
     program: dict[str, Any] | None
-    config_file: str
+    config_text: str
     overrides: list[str]
     tokenizer: str
     allow_change: list[str] = field(default_factory=list)
@@ -68,6 +72,11 @@ class ReplayRequest:
     def inspection_file(self) -> Path:
         """Where rank 0 writes what it has found in the last step, as JSON. Samples may be too long for an event."""
         return Path(self.scratch, "inspection.json")
+
+    @property
+    def modified_inputs_file(self) -> Path:
+        """Lists the files that the program has read and that are newer than the run, as one JSON string per line."""
+        return Path(self.scratch, "modified-inputs.jsonl")
 
     def write(self) -> Path:
         """Store the request in its scratch directory, and return the file."""

@@ -2,23 +2,29 @@
 
 import json
 import os
+import time
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.script_options import SCRIPT_OPTIONS, ScriptOptions
 from outlast.errors import ConfigError, UserError
+from outlast.replay.mirror_tree import MirrorTree
+from outlast.replay.pinned_checkpoint import PinnedCheckpoint
 from outlast.replay.record import Segment
 from outlast.replay.request import ReplayRequest
 from outlast.storage import checkpoint_files
 from outlast.storage.rollback import host_metadata
-from outlast.storage.run_config import trained_config_file
+from outlast.storage.run_config import CONFIG
 from outlast.storage.run_identity import differences
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from outlast.utils.user_program import Program
 
-_STARTING_POINTS = ("trainer", "torchtitan")
+STARTING_POINTS = ("trainer", "torchtitan")
 """Where the integrations record, in the run directory, the framework checkpoint from which a run began."""
+_STARTUP_S = 3600.0
+"""How long before its first step a program may have written its first outputs."""
 
 
 @dataclass(frozen=True)
@@ -67,9 +73,11 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         ranks=options.ranks or process.start.ranks,
         threads=threads if type(threads) is int and not has_own_threads else 0,
         deterministic=process.platform.get("deterministic") is not False,
+        trained_at=process.start.t,
+        replayed_at=time.time(),
         directory=directory if directory and Path(directory).is_dir() else str(Path.cwd()),
         program=program and program.to_dict(),
-        config_file="" if program else str(_config_file(run_dir, segment, options).absolute()),
+        config_text="" if program else _config_text(run_dir, segment, options),
         overrides=[*options.overrides],
         tokenizer=options.tokenizer,
     )
@@ -95,7 +103,7 @@ def _script(run_dir: Path, segment: Segment, options: ReplayOptions) -> Program:
     )
 
 
-def _config_file(run_dir: Path, segment: Segment, options: ReplayOptions) -> Path:
+def _config_text(run_dir: Path, segment: Segment, options: ReplayOptions) -> str:
     """Return the stored config whose input paths are most likely the segment's."""
     start = segment.process.start
     if options.program or options.program_args is not None:
@@ -107,8 +115,11 @@ def _config_file(run_dir: Path, segment: Segment, options: ReplayOptions) -> Pat
         )
     steps = checkpoint_files.checkpoint_steps(run_dir)
     stored = ((step, checkpoint_files.read_metadata(run_dir, step) or {}) for step in steps)
-    same = next((step for step, metadata in stored if metadata.get("trajectory") == start.trajectory), -1)
-    return trained_config_file(run_dir, same)
+    same = [step for step, metadata in stored if metadata.get("trajectory") == start.trajectory]
+    for directory in (*(checkpoint_files.checkpoint_path(run_dir, step) for step in same), run_dir):
+        with suppress(OSError, ValueError):  # a live run may have pruned the checkpoint
+            return (directory / CONFIG).read_text(encoding="utf-8")
+    raise UserError(f"{run_dir / CONFIG} can't be read, and no checkpoint has the run's settings: restore it")
 
 
 def script_environment(segment: Segment) -> dict[str, str]:
@@ -117,23 +128,29 @@ def script_environment(segment: Segment) -> dict[str, str]:
     return {SCRIPT_OPTIONS: json.dumps(options.to_dict()), BATCH_MULTIPLIER: str(options.batch_multiplier or 1)}
 
 
-def with_checkpoint(request: ReplayRequest, source: Path, step: int) -> ReplayRequest:
-    """Fill the scratch run directory, and return the request that starts from a checkpoint in `source`.
+def with_mirror(request: ReplayRequest, run_started_at: float) -> ReplayRequest:
+    """Prepare the program's view of the file system, and return the request that runs the script from within it."""
+    tree, program = MirrorTree(request.mirror_dir), Program.from_dict(request.program) if request.program else None
+    if program or request.trajectory.get("job.trainer") != DEFAULT_TRAINER:
+        tree.detach_outputs(Path(request.directory), run_started_at - _STARTUP_S, Path(request.run_dir))
+    if not program:
+        return request
+    if program.module_root:
+        return replace(request, program=replace(program, module_root=str(tree.view_of(program.module_root))).to_dict())
+    tree.detach(script := tree.view_of(program.target))  # so that paths derived from `__file__` stay in the view
+    return replace(request, program=replace(program, target=str(script)).to_dict())
 
-    Files are linked one by one, so that removing a directory of the replay can't remove the run's.
-    """
+
+def with_checkpoint(request: ReplayRequest, checkpoint: PinnedCheckpoint | None) -> ReplayRequest:
+    """Fill the scratch run directory, and return the request that starts from a checkpoint, if one is given."""
     scratch = request.scratch_run_dir
     scratch.mkdir()
-    for name in _STARTING_POINTS:
+    for name in STARTING_POINTS:
         _link_tree(Path(request.run_dir, name), scratch / name)
-    if not step:
+    if not checkpoint:
         return request
-    _link_tree(
-        checkpoint_files.checkpoint_path(source.absolute(), step), checkpoint_files.checkpoint_path(scratch, step)
-    )
-    metadata = checkpoint_files.read_metadata(source, step)
-    if not metadata:
-        raise UserError(f"the checkpoint of step {step} has just been removed from {source}: run the command again")
+    checkpoint.link_into(scratch)
+    step, metadata = checkpoint.step, checkpoint.metadata
     if metadata.get("ends"):  # the run has later steps, so it was reopened
         (scratch / "reopened.json").write_text(json.dumps({"step": step, "ended_at": metadata.get("ended_at", 0.0)}))
     changed = [*differences(metadata["trajectory"], request.trajectory)]

@@ -17,10 +17,18 @@ from outlast.config import is_folder
 from outlast.errors import ConfigError, UserError
 from outlast.replay.checker import SegmentChecker, contributors
 from outlast.replay.outcome import Outcome
+from outlast.replay.pinned_checkpoint import PinnedCheckpoint
 from outlast.replay.processes import ReplayFailedError, run_ranks
 from outlast.replay.record import RunRecord, Segment
 from outlast.replay.request import ReplayRequest
-from outlast.replay.segment_setup import ReplayOptions, make_request, script_environment, with_checkpoint, with_output
+from outlast.replay.segment_setup import (
+    ReplayOptions,
+    make_request,
+    script_environment,
+    with_checkpoint,
+    with_mirror,
+    with_output,
+)
 from outlast.storage import checkpoint_files
 
 MIN_STALL_S = 1800.0
@@ -52,24 +60,26 @@ class Replay:
         if not is_folder(str(run)):
             raise ConfigError(f"{run} is a URL: a replay needs the run directory, with its checkpoints and events")
         self.run_dir, self._options = Path(run), options
-        self.begin = self._checkpoint_before(first)
+        if not (self.run_dir / "events").exists() and (
+            inner := min(self.run_dir.glob("*/events/g*.jsonl"), default=None)
+        ):
+            raise ConfigError(f"{run} is not a run directory, but contains one: pass {inner.parents[1]}")
+        self._checkpoint = PinnedCheckpoint.newest_before(self.run_dir, first)
+        self.begin = self._checkpoint.step if self._checkpoint else 0
+        reached = checkpoint_files.newest_step(self.run_dir, None) or 0  # first, because a live run advances
         self.record = RunRecord(self.run_dir, range(self.begin, (last or _MAX_STEP - 1) + 1))
         self.end = last or self.record.last_step
         if (step := max(first, self.end)) > self.record.last_step:
             raise ConfigError(f"{run} has no step {step}: expected 1 to {self.record.last_step}")
+        if last is None and self.end < reached:
+            raise UserError(
+                f"{run} has a checkpoint of step {reached}, but its events end at step {self.end}: use a run directory "
+                f"that has them all, or verify a part with --steps {first}:{self.end}"
+            )
         if not self.record.commit(self.end):
             raise UserError(f"{run}/events has no record of step {self.end}: use the run directory of another host")
         for segment in self.record.segments(self.begin, self.end):  # rejects a missing script before any work
             make_request(self.run_dir, segment, options, Path())
-
-    @property
-    def is_script(self) -> bool:
-        """Whether a user's script trained the run."""
-        return any(process.is_script for process in self.record.committers(self.end))
-
-    def _checkpoint_before(self, step: int) -> int:
-        earlier = (each for each in checkpoint_files.checkpoint_steps(self.run_dir) if each < step)
-        return next((each for each in earlier if checkpoint_files.is_valid(self.run_dir, each)), 0)
 
     def step_seconds(self) -> float:
         """Return the time that the run's groups together took for a typical step of the range."""
@@ -87,7 +97,7 @@ class Replay:
         Raises:
             UserError: The program failed.
         """
-        outcome = self._recompute(self.begin, self.end, inspects, output, "replaying")
+        outcome = self._recompute(self._checkpoint, self.end, inspects, output, "replaying")
         if outcome.verdict == "mismatch":
             self._confirm(outcome)
         return outcome
@@ -96,15 +106,19 @@ class Replay:
         """Recompute the wrong step once more, because this host or a nondeterministic program may be to blame."""
         assert outcome.difference
         step = outcome.difference.step
-        begin = max(self._checkpoint_before(outcome.verified_step + 1), self.begin)
-        again = self._recompute(begin, step, False, None, "confirming") if step > begin else outcome
+        later = PinnedCheckpoint.newest_before(self.run_dir, outcome.verified_step + 1)
+        checkpoint = later if later and later.step > self.begin else self._checkpoint
+        again = self._recompute(checkpoint, step, False, None, "confirming") if step > self.begin else outcome
         if repr(again.difference) != repr(outcome.difference):  # NaN isn't equal to itself
             outcome.causes.append(
                 "two replays differ from each other, so the program isn't deterministic, or this host is faulty"
             )
 
-    def _recompute(self, begin: int, end: int, inspects: bool, output: Path | None, label: str) -> Outcome:
-        outcome, source = Outcome(begin, verified_step=begin), self.run_dir
+    def _recompute(
+        self, checkpoint: PinnedCheckpoint | None, end: int, inspects: bool, output: Path | None, label: str
+    ) -> Outcome:
+        begin = checkpoint.step if checkpoint else 0
+        outcome = Outcome(begin, verified_step=begin)
         columns = TextColumn(label), BarColumn(), MofNCompleteColumn(), TextColumn("steps"), TimeRemainingColumn()
         is_hidden = not sys.stderr.isatty() or self._options.shows_output
         with (
@@ -112,20 +126,22 @@ class Replay:
             Progress(*columns, console=Console(stderr=True), transient=True, disable=is_hidden) as bar,
         ):
             task = bar.add_task(label, total=end - begin)
+
+            def show_progress(step: int) -> None:
+                bar.update(task, completed=step - begin)
+
             for segment in self.record.segments(begin, end):
                 scratch, is_last = Path(temporary, str(segment.begin)).resolve(), segment.end == end
                 scratch.mkdir()
                 request = make_request(self.run_dir, segment, self._options, scratch)
-                request = replace(with_checkpoint(request, source, segment.begin), inspects=inspects and is_last)
+                request = with_checkpoint(with_mirror(request, self.record.started_at), checkpoint)
+                request = replace(request, inspects=inspects and is_last)
                 if destination := output if is_last else scratch / "output":
                     request = with_output(request, destination)
-                if not self._run_segment(
-                    segment, request, outcome, end * inspects, lambda step: bar.update(task, completed=step - begin)
-                ):
+                if not self._run_segment(segment, request, outcome, end * inspects, show_progress) or is_last:
                     break
-                if source != self.run_dir:
-                    shutil.rmtree(source)
-                source = scratch / "output"
+                checkpoint = PinnedCheckpoint(scratch / "output", segment.end)
+                shutil.rmtree(scratch, ignore_errors=True)
         return outcome
 
     def _run_segment(

@@ -1,6 +1,8 @@
 """`outlast replay` on runs of users' scripts."""
 
 import json
+import os
+import shlex
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ from paths import SUPPORT
 from replays import files_of, rejection, replay_json
 from runs import user_env
 
+from outlast.audit import audit, compare
 from outlast.events import read_events
 
 SCRIPT = """
@@ -44,6 +47,7 @@ with outlast.run("run", model, optimizer, steps=8, microbatches=3, **options) as
             run.state["process"] = os.getpid()
         if run.is_leader:
             os.system(f"echo {step} >> {sys.argv[1]}/uploads.txt")
+        os.system("echo unguarded >> native.txt")
         for folder in (".", Path(__file__).parent / "..", sys.argv[1]):
             torch.save(model.state_dict(), f"{folder}/last.pt")
             with open(f"{folder}/log.txt", "a") as log:
@@ -59,11 +63,11 @@ def run_python(directory: Path, *words: str | Path) -> None:
     assert Forked([*map(str, words)], out, None, user_env(), directory).wait(240) == 0, out.read_text()
 
 
-def train(root: Path, *args: str, launch: tuple[str, ...] = ()) -> Path:
+def train(root: Path, *args: str, script: str = SCRIPT, launch: tuple[str, ...] = ()) -> Path:
     """Train in `root/project`, and return the run directory."""
     (project := root / "project").mkdir()
     (root / "words.txt").write_text(" ".join(WORDS))
-    (project / "train.py").write_text(SCRIPT)
+    (project / "train.py").write_text(script)
     command = ("-m", "outlast.cli", "launch", "train.py", "--run-dir=run", *launch, "--") if launch else ("train.py",)
     run_python(project, *command, root, *args)
     return project / "run"
@@ -93,6 +97,8 @@ def test_each_innocent_difference_gets_its_explanation(tmp_path):
     script.write_text(SCRIPT)
     assert "lr = 0.1, the replay has 0.2" in (line := rejection(run_dir, "--verify", RATE="0.2")) and "RATE" in line
     words.write_text(" ".join(WORDS[:3] + WORDS[:2:-1]))
+    assert "reads words.txt, modified after the run began" in rejection(run_dir, "--verify")
+    os.utime(words, (0, 0))
     assert "other data or code" in rejection(run_dir, "--verify")
     words.unlink()
     assert "FileNotFoundError" in rejection(run_dir, "--step", "2")
@@ -109,18 +115,79 @@ def test_a_value_of_the_process_in_the_state_is_not_corruption(tmp_path):
 
 
 @pytest.mark.full
-def test_a_nondeterministic_script_is_not_corruption(tmp_path, monkeypatch):
-    monkeypatch.setitem(globals(), "SCRIPT", SCRIPT.replace("* 1.0", "* (1 + os.getpid() * (step == 3))"))
-    assert "two replays differ from each other" in rejection(train(tmp_path), "--verify")
+def test_a_nondeterministic_script_is_not_corruption(tmp_path):
+    script = SCRIPT.replace("* 1.0", "* (1 + os.getpid() * (microbatch.number == 7))")
+    assert "two replays differ from each other" in rejection(train(tmp_path, script=script), "--verify")
 
 
 @pytest.mark.full
-def test_a_later_run_of_one_process_gets_one_line(tmp_path, monkeypatch):
+def test_an_update_that_only_the_leader_makes_is_not_corruption(tmp_path):
+    decay = "if run.is_leader:\n            optimizer.param_groups[0]['lr'] /= 1 + (step == 3)"
+    script = SCRIPT.replace("if run.is_leader:", decay)
+    assert "the program sets another learning rate" in rejection(train(tmp_path, script=script), "--verify")
+
+
+@pytest.mark.full
+def test_a_scripts_branch_trains_with_the_printed_command(tmp_path):
+    script = SCRIPT.replace(', "store": "store"', "")
+    run_dir = train(tmp_path, "unseeded", script=script, launch=("--groups=2",))
+    assert outlast("branch", run_dir, tmp_path / "new", "--skip", "3").returncode == 2
+    printed = outlast("branch", run_dir, tmp_path / "new", "--step", "4").stdout
+    _, directory, _, _, *words = shlex.split(printed.rpartition("to train it: ")[2])
+    run_python(Path(directory), "-m", "outlast.cli", *words)
+    parent, branch = (audit(read_events(each)) for each in (run_dir, tmp_path / "new"))
+    assert branch.finished and not branch.broken and compare(parent, branch).same
+
+
+@pytest.mark.full
+def test_scaled_gradients_are_reported_unscaled_and_an_overflow_is_located(tmp_path):
+    script = """
+import torch, outlast
+torch.manual_seed(0)
+model, scaler = torch.nn.Sequential(torch.nn.Linear(4, 1)), torch.amp.GradScaler("cpu", 2.0**10)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+with outlast.run("run", model, optimizer, scaler, steps=2) as run:
+    for step in run:
+        for microbatch in step:
+            with torch.autocast("cpu", torch.float16):
+                scaler.scale(model(torch.ones(4) * 100 ** (step - 1)).float().sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+"""
+    run_dir = train(tmp_path, script=script)
+    first, second = (replay_json(run_dir, "--step", step)["step"] for step in "12")
+    assert first["microbatches"][0]["grad_norm"] == pytest.approx(5**0.5)
+    assert {layer["name"]: layer["grad_norm"] for layer in first["layers"]} == {"0.weight": 2.0, "0.bias": 1.0}
+    assert (second["non_finite"]["module"], second["non_finite"]["pass"], second["layers"]) == ("0", "backward", [])
+
+
+@pytest.mark.full
+def test_a_long_sample_does_not_look_like_a_spike_in_transformers(tmp_path):
+    """The trainer divides each microbatch's summed loss by the targets of the whole step."""
+    script = """
+import json, torch, transformers, outlast.hf
+torch.manual_seed(0)
+sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes))
+rows = [{"input_ids": (x := torch.randint(64, (n,))), "labels": torch.cat((x[:1] * 0 - 100, x[1:]))} for n in (4, 32)]
+plain = {len(row["labels"]) - 1: model(**{k: v[None] for k, v in row.items()}).loss.item() for row in rows}
+open("plain.json", "w").write(json.dumps(plain))
+args = transformers.TrainingArguments("run", per_device_train_batch_size=1, gradient_accumulation_steps=2, max_steps=1)
+outlast.hf.survive(transformers.Trainer(model, args, train_dataset=rows)).train()
+"""
+    output = train(tmp_path, script=script)
+    found = {
+        str(m["weight"]): m["loss"] for m in replay_json(output / "_outlast", "--step", "1")["step"]["microbatches"]
+    }
+    assert found == pytest.approx(json.loads(output.with_name("plain.json").read_text()), rel=1e-5)
+
+
+@pytest.mark.full
+def test_a_later_run_of_one_process_gets_one_line(tmp_path):
     repeated = (
         f"for name in 'first', 'run':\n    exec({SCRIPT!r}.replace('\"run\"', 'name').replace('\"store\"}}', '\"\"}}'))"
     )
-    monkeypatch.setitem(globals(), "SCRIPT", repeated)
-    run_dir = train(tmp_path)
+    run_dir = train(tmp_path, script=repeated)
     assert "is run number 2 of its process" in rejection(run_dir, "--verify")
     assert replay_json(run_dir.with_name("first"), "--verify")["verdict"] == "match"
 
@@ -154,7 +221,7 @@ def test_every_front_end_replays(tmp_path, ranks, words):
     step = replay_json(project / "run", "--step", "3")["step"]
     norm, microbatches = step["recorded"]["grad_norm"], step["microbatches"]
     assert sum(layer["grad_norm"] ** 2 for layer in step["layers"]) == pytest.approx(norm**2, rel=1e-4)
-    bound = sum(m["grad_norm"] * m["targets"] for m in microbatches) / step["tokens"]
+    bound = sum(m["grad_norm"] * m["weight"] for m in microbatches) / sum(m["weight"] for m in microbatches)
     assert norm * 0.999 <= bound < 10 * norm and all(m["samples"] for m in microbatches), json.dumps(step)[:2000]
     assert files_of(project) == before
     assert "transformers" not in words or " of forty" in microbatches[0]["samples"][0]["text"]

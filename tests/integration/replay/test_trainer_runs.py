@@ -25,7 +25,8 @@ from outlast.checkpoint.state_dict import SavedCheckpoint
 from outlast.cli import main
 from outlast.data.corpus import prepare
 from outlast.events import from_ranges, read_events
-from outlast.storage.checkpoint_files import checkpoint_path
+from outlast.replay.segment_setup import ReplayOptions
+from outlast.replay.session import Replay
 
 
 @pytest.fixture(autouse=True)
@@ -111,7 +112,7 @@ def test_one_wrong_microbatch_that_no_recheck_saw_is_located(tmp_path, monkeypat
     assert index in named[culprit.split()[0]] and text.endswith(f"outlast branch {run_dir} NEW --step 7\n")
     assert replay_json(run_dir, "--verify", "--steps", ":7")["verdict"] == "match"
     assert replay_json(run_dir, "--step", str(step), "--save", tmp_path / "saved", code=5)["step"]["step"] == step
-    assert not checkpoint_path(tmp_path / "saved", step).exists()
+    assert not [*tmp_path.glob("*saved*")]
 
 
 def test_other_kernels_are_not_reported_as_corruption(spiked):
@@ -178,6 +179,28 @@ def test_a_run_of_release_7bea017_replays(tmp_path):
 
 
 @pytest.mark.full
+def test_a_checkpoint_that_a_live_run_prunes_is_still_loaded(spiked, tmp_path):
+    run_dir = shutil.copytree(spiked, tmp_path / "run")
+    replay = Replay(run_dir, 15, 15, ReplayOptions())
+    shutil.rmtree(run_dir / "checkpoints")
+    outcome = replay.run()
+    assert (outcome.verdict, outcome.checkpoint, outcome.matched_steps) == ("match", 10, 5)
+
+
+@pytest.mark.full
+def test_a_run_that_died_of_non_finite_gradients_replays_to_its_end(tmp_path):
+    assert Train(tmp_path / "run", optimizer__lr=1e30, training__max_skipped_steps=3).end() == 2
+    step = replay_json(tmp_path / "run", "--verify")["last_step"]
+    assert replay_json(tmp_path / "run", "--step", str(step))["step"]["non_finite"]["type"] == "RMSNorm"
+
+
+def test_a_truncated_event_log_is_rejected(spiked, tmp_path):
+    (file,) = (shutil.copytree(spiked, tmp_path / "run") / "events").iterdir()
+    file.write_text(file.read_text().partition('"step":8,')[0])
+    assert "a checkpoint of step 30, but its events end at step 7" in rejection(tmp_path / "run", "--verify")
+
+
+@pytest.mark.full
 def test_an_interrupted_replay_leaves_no_process_and_no_file(tmp_path):
     assert Train(tmp_path / "run", training__steps=300, checkpoint__enable="false").end() == 0
     (temporary := tmp_path / "tmp").mkdir()
@@ -193,12 +216,13 @@ def test_an_interrupted_replay_leaves_no_process_and_no_file(tmp_path):
     [
         (["--step", "31"], "has no step 31: expected 1 to 30"),
         (["--step", "0"], "--step 0: expected at least 1"),
-        (["--verify", "--steps", "9:3"], "FIRST:LAST in ascending order"),
-        (["--verify", "--steps", "1,5"], "expected one range"),
+        (["--verify", "--steps", "9:3"], "expected FIRST:LAST"),
+        (["--verify", "--steps", "5-9"], "expected FIRST:LAST"),
         (["--verify", "--steps", "40:"], "has no step 40"),
         (["--step", "3", "--steps", "1:3"], "--steps needs --verify"),
         (["--verify", "--save", "x"], "--save needs --step"),
-        (["--step", "3", "--save", "RUN"], "which a replay never changes"),
+        (["--step", "3", "--save", "RUN"], "which is only read"),
+        (["--step", "3", "--save", str(ROOT / "docs")], "already exists"),
         (["--step", "3", "--optimizer.lr=1"], "uses the recorded 0.03"),
         (["--step", "3", "train.py"], "not by a script"),
         ([], "one of the arguments --step --verify is required"),
