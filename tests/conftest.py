@@ -22,8 +22,9 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("outlast")
 
 
-def pytest_collection_finish() -> None:
-    """Exempt the imported libraries from garbage collection, which accelerate runs in every `Trainer.train`."""
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap() -> None:
+    """Exempt the libraries imported so far from garbage collection, which accelerate runs in every `Trainer.train`."""
     gc.collect()
     gc.freeze()
 

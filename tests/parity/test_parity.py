@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -30,13 +29,12 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about su
 
 
 @pytest.fixture(autouse=True)
-def cheap_garbage_collection(request: pytest.FixtureRequest) -> Iterator[None]:
+def cheap_garbage_collection(request: pytest.FixtureRequest) -> None:
     """Hide the imported modules from the collection with which transformers begins each run."""
     if "frontend" in request.fixturenames:
         frontend_of(Program(request.getfixturevalue("frontend")))
-    gc.freeze()
-    yield
-    gc.unfreeze()
+    gc.collect()
+    gc.freeze()  # never undone, because that would also thaw what conftest.py has frozen
 
 
 def test_every_optimizer_and_scheduler_of_torch_is_listed() -> None:

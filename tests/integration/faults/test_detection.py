@@ -225,7 +225,7 @@ def test_a_hung_group_is_restarted_and_a_slow_one_is_waited_for(tmp_path: Path) 
     """The hung group's other threads keep running. The slow group holds the GIL for 3 s."""
     (tmp_path / "run.2.1").write_text("holds the GIL")
     (tmp_path / "run.1.9").write_text("1e6")
-    overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 30}
+    overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 40}
     timing: dict[str, Any] = {"training__min_unit_ms": 80, "fault_tolerance__process_group_timeout_ms": 5000}
     run = Launch(tmp_path / "run", 3, **overrides, **timing)
     run.same_bits(**overrides)
