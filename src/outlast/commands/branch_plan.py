@@ -10,7 +10,8 @@ from outlast.audit.records import Commit, Start
 from outlast.audit.run_model import RecordedRun, run_changes, split_at_changes
 from outlast.audit.suspects import find_suspect_steps
 from outlast.audit.trainer_kind import trainer_kind
-from outlast.config import DEFAULT_TRAINER, UNSAID, Config, FaultTolerance, asked_trainer, leaf_values, load_config
+from outlast.config import DEFAULT_TRAINER, UNSAID, Config, FaultTolerance, asked_trainer, load_config
+from outlast.config.sections import with_values
 from outlast.config.skipped_batches import SKIP_BATCHES, SkippedBatches, format_spans
 from outlast.errors import UserError
 from outlast.events import first_event
@@ -150,7 +151,7 @@ def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
     recorded, host = {**UNSAID, **plan.fingerprint}, config.fault_tolerance.host
     is_launched = plan.is_replicated or plan.ranks > 1
     groups = _num_groups(run_dir, config) if plan.is_replicated else 1
-    values = {key: recorded[key] for key, _ in leaf_values(config) if key in recorded} | {
+    values = recorded | {
         "checkpoint.enable": config.checkpoint.enable or plan.step > 0,
         "checkpoint.store": "",
         "fault_tolerance.enable": is_launched,
@@ -161,11 +162,7 @@ def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
         "fault_tolerance.host": host if is_local_host(host) else FaultTolerance.host,
         "parallelism.data_parallel_shard_degree": plan.ranks if is_launched else -1,
     }
-    for name, value in values.items():
-        section, _, key = name.partition(".")
-        part = dataclasses.replace(getattr(config, section), **{key: tuple(value) if type(value) is list else value})
-        config = dataclasses.replace(config, **{section: part})
-    return config
+    return with_values(config, values)
 
 
 def _load(file: Path) -> Config:

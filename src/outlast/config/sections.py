@@ -5,7 +5,7 @@ Imports no torch, so that `outlast --help` and `outlast launch` start quickly.
 
 import dataclasses
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
@@ -410,6 +410,15 @@ def leaf_values(c: Config) -> Iterator[tuple[str, Any]]:
         part = getattr(c, section.name)
         for f in dataclasses.fields(part) if dataclasses.is_dataclass(part) else ():
             yield f"{section.name}.{f.name}", getattr(part, f.name)
+
+
+def with_values(c: C, values: Mapping[str, Any]) -> C:
+    """Return a config with other values for some settings, by `section.key`, as JSON has them. Ignore other keys."""
+    for name in [name for name, _ in leaf_values(c) if name in values]:
+        (section, _, key), value = name.partition("."), values[name]
+        part = dataclasses.replace(getattr(c, section), **{key: tuple(value) if isinstance(value, list) else value})
+        c = dataclasses.replace(c, **{section: part})
+    return c
 
 
 def trajectory_fields(c: Config) -> dict[str, Any]:

@@ -37,12 +37,10 @@ class Mirror:
     Args:
         root: Where the view is kept. Its parent directory belongs to the replay.
         protected: A directory in which not even a new file may be created.
-        output: A directory that the replay itself writes, even if it is within `protected`.
     """
 
-    def __init__(self, root: Path, protected: Path, output: Path) -> None:
+    def __init__(self, root: Path, protected: Path) -> None:
         self._root, self._protected, self._started = root, protected.resolve(), time.time()
-        self._own_dirs = root.parent, output
         self._inside = threading.local()
         self._redirected = set[Path]()
         self._tree = MirrorTree(root)
@@ -127,7 +125,7 @@ class Mirror:
 
     def _is_precious(self, path: Path) -> bool:
         """Return whether a path outside the view is in the recorded run, or holds data from before the replay."""
-        if any(map(path.is_relative_to, self._own_dirs)):
+        if path.is_relative_to(self._root.parent):
             return False
         if path.resolve().is_relative_to(self._protected):
             return True

@@ -4,19 +4,18 @@ import json
 import os
 import re
 import sys
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from outlast import engine_factory
 from outlast.api.run import Run
-from outlast.config import UNSAID, Config, FaultTolerance, Profiling, asked_trainer, kept_toml, leaf_values, load_config
+from outlast.config import UNSAID, Config, FaultTolerance, Profiling, asked_trainer, kept_toml, load_config
 from outlast.config.script_options import ScriptOptions
+from outlast.config.sections import with_values
 from outlast.fingerprint.random_init import first_seed
 from outlast.replay.coordinator import ReplayCoordinator, recorded_fault_tolerance
 from outlast.replay.mirror import Mirror
@@ -42,7 +41,7 @@ def main(args: list[str]) -> int:
     """Recompute the requested steps. On success the coordinator ends the process, so this returns only an error."""
     die_with_parent(int(args[1]))
     request = ReplayRequest.read(args[0])
-    mirror = Mirror(request.mirror_dir, Path(request.run_dir), Path(request.output or request.scratch))
+    mirror = Mirror(request.mirror_dir, Path(request.run_dir))
     mirror.on_read = partial(_note_if_modified, request, mirror, set())
     mirror.enter(request.directory)
     return _run_script(request) if request.program else _run_trainer(request)
@@ -64,7 +63,7 @@ def _run_trainer(request: ReplayRequest) -> int:
     (file := Path(request.scratch, f"config.{os.getpid()}.toml")).write_text(request.config_text, encoding="utf-8")
     cls = config_class(load_trainer(asked_trainer(file, ())))
     stored = load_config(file, request.overrides, cls=cls, check=False)
-    recorded = _with_settings(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
+    recorded = with_values(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
     saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run
     engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
     quiet = replace(
@@ -77,16 +76,6 @@ def _run_trainer(request: ReplayRequest) -> int:
         profiling=Profiling(),
     )
     return run_rank(_on_this_host(quiet, request), INCARNATION)
-
-
-def _with_settings(config: Config, fingerprint: Mapping[str, Any]) -> Config:
-    """Return a config with the values that a fingerprint has for its settings."""
-    for name, _ in [*leaf_values(config)]:
-        if name in fingerprint and not name.startswith("fault_tolerance."):
-            (section, _, key), value = name.partition("."), fingerprint[name]
-            part = replace(getattr(config, section), **{key: tuple(value) if isinstance(value, list) else value})
-            config = replace(config, **{section: part})
-    return config
 
 
 def _run_script(request: ReplayRequest) -> int:

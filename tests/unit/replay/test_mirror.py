@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from outlast.replay.mirror import Mirror
 scratch, project = map(Path, sys.argv[1:])
-Mirror(scratch / "mirror", project / "run", scratch).enter(str(project))
+Mirror(scratch / "mirror", project / "run").enter(str(project))
 """
 PROGRAM = """
 import os, shutil, sqlite3
