@@ -105,6 +105,7 @@ def test_suspect_steps_are_shown_as_text(page: Chrome, tmp_path: Path) -> None:
     listener.close()
 
 
+@pytest.mark.full
 def test_a_finished_run_can_be_zoomed_and_compared(page: Chrome, tmp_path: Path) -> None:
     for name in ("first", "second"):
         fake = FakeRun(steps=200)

@@ -48,6 +48,7 @@ def test_folding_and_in_place_means_through_the_kernels_match_the_cpu_bitwise(tm
 
 
 @WITH_TRITON
+@pytest.mark.full
 def test_kernels_compile_for_real_gpus(tmp_path: Path) -> None:
     code, out = run_with_triton("compiled.py", tmp_path)
     assert code == 0, out
