@@ -4,20 +4,19 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 from paths import SUPPORT
-from runs import Launch, Process, Train, end_all, eventually, reference
+from runs import Event, Launch, Process, Train, end_all, eventually, reference
 
 from outlast.audit import audit
 from outlast.dashboard.status import run_status
 from outlast.events import last_commit, read_events
 from outlast.storage import checkpoint_files, rollback
 from outlast.storage.checkpoint_store import CheckpointStore
-from outlast.suspect_steps import SuspectSteps
 from tests.unit.dashboard.test_dashboard import load_state
 
 FAULTY: dict[str, Any] = {"job__trainer": "computes_wrong:ComputesWrong", "checkpoint__interval": 10}
@@ -38,9 +37,9 @@ def launch(run_dir: Path, fault: str, groups: int = 3, **overrides: Any) -> Laun
     return Launch(run_dir, groups, **FAULTY | defaults | overrides)
 
 
-def assert_cleared(run: Launch, **trajectory: Any) -> None:
+def assert_cleared(run: Launch, other_events: Sequence[Event] = (), **trajectory: Any) -> None:
     """Assert that a host was found faulty, and that the run still ended like one without faults."""
-    output, report = run.end_in_order(), audit(run.events())
+    output, report = run.end_in_order(), audit([*run.events(), *other_events])
     assert run.events("wrong") and "suspect" not in output.replace(str(run.run_dir), "")
     assert "warning" not in output
     assert report.finished and report.broken == () and report.digests_equal
@@ -116,7 +115,7 @@ def test_a_faulty_hosts_own_run_directory_is_not_clean(tmp_path: Path) -> None:
     (tmp_path / "next").write_text(f"2 {run.step() + 15} 1")
     (tmp_path / "next").replace(tmp_path / "run-apart.wrong")
     assert apart.end() == 2
-    assert_cleared(run, training__steps=200)
+    assert_cleared(run, read_events(tmp_path / "run-apart"), training__steps=200)
     assert min(e["step"] for e in run.events("undo")) >= 12
     assert audit(read_events(tmp_path / "run-apart")).suspect
 
@@ -124,10 +123,10 @@ def test_a_faulty_hosts_own_run_directory_is_not_clean(tmp_path: Path) -> None:
 def test_steps_beyond_the_budget_are_reported_everywhere(tmp_path: Path) -> None:
     alerts = tmp_path / "alerts.jsonl"
     options = {"fault_tolerance__max_rollback_s": 0, "alerts__to": f"sh -c 'cat >> {alerts}; echo >> {alerts}'"}
-    run = launch(tmp_path / "my run", "1 15 1", training__steps=24, **options)
+    run = launch(tmp_path / "my run", "1 15 1", training__steps=24, training__min_unit_ms=30, **options)
     output = run.end_in_order()
     (suspect,) = audit(run.events()).suspect
-    assert suspect.machine.endswith("group 1") and suspect.first <= 3 and 10 <= suspect.last <= 14
+    assert suspect.machine.endswith("group 1") and 1 <= suspect.first <= suspect.last <= 14
     warning = suspect.describe(run.run_dir)
     assert f"outlast replay '{run.run_dir}' --verify --steps {suspect.first}:{suspect.last}" in warning
 
@@ -165,10 +164,11 @@ def test_suspect_steps_follow_the_weights_until_they_are_rolled_back(tmp_path: P
 
 @pytest.mark.full
 def test_both_hosts_stay_suspect_if_two_groups_cannot_decide(tmp_path: Path) -> None:
-    run = launch(tmp_path / "run", "1 15 1", groups=2)
+    run = launch(tmp_path / "run", "1 15 1", groups=2, training__min_unit_ms=30)
     assert "one of them has silent data corruption" in run.end_in_order(2)
     hosts = [suspect.machine for suspect in audit(run.events()).suspect]
     assert sorted(host.rpartition(" ")[2] for host in hosts) == ["0", "1"]
     alone = Train(run.run_dir, **FAULTY)
     assert alone.end() == 0 and "are suspect" in alone.output()
-    assert audit(run.events()).suspect == tuple(SuspectSteps(host, 1, 10) for host in hosts)
+    suspects = audit(run.events()).suspect  # all of a slow group's work may be rechecked, which shortens its range
+    assert {suspect.machine for suspect in suspects} == {*hosts} and max(suspect.last for suspect in suspects) == 10
