@@ -22,7 +22,8 @@ def inject_fault(replica_id: int, step: int, point: str) -> None:
         step: The current step.
         point: The name of this point in the loop.
     """
-    (FAULT_DIR / f"g{replica_id}").touch()
+    if MARKERS or "STRUCK" in os.environ:  # Otherwise the working directory may be the repository.
+        (FAULT_DIR / f"g{replica_id}").touch()
     marker = next((marker for marker in MARKERS if not marker.exists()), None)
     if marker is None:
         return

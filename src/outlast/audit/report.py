@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import math
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -17,6 +16,7 @@ from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
 from outlast.plain_text import single_line
 from outlast.utils.cli_args import Parser
+from outlast.utils.formatting import to_jsonable
 
 MAX_SHOWN = 20
 """The maximum number of findings that are listed. The reported count includes all of them."""
@@ -78,7 +78,7 @@ def to_json(a: Audit, run: str = "RUN") -> dict[str, Any]:
     Non-finite numbers become None. `run` is the run's name in the commands that verify suspect steps.
     """
     rounds = dataclasses.replace(a.rounds, history=(), versions=()) if a.rounds else None
-    out = _to_jsonable(dataclasses.asdict(dataclasses.replace(a, trajectory={}, history=(), digests={}, rounds=rounds)))
+    out = to_jsonable(dataclasses.asdict(dataclasses.replace(a, trajectory={}, history=(), digests={}, rounds=rounds)))
     if a.rounds:
         del out["rounds"]["history"], out["rounds"]["versions"], out["rounds"]["target_name"]
         out["rounds"]["committed"] = len(a.rounds.history)
@@ -91,15 +91,7 @@ def to_json(a: Audit, run: str = "RUN") -> dict[str, Any]:
 def _json_report(audits: list[Audit], names: list[str], comparison: Comparison | None) -> dict[str, Any]:
     if comparison is None:
         return to_json(audits[0], names[0])
-    return _to_jsonable(dataclasses.asdict(comparison)) | {"runs": [*map(to_json, audits, names)]}
-
-
-def _to_jsonable(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {k: _to_jsonable(v) for k, v in value.items()}
-    if isinstance(value, list | tuple):
-        return [_to_jsonable(v) for v in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
+    return to_jsonable(dataclasses.asdict(comparison)) | {"runs": [*map(to_json, audits, names)]}
 
 
 # --- Text report -----------------------------------------------------------------------------------

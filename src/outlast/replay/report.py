@@ -11,7 +11,7 @@ from outlast.events import to_ranges
 from outlast.plain_text import escape_controls, single_line
 from outlast.replay.comparison import Difference
 from outlast.replay.outcome import Contributor, Outcome
-from outlast.utils.formatting import format_duration, pluralize
+from outlast.utils.formatting import format_duration, pluralize, to_jsonable
 
 MAX_MICROBATCH_ROWS = 32
 NUM_LAYERS = 5
@@ -41,15 +41,7 @@ def describe_plan(begin: int, end: int, step_s: float) -> str:
 
 def to_json(run_dir: Path, outcome: Outcome) -> dict[str, Any]:
     """Return an outcome as strict JSON, in which non-finite numbers are null."""
-    return _finite({"run": str(run_dir), "verdict": outcome.verdict, **dataclasses.asdict(outcome)})
-
-
-def _finite(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [*map(_finite, value)]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
+    return to_jsonable({"run": str(run_dir), "verdict": outcome.verdict, **dataclasses.asdict(outcome)})
 
 
 # The verdict ---------------------------------------------------------------------------------------

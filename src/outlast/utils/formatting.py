@@ -1,4 +1,7 @@
-"""Formatting of durations and counts for display."""
+"""Formatting of durations, counts and JSON values for reports."""
+
+import math
+from typing import Any
 
 
 def format_duration(seconds: float) -> str:
@@ -11,3 +14,12 @@ def format_duration(seconds: float) -> str:
 def pluralize(number: int, noun: str, suffix: str = "s") -> str:
     """Return a count with its noun: "1 step", "2,000 steps"."""
     return f"{number:,} {noun}{'' if number == 1 else suffix}"
+
+
+def to_jsonable(value: Any) -> Any:
+    """Return `value` with tuples as lists, and with None in place of NaN and infinity, which JSON lacks."""
+    if isinstance(value, dict):
+        return {key: to_jsonable(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [to_jsonable(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -112,9 +112,9 @@ def running_program() -> tuple[Program | None, str]:
     """
     main, args, directory = vars(sys.modules["__main__"]), _started["args"], _started["directory"]
     if program := _started["program"]:
-        return program if program.module_root else replace(
-            program, target=str(Path(directory, program.target))
-        ), directory
+        if not program.module_root:
+            program = replace(program, target=str(Path(directory, program.target)))
+        return program, directory
     if not (file := Path(directory, main.get("__file__") or "")).is_file():
         return None, directory
     if (spec := main.get("__spec__")) and spec.name != "__main__":
