@@ -3,6 +3,7 @@
 import gc
 import os
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,3 +40,10 @@ def pytest_unconfigure() -> None:
     """Remove the corpus."""
     if tiny_corpus.cache_info().currsize:
         shutil.rmtree(tiny_corpus().parent, ignore_errors=True)
+
+
+@pytest.fixture(autouse=True)
+def forget_private_generators() -> None:
+    """Keep an earlier test's dataset from relaxing the comparison with older fingerprints."""
+    if module := sys.modules.get("outlast.data.private_generators"):
+        module.PrivateGenerators.were_found = False

@@ -7,7 +7,7 @@ from typing import Any, TypedDict, Unpack
 from torch.utils.data import DataLoader, IterableDataset
 
 from outlast.data.dataset_snapshot import DatasetSnapshot
-from outlast.data.loader_workers import BatchRequest, PrefetchPool, isolated_rng, load_batch, pin_batch
+from outlast.data.loader_workers import BatchLoader, BatchRequest, PrefetchPool, isolated_rng, pin_batch
 from outlast.data.sample_orders import SampleOrders
 from outlast.errors import DataError, UserError, exit_for_error
 
@@ -41,9 +41,12 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
 
     After `len(batches)` batches the next epoch begins, in a new order if the loader shuffles. A number always yields
     the same batch. That includes random augmentation and masking, if they draw from the global generators of Python,
-    NumPy or torch (on the CPU). There is no state to checkpoint. The loader's `num_workers` processes prefetch, and one
-    more loads the batches that weren't predicted. Unless they are persistent, the workers restart for each epoch and
-    whenever an attribute of the dataset changes, so `dataset.set_epoch(epoch)` reaches them.
+    NumPy or torch (on the CPU), or from those of the dataset, its transforms or the collate function, which are seeded
+    for each batch too. There is no state to checkpoint.
+
+    The loader's `num_workers` processes prefetch, and one more loads the batches that weren't predicted. Unless they
+    are persistent, the workers restart for each epoch and whenever an attribute of the dataset changes, so
+    `dataset.set_epoch(epoch)` reaches them.
 
     If the sampler's `len` is an estimate, each epoch has the batches that the sampler really yields, and
     `len(batches)` counts those of the first.
@@ -77,8 +80,11 @@ class Batches:
     def __init__(self, loader: "DataLoader[Any]", seed: int = 0) -> None:
         self._loader, self._seed = loader, seed % 2**64
         self._orders = SampleOrders(loader, self._seed)
+        self._batches = BatchLoader(
+            loader, BatchRequest(self._seed, self._orders.example, loader.batch_sampler is not None)
+        )
         # Persistent workers start now, so that they have the initial dataset in a resumed process too.
-        self._pool = PrefetchPool(loader) if loader.num_workers and loader.persistent_workers else None
+        self._pool = PrefetchPool(loader, self._batches) if loader.num_workers and loader.persistent_workers else None
         self._epoch: int | None = None
         self._snapshot = DatasetSnapshot(loader)
 
@@ -106,16 +112,17 @@ class Batches:
     def read(self, epoch: int, index: int) -> Any:
         """Return a batch by its epoch and its index within that epoch."""
         self._enter(epoch)
+        self._batches.set_collate_fn(self._loader.collate_fn)
         order = self._orders.order(epoch)
 
         def request(i: int) -> BatchRequest:
             return BatchRequest(order.batch_seed(i), order[i], self._loader.batch_sampler is not None)
 
         if self._loader.num_workers:
-            self._pool, first = self._pool or PrefetchPool(self._loader), epoch * order.length
+            self._pool, first = self._pool or PrefetchPool(self._loader, self._batches), epoch * order.length
             return self._pool.get(first + index, lambda n: request(n - first), range(first, first + order.length))
         with isolated_rng():
-            batch = load_batch(self._loader.dataset, self._loader.collate_fn, request(index))
+            batch = self._batches[request(index)]
         return pin_batch(batch) if self._loader.pin_memory else batch
 
     def refresh(self) -> None:

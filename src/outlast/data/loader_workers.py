@@ -10,8 +10,9 @@ import random
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from pickle import PicklingError
 from queue import SimpleQueue
 from threading import Thread
@@ -21,6 +22,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
+from outlast.data.private_generators import PrivateGenerators
 from outlast.errors import DataError
 from outlast.numerics.rng import seed_all
 from outlast.utils.parent_death import die_with_parent
@@ -53,6 +55,52 @@ def load_batch(dataset: Any, collate_fn: Callable[[Any], Any], request: BatchReq
     if get_items := getattr(dataset, "__getitems__", None):
         return collate_fn(get_items(request.indices))
     return collate_fn([dataset[i] for i in request.indices])
+
+
+class BatchLoader(Dataset[Any]):
+    """Returns the collated batch when indexed with a `BatchRequest`, in this process or as a worker's dataset.
+
+    It loads one batch when it is constructed, as worker 0 if the loader has workers, to learn the user's seeds of the
+    generators that `worker_init_fn` or a first use creates.
+
+    Args:
+        loader: Provides the dataset, the collate function and the worker options.
+        first: The request for that batch, which must be the same in all processes.
+    """
+
+    def __init__(self, loader: "DataLoader[Any]", first: BatchRequest) -> None:
+        self.dataset, self._collate_fn, self._first = loader.dataset, [loader.collate_fn], first
+        self._generators = PrivateGenerators(self.dataset, self._collate_fn)
+        self._is_new_worker = bool(loader.num_workers)
+        if loader.num_workers:
+            queue, seeds = SimpleQueue[Any](), Future[Any]()
+            queue.put((seeds, None, None))
+            queue.put(None)
+            reader = _Reader(loader, self, 0, loader.num_workers + 1, queue)
+            reader.start()
+            try:
+                self._generators.user_seeds = seeds.result()
+            finally:
+                reader.join()
+        else:
+            with isolated_rng():
+                self[None]
+        PrivateGenerators.were_found |= bool(self._generators.user_seeds)
+
+    def set_collate_fn(self, collate_fn: Callable[[Any], Any]) -> None:
+        """Follow a script that replaces its loader's collate function."""
+        self._collate_fn[0] = collate_fn
+
+    def __getitem__(self, request: BatchRequest | None) -> Any:
+        """Return a batch, or for None, the user's seeds."""
+        load = partial(load_batch, self.dataset, self._collate_fn[0])
+        if request is None:
+            return self._generators.record_seeds(partial(load, self._first))
+        if self._is_new_worker and self._generators.user_seeds:
+            self._is_new_worker = False
+            with suppress(Exception):  # what a dataset draws at its first use must not depend on the worker's batch
+                self._generators.call(partial(load, self._first), 0)
+        return self._generators.call(partial(load, request), request.seed)
 
 
 @contextmanager
@@ -127,17 +175,18 @@ class PrefetchPool:
     dataset is never used in this process, from which new workers are forked.
 
     Args:
-        loader: Provides the dataset, `num_workers` and `prefetch_factor`.
+        loader: Provides `num_workers` and `prefetch_factor`.
+        batches: What the workers load from.
     """
 
-    def __init__(self, loader: "DataLoader[Any]") -> None:
+    def __init__(self, loader: "DataLoader[Any]", batches: BatchLoader) -> None:
         self._max_prefetched = loader.num_workers * (loader.prefetch_factor or 1)
         self._pins = loader.pin_memory and torch.accelerator.is_available()
         self._predictor = BatchPredictor()
         self._prefetched = dict[int, Future[Any]]()
         self._prefetch_queue, self._urgent_queue = SimpleQueue[Any](), SimpleQueue[Any]()
         queues = [self._prefetch_queue] * loader.num_workers + [self._urgent_queue]
-        self._readers = [_Reader(loader, i, len(queues), queue) for i, queue in enumerate(queues)]
+        self._readers = [_Reader(loader, batches, i, len(queues), queue) for i, queue in enumerate(queues)]
         self._stop = weakref.finalize(self, _stop_readers, queues)
         self._stop.atexit = False  # at exit, the workers die with this process
         for reader in self._readers:
@@ -187,18 +236,21 @@ class _Reader:
     """A thread that takes batch requests from a queue, and loads them in its own `DataLoader` worker process.
 
     Args:
-        loader: Provides the dataset and the worker options.
+        loader: Provides the worker options.
+        batches: What the worker loads from.
         number: The worker id.
         count: The total number of workers.
         queue: The requests to serve.
     """
 
-    def __init__(self, loader: "DataLoader[Any]", number: int, count: int, queue: SimpleQueue[Any]) -> None:
+    def __init__(
+        self, loader: "DataLoader[Any]", batches: BatchLoader, number: int, count: int, queue: SimpleQueue[Any]
+    ) -> None:
         context = loader.multiprocessing_context or multiprocessing.get_context("fork")  # scripts have no main guard
         parent = 0 if context.get_start_method() == "forkserver" else os.getpid()
         self._queue, self._requests, self._is_closed = queue, list[BatchRequest](), False
         self._options: dict[str, Any] = {
-            "dataset": _RequestDataset(loader.dataset, loader.collate_fn),
+            "dataset": batches,
             "batch_size": None,
             "collate_fn": identity,
             "num_workers": 1,
@@ -290,16 +342,6 @@ class _Reader:
         self._requests[:] = [request]
         (batch,) = self._worker
         return batch
-
-
-class _RequestDataset(Dataset[Any]):
-    """The dataset of a loader worker: indexing it with a `BatchRequest` returns the collated batch."""
-
-    def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any]) -> None:
-        self.dataset, self._collate_fn = dataset, collate_fn
-
-    def __getitem__(self, request: BatchRequest) -> Any:
-        return load_batch(self.dataset, self._collate_fn, request)
 
 
 @dataclass

@@ -21,6 +21,7 @@ from torch.utils.data import (
 )
 
 from outlast.data.loader_workers import CPU, isolated_rng
+from outlast.data.private_generators import PrivateGenerators
 from outlast.errors import DataError
 from outlast.numerics.rng import seed_all
 
@@ -100,15 +101,21 @@ class SampleOrders:
                 f"{self._name} gives each rank different samples: expected a sampler over the entire dataset, because "
                 "outlast divides the batches among groups and ranks itself; remove the sampler and use shuffle=True"
             )
-        if not self._is_builtin:
+        self._generators = PrivateGenerators(self._sampler)
+        if self._is_builtin:
+            first = EpochOrder(seed, 0, 1, 1, range(len(self._inner.data_source)), self._batch_size)
+        else:
+            self._generators.record_seeds()
             if (first := self._sampled_order(0)) != self._sampled_order(0):
                 raise DataError(
                     f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; make the "
-                    "sampler draw from torch's global generator or its own `generator`, or define `set_epoch` on it"
+                    "order depend only on random number generators and `set_epoch`, and not on earlier iterations"
                 )
             self._declared, self.first_length = first.declared, first.length
         if not self.first_length:
             raise DataError("the loader has no batch: expected at least one per epoch; check batch_size and drop_last")
+        self.example = first[0]
+        """The sample indices of some batch, the same in all processes."""
         self._starts = [0, self.first_length]
         """The number of each epoch's first batch, as far as known."""
 
@@ -162,6 +169,9 @@ class SampleOrders:
     def _sampled_order(self, epoch: int) -> EpochOrder:
         """Return one epoch's sample order from a custom sampler, by seeding the sampler and iterating over it."""
         seed = derive_seed(self._seed, _EPOCH, epoch)
+        return self._generators.call(lambda: self._iterate(epoch, seed), seed)
+
+    def _iterate(self, epoch: int, seed: int) -> EpochOrder:
         with isolated_rng(), ExitStack() as cleanup:
             seed_all(seed, CPU)
             for sampler in _with_inner(self._sampler):

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from outlast.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.config import Config, trajectory_fields
+from outlast.data.private_generators import PrivateGenerators
 from outlast.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.fingerprint.hyperparameters import (
     abbreviate,
@@ -28,7 +29,7 @@ from outlast.optim.rank_accumulator import is_sharded
 from outlast.parallel import Ranks
 from outlast.state.object_keys import object_label
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.storage.run_identity import FROZEN, INITIAL_STATE, NUMERICS_KEY, ScriptVersion
+from outlast.storage.run_identity import BATCH_KEYS, FROZEN, INITIAL_STATE, NUMERICS_KEY, ScriptVersion
 
 FUSED_RANKS = "ranks a group, on which optimizers with fused=True depend"
 HOST_ENTRIES = ("threads", "torch", FUSED_RANKS)
@@ -88,6 +89,10 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
     wrapped = wrapped_digests(model, others) if has_integration(others) else {}
     released |= {key: {value, *wrapped.get(key, ())} for key, value in digests.items()}
     released |= {key: {value} for each in integration_entries for key, value in each.released.items()}
+    previous = dict[str, Any]()
+    if PrivateGenerators.were_found:
+        previous |= dict.fromkeys(BATCH_KEYS)
+        released.pop("Given.the first batch, hashed", None)
     if config.fault_tolerance.semi_sync_method:  # all groups start from one group's weights
         del digests[INITIAL_STATE], released[INITIAL_STATE]
     entries = {
@@ -106,7 +111,7 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
         **{key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes},
         **{key: value for key, value in entries.items() if value.startswith("#")},
         **digests,
-        NUMERICS_KEY: ScriptVersion(SCRIPT_NUMERICS, released),
+        NUMERICS_KEY: ScriptVersion(SCRIPT_NUMERICS, released, previous),
     }
 
 

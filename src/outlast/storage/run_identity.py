@@ -17,26 +17,36 @@ NUMERICS_KEY = "outlast"
 # These two phrases are keys in stored fingerprints, so their wording can't change.
 INITIAL_STATE = "the model and all else that was given, at the beginning"
 FROZEN = "the frozen parameters, at the beginning"
+BATCH_KEYS = ("data", "the first batch", "the last batch")
+_REDEFINED = (*BATCH_KEYS,)
+"""The hashes that numerics 0.3.0 changed for some scripts."""
 _SEMI_SYNC = "fault_tolerance.semi_sync_method"
 _FIRST_RELEASE = (0, 1, 0)
 
 
 class ScriptVersion(str):
-    """A version string in a script's run fingerprint that also carries what is needed to resume outlast 0.1.0 runs.
+    """A version string in a script's run fingerprint that also carries what is needed to resume older runs.
 
     The string is the numerics version, which changes when outlast computes different weights from the same settings.
     Checkpoints store it as a plain string.
 
     Attributes:
         released: Key -> the values that the same script's fingerprint may have had with numerics 0.1.0.
+        previous: Key -> the value that it had before numerics 0.3.0 if that was another, or None if it is unknown.
     """
 
     released: Mapping[str, Collection[str]]
+    previous: Mapping[str, str | None]
 
-    def __new__(cls, version: str, released: Mapping[str, Collection[str]] | None = None) -> "ScriptVersion":
-        """Create the version string, and attach the fingerprint values that are accepted from outlast 0.1.0."""
+    def __new__(
+        cls,
+        version: str,
+        released: Mapping[str, Collection[str]] | None = None,
+        previous: Mapping[str, str | None] | None = None,
+    ) -> "ScriptVersion":
+        """Create the version string, and attach the fingerprint values that are accepted from older versions."""
         self = super().__new__(cls, version)
-        self.released = released or {}
+        self.released, self.previous = released or {}, previous or {}
         return self
 
 
@@ -73,6 +83,12 @@ def _is_script(fingerprint: Mapping[str, Any]) -> bool:
 
 def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, list[Any]]:
     old, new = ({**UNSAID, **fingerprint} for fingerprint in (old, new))
+    if _is_script(old) and numerics_version(old) < (0, 3) <= numerics_version(new):
+        unknown = dict.fromkeys(_REDEFINED)  # a stored fingerprint was checked when its run was upgraded
+        for key, value in getattr(new[NUMERICS_KEY], "previous", unknown).items():
+            is_waived = key == INITIAL_STATE and old.get(key) == new.get(key)  # for a script that sets no seed
+            if key in old and key in new and not is_waived:
+                new[key] = value or old[key]
     out = {key: [old[key], value] for key, value in new.items() if old.get(key, value) != value and key != NUMERICS_KEY}
     was_semi_sync = bool(old.get(_SEMI_SYNC))
     if _is_script(old) and numerics_version(old) == _FIRST_RELEASE:

@@ -6,7 +6,7 @@ import logging
 import random
 import types
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -19,9 +19,10 @@ MAX_OBJECTS = 5000
 MAX_ITEMS = 64
 """How many items of a container a search visits. A longer one holds data, not state."""
 
-_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+Children = Callable[[Any], list[tuple[Any, Any]]]
+GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _SCALARS = (bool, int, float, str, bytes, type(None))
-_OPAQUE = (type, types.ModuleType, logging.Logger, torch.nn.Module, torch.Tensor, np.ndarray, *_SCALARS, *_GENERATORS)
+_OPAQUE = (type, types.ModuleType, logging.Logger, torch.nn.Module, torch.Tensor, np.ndarray, *_SCALARS, *GENERATORS)
 
 
 def global_generators() -> dict[str, Any]:
@@ -30,13 +31,13 @@ def global_generators() -> dict[str, Any]:
     return {"random": python, "numpy": numpy, "torch": torch.default_generator}
 
 
-def find_generators(*roots: Any) -> dict[str, Any]:
+def find_generators(*roots: Any, children: Children | None = None) -> dict[str, Any]:
     """Return the generators that objects or functions refer to, except the global ones, by the path to each."""
     shared = [*map(id, global_generators().values())]
     return {
         path: value
-        for path, value in reachable(*roots)
-        if isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom) and id(value) not in shared
+        for path, value in reachable(*roots, children=children)
+        if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom) and id(value) not in shared
     }
 
 
@@ -76,7 +77,7 @@ def hash_attributes(dataset: Any) -> int | None:
     while pending and len(seen) < MAX_OBJECTS:
         if isinstance(owner := pending.pop(), Iterator):
             return None
-        for _, value in _children(owner):
+        for _, value in children_of(owner):
             if isinstance(value, torch.Tensor | np.ndarray):
                 values.append(value[:MAX_ITEMS] if value.ndim == 1 else value if value.ndim == 0 else value.shape)
             elif isinstance(value, _SCALARS):
@@ -88,7 +89,7 @@ def hash_attributes(dataset: Any) -> int | None:
     return hash_batch(values)
 
 
-def reachable(*roots: Any) -> Iterator[tuple[str, Any]]:
+def reachable(*roots: Any, children: Children | None = None) -> Iterator[tuple[str, Any]]:
     """Yield the nearest objects that the roots refer to through attributes, items and closures, with their paths."""
     pending, seen = deque((str(i), root) for i, root in enumerate(roots)), {id(root) for root in roots}
     for _ in range(MAX_OBJECTS):
@@ -96,13 +97,14 @@ def reachable(*roots: Any) -> Iterator[tuple[str, Any]]:
             return
         path, owner = pending.popleft()
         yield path, owner
-        for name, value in _children(owner):
+        for name, value in (children or children_of)(owner):
             if not isinstance(value, _SCALARS) and id(value) not in seen:
                 seen.add(id(value))
                 pending.append((f"{path}.{name}", value))
 
 
-def _children(owner: Any) -> list[tuple[Any, Any]]:
+def children_of(owner: Any) -> list[tuple[Any, Any]]:
+    """Return the objects that an object refers to directly, with their names."""
     if isinstance(owner, _OPAQUE):
         return []
     if isinstance(owner, dict):
@@ -122,7 +124,7 @@ def _children(owner: Any) -> list[tuple[Any, Any]]:
 def _variables(function: types.FunctionType) -> list[tuple[Any, Any]]:
     """Return a function's closure, its defaults, and the global generators that it names."""
     found = [(name, function.__globals__.get(name)) for name in function.__code__.co_names]
-    found = [(name, value) for name, value in found if isinstance(value, _GENERATORS)]
+    found = [(name, value) for name, value in found if isinstance(value, GENERATORS)]
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
             found.append((name, cell.cell_contents))
