@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
 
+from outlast.fingerprint.hyperparameters import unique_labels
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
 from outlast.state.stateful_objects import SummarizedState
@@ -34,7 +35,7 @@ class TrainerCounters:
             "loss": self._microbatches.loss,
             "total loss": t._total_loss_scalar,
             "last logged": t._globalstep_last_logged,
-            "callbacks": [callback.state()["attributes"] for callback in self._callbacks()],
+            "callbacks": [callback.state()["attributes"] for callback in _exportable_callbacks(t)],
             "metrics": self._metrics.state_dict() if self._metrics else None,
         }
 
@@ -50,21 +51,22 @@ class TrainerCounters:
 
     def load_callbacks(self, states: list[dict[str, Any]]) -> None:
         """Restore the saved attributes of `ExportableState` callbacks, tolerating added or removed callbacks."""
-        callbacks = self._callbacks()
+        callbacks = _exportable_callbacks(self._trainer)
         for callback, attributes in zip(callbacks, states, strict=False):
             if len(callbacks) == len(states) or attributes.keys() == callback.state()["attributes"].keys():
                 vars(callback).update(attributes)
 
-    def _callbacks(self) -> list[Any]:
-        """Return the callbacks that export their state, such as `EarlyStoppingCallback`."""
-        callbacks = self._trainer.callback_handler.callbacks
-        return [c for c in callbacks if isinstance(c, ExportableState) and not isinstance(c, TrainerControl)]
+
+def _exportable_callbacks(trainer: Any) -> list[Any]:
+    """Return the callbacks that export their state, such as `EarlyStoppingCallback`."""
+    callbacks = trainer.callback_handler.callbacks
+    return [c for c in callbacks if isinstance(c, ExportableState) and not isinstance(c, TrainerControl)]
 
 
 class LogHistory(SummarizedState):
-    """The trainer's log history. It contains timings, so it differs between groups.
+    """The trainer's log history and its callbacks' arguments. They contain timings and paths, so groups may differ.
 
-    It is serialized from the trainer's own list when a checkpoint or a peer needs it, so edits to old entries are kept.
+    The history is serialized from the trainer's list when a checkpoint or a peer needs it, so edits to it are kept.
     """
 
     _outlast_label = "History"
@@ -88,7 +90,11 @@ class LogHistory(SummarizedState):
         entries = self._entries[: summary["length"]]
         blocks = (entries[start : start + _BLOCK] for start in range(0, len(entries), _BLOCK))
         text = f"[{', '.join(json.dumps(block, default=_as_json)[1:-1] for block in blocks)}]"
-        return {"log_history": text, "best_model_checkpoint": summary["best_model_checkpoint"]}
+        return {
+            "log_history": text,
+            "best_model_checkpoint": summary["best_model_checkpoint"],
+            "callback arguments": {name: _arguments(c) for name, c in self._callbacks().items()},
+        }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the history, or replace the entries of a replayed step with those in a peer's summary."""
@@ -98,6 +104,23 @@ class LogHistory(SummarizedState):
             state.log_history = json.loads(values["log_history"])
         else:
             state.log_history[_first_of_step(state.log_history, values["step"]) :] = json.loads(values["recent"])
+        if self._trainer.args.restore_callback_states_from_checkpoint:
+            for name, callback in self._callbacks().items():
+                if (stored := values.get("callback arguments", {}).get(name)) not in (None, _arguments(callback)):
+                    attributes = callback.state()["attributes"]  # `TrainerCounters` has restored them
+                    vars(callback).update(vars(type(callback)(**json.loads(stored))) | attributes)
+
+    def _callbacks(self) -> dict[str, Any]:
+        callbacks = _exportable_callbacks(self._trainer)
+        return dict(zip(unique_labels([type(c).__name__ for c in callbacks]), callbacks, strict=True))
+
+
+def _arguments(callback: Any) -> str | None:
+    """Return a callback's constructor arguments as JSON text, or None if transformers couldn't save them either."""
+    try:
+        return json.dumps(callback.state().get("args", {}))
+    except (TypeError, ValueError):
+        return None
 
 
 def _first_of_step(entries: Sequence[Any], step: int) -> int:

@@ -33,6 +33,8 @@ from hf_programs import (
     texts,
 )
 from paths import SUPPORT
+from transformers import TrainerCallback
+from transformers.trainer_callback import ExportableState
 from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 
 import outlast
@@ -209,6 +211,24 @@ def test_an_explicit_resume_continues_a_run_that_a_callback_stopped(event: str, 
     resumed = survive(make(tmp_path))
     assert resumed.train(resume_from_checkpoint=True).global_step == 9
     assert_weights(resumed, plain)
+
+
+@pytest.mark.parametrize("restores", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_callbacks_arguments_are_restored_as_by_transformers(restores: bool, tmp_path: Path) -> None:
+    class Limit(TrainerCallback, ExportableState):
+        def __init__(self, half: int) -> None:
+            self.limit = 2 * half
+
+        def state(self) -> dict[str, Any]:
+            return {"args": {"half": self.limit // 2}, "attributes": {}}
+
+        def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            control.should_training_stop = state.global_step == self.limit or state.global_step == 1
+
+    for name, wrap in {"plain": lambda trainer: trainer, "wrapped": survive}.items():
+        wrap(make(tmp_path / name, callbacks=[Limit(1)], save_strategy="steps", save_steps=1)).train()
+        resumed = wrap(make(tmp_path / name, callbacks=[Limit(2)], restore_callback_states_from_checkpoint=restores))
+        assert resumed.train(resume_from_checkpoint=True).global_step == (2 if restores else 4)
 
 
 @pytest.mark.full
