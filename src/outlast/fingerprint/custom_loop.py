@@ -29,7 +29,8 @@ from outlast.optim.rank_accumulator import is_sharded
 from outlast.parallel import Ranks
 from outlast.state.object_keys import object_label
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.storage.run_identity import BATCH_KEYS, FROZEN, INITIAL_STATE, NUMERICS_KEY, ScriptVersion
+from outlast.storage.run_identity import BATCH_KEYS, FROZEN, INITIAL_STATE, NUMERICS_KEY, REDEFINED, ScriptVersion
+from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 FUSED_RANKS = "ranks a group, on which optimizers with fused=True depend"
 HOST_ENTRIES = ("threads", "torch", FUSED_RANKS)
@@ -46,6 +47,10 @@ def script_fingerprint(config: Config, objects: StatefulObjects, ranks: Ranks) -
     """
     out = experiment_fingerprint(config, objects.model, objects.others)
     if ranks.layout:
+        version = out[NUMERICS_KEY]
+        known = {key: value for key, value in version.previous.items() if value}
+        merged = _merge_stages(ranks.by_stage(out | known))
+        version.previous = {key: merged.get(key) if version.previous.get(key, True) else None for key in REDEFINED}
         out = {"mesh": str(ranks.layout)} | _merge_stages(ranks.by_stage(out)) | {NUMERICS_KEY: out[NUMERICS_KEY]}
     elif ranks.size > 1:  # a module may store its rank in an attribute
         out = ranks.first(out) | {NUMERICS_KEY: out[NUMERICS_KEY]}
@@ -83,13 +88,15 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
     modules = [model, *(o for o in others if isinstance(o, nn.Module))]
     optimizers = [o for o in others if isinstance(o, Optimizer)]
     semi_sync = ("fault_tolerance.", "outer_optimizer.")
-    state, required = _state_entries(others)
-    digests = initial_digests(model, others)
+    state, required = _state_entries([*map(unwrap, others)])
+    digests = initial_digests(unwrap(model), [*map(unwrap, others)], unwrapped_name)
+    previous: dict[str, Any] = {}
+    if any(unwrap(layer) is not layer for module in modules for layer in module.modules()):
+        previous |= initial_digests(model, others) | {"parameter groups": parameter_groups_digest(modules, optimizers)}
     released: dict[str, Collection[str]] = {key: {state[key]} for key in required}
     wrapped = wrapped_digests(model, others) if has_integration(others) else {}
-    released |= {key: {value, *wrapped.get(key, ())} for key, value in digests.items()}
+    released |= {key: {previous.get(key, value), *wrapped.get(key, ())} for key, value in digests.items()}
     released |= {key: {value} for each in integration_entries for key, value in each.released.items()}
-    previous = dict[str, Any]()
     if PrivateGenerators.were_found:
         previous |= dict.fromkeys(BATCH_KEYS)
         released.pop("Given.the first batch, hashed", None)
@@ -103,7 +110,7 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
         **state,
     }
     if INITIAL_STATE in digests:
-        entries["parameter groups"] = parameter_groups_digest(modules, optimizers)
+        entries["parameter groups"] = parameter_groups_digest(modules, optimizers, unwrapped_name)
     sizes = {"steps": t.steps, "units": t.global_batch_size, "seed": t.seed, "accumulation": t.accumulation}
     return {
         **sizes,
@@ -126,7 +133,8 @@ def _state_entries(others: Sequence[Any]) -> tuple[dict[str, str], list[str]]:
         is_built_in = type(o).__module__.startswith("outlast.") and not is_hyperparameter
         if is_built_in or not getattr(o, "compared", True):
             continue
-        for name, value in leaves(o.state_dict(), label):
+        for path, value in leaves(o.state_dict(), label):
+            name = unwrapped_name(path)
             if isinstance(value, int | float) and not isinstance(value, bool):
                 if not is_timestamp(value):
                     entries[name] = repr(value)

@@ -3,7 +3,7 @@
 They are part of stored fingerprints, so their definition is a format. It doesn't follow the layout of checkpoints.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -30,9 +30,9 @@ def leaves(value: Any, name: str) -> Iterator[tuple[str, Any]]:
         yield name, value
 
 
-def initial_digests(model: nn.Module, others: Sequence[Any]) -> dict[str, str]:
+def initial_digests(model: nn.Module, others: Sequence[Any], rename: Callable[[str], str] = str) -> dict[str, str]:
     """Return hashes of the initial tensors of the model and other stateful objects, as fingerprint entries."""
-    frozen, state = _hashes(model, dict(enumerate(others)), "")
+    frozen, state = _hashes(model, dict(enumerate(others)), "", rename)
     return {**({FROZEN: frozen} if frozen else {}), INITIAL_STATE: state.hexdigest()}
 
 
@@ -53,28 +53,33 @@ def wrapped_digests(model: nn.Module, others: Sequence[Any]) -> dict[str, set[st
     return {**({FROZEN: {frozen}} if frozen else {}), INITIAL_STATE: digests}
 
 
-def parameter_groups_digest(modules: Sequence[nn.Module], optimizers: Sequence[torch.optim.Optimizer]) -> str:
+def parameter_groups_digest(
+    modules: Sequence[nn.Module], optimizers: Sequence[torch.optim.Optimizer], rename: Callable[[str], str] = str
+) -> str:
     """Return a hash of which parameters each optimizer group holds: by name, or by value if no module owns them."""
-    names = {id(p): f"{i}.{name}" for i, m in enumerate(modules) for name, p in m.named_parameters()}
+    names = {id(p): f"{i}.{rename(name)}" for i, m in enumerate(modules) for name, p in m.named_parameters()}
     groups = (group["params"] for optimizer in optimizers for group in optimizer.param_groups)
     members = (sorted(names.get(id(p)) or short_hash([_bytes(p)]) for p in group) for group in groups)
     return f"#{short_hash(map(short_hash, members))}"
 
 
-def _hashes(model: nn.Module, others: Mapping[int, Any], prefix: str) -> tuple[str | None, Any]:
+def _hashes(
+    model: nn.Module, others: Mapping[int, Any], prefix: str, rename: Callable[[str], str] = str
+) -> tuple[str | None, Any]:
     """Return the digest of the frozen parameters, if any, and the running hash of those and all other tensors."""
     h, frozen, tensors = xxhash.xxh3_128(), None, dict[str, Tensor]()
-    for name, p in model.named_parameters():
+    for path, p in model.named_parameters():
+        name = rename(path)
         if p.requires_grad:
             tensors[f"model.{prefix}{name}"] = p
         else:
             h.update(f"{prefix}{name}".encode())
             h.update(_bytes(p))
             frozen = h.hexdigest()
-    persistent = model.state_dict().keys()
-    tensors |= {f"model.{prefix}{name}": b for name, b in model.named_buffers() if name in persistent}
+    persistent = {*map(rename, model.state_dict())}
+    tensors |= {f"model.{prefix}{rename(name)}": b for name, b in model.named_buffers() if rename(name) in persistent}
     for i, o in others.items():
-        tensors |= {name: t for name, t in leaves(o.state_dict(), object_key(i, o)) if isinstance(t, Tensor)}
+        tensors |= {rename(name): t for name, t in leaves(o.state_dict(), object_key(i, o)) if isinstance(t, Tensor)}
     seen: set[Any] = set()
     for name, t in sorted(tensors.items()):
         part = local(t.detach())

@@ -5,13 +5,17 @@ precision)`. A *peak* is the exponent of the largest element in any microbatch o
 range or on the group that computed them, so all groups derive the same ranges.
 """
 
+import functools
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from outlast.utils.module_wrappers import unwrapped_name
 
 Exponents = np.ndarray[Any, np.dtype[np.int16]]
 
@@ -79,7 +83,8 @@ class GradientRanges:
 
     def load_state_dict(self, limits: Mapping[str, int]) -> None:
         """Restore each parameter's range exponent. Parameters that aren't listed get the default."""
-        self.committed: Exponents = np.array([limits.get(name, DEFAULT_LIMIT) for name in self.names], np.int16)
+        stored = {_portable(name): limit for name, limit in limits.items()}
+        self.committed: Exponents = np.array([stored.get(_portable(n), DEFAULT_LIMIT) for n in self.names], np.int16)
         self.limits = self.committed
 
     def agree(self, peaks: Exponents, used: Sequence[Exponents]) -> Exponents:
@@ -117,3 +122,9 @@ class GradientRanges:
 
     def _centered(self, peaks: Exponents) -> Exponents:
         return np.clip(self._pooled(peaks) + self._slack // 3, _LOWEST, _HIGHEST).astype(np.int16)
+
+
+@functools.cache
+def _portable(name: str) -> str:
+    """Return a parameter's name without what `torch.compile` changes, which includes the class in an object's key."""
+    return re.sub(r"^(\d+)\.[A-Z]\w*\.", r"\1..", unwrapped_name(name))

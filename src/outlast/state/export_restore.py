@@ -23,7 +23,7 @@ from outlast.state.optimizer_state import exact_loading, set_groups
 from outlast.state.pruning import apply_masks, match_parameters
 from outlast.state.state_diff import differences
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name, extra_state, is_same_memory
-from outlast.state.tensor_inventory import buffers, set_modes, submodules
+from outlast.state.tensor_inventory import buffers, set_modes, submodules, wrappers
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")
 _UNREPEATABLE = (
@@ -53,6 +53,7 @@ def export_state(
         "constants": constants,
         "parameters": capture.parameter_names,
         "in_eval_mode": capture.in_eval_mode,
+        "wrappers": wrappers(objects.named_modules),
         "device": objects.ranks.device.type,
         "tensors": specs,
     }

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from outlast.utils.module_wrappers import unwrap
+
 
 @dataclass(frozen=True)
 class ParameterInventory:
@@ -68,6 +70,11 @@ def submodules(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
     """Return the modules and all their descendants by name, each once, parents first."""
     seen = set[nn.Module]()
     return {name: m for prefix, module in modules.items() for name, m in module.named_modules(seen, prefix)}
+
+
+def wrappers(modules: Mapping[str, nn.Module]) -> list[str]:
+    """Return the names of the modules and descendants that only compile or checkpoint another module."""
+    return [name for name, module in submodules(modules).items() if unwrap(module) is not module]
 
 
 def buffers(modules: Mapping[str, nn.Module]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:

@@ -18,7 +18,7 @@ NUMERICS_KEY = "outlast"
 INITIAL_STATE = "the model and all else that was given, at the beginning"
 FROZEN = "the frozen parameters, at the beginning"
 BATCH_KEYS = ("data", "the first batch", "the last batch")
-_REDEFINED = (*BATCH_KEYS,)
+REDEFINED = (*BATCH_KEYS, INITIAL_STATE, FROZEN, "parameter groups", "the model", "the module")
 """The hashes that numerics 0.3.0 changed for some scripts."""
 _SEMI_SYNC = "fault_tolerance.semi_sync_method"
 _FIRST_RELEASE = (0, 1, 0)
@@ -84,11 +84,11 @@ def _is_script(fingerprint: Mapping[str, Any]) -> bool:
 def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, list[Any]]:
     old, new = ({**UNSAID, **fingerprint} for fingerprint in (old, new))
     if _is_script(old) and numerics_version(old) < (0, 3) <= numerics_version(new):
-        unknown = dict.fromkeys(_REDEFINED)  # a stored fingerprint was checked when its run was upgraded
+        unknown = dict.fromkeys(REDEFINED)  # a stored fingerprint was checked when its run was upgraded
         for key, value in getattr(new[NUMERICS_KEY], "previous", unknown).items():
             is_waived = key == INITIAL_STATE and old.get(key) == new.get(key)  # for a script that sets no seed
             if key in old and key in new and not is_waived:
-                new[key] = value or old[key]
+                new[key] = old[key] if value is None else value
     out = {key: [old[key], value] for key, value in new.items() if old.get(key, value) != value and key != NUMERICS_KEY}
     was_semi_sync = bool(old.get(_SEMI_SYNC))
     if _is_script(old) and numerics_version(old) == _FIRST_RELEASE:

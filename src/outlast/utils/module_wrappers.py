@@ -1,0 +1,16 @@
+"""The modules in which `torch.compile` and activation checkpointing wrap a module, which rename its tensors."""
+
+from typing import Any
+
+_WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
+
+
+def unwrap(value: Any) -> Any:
+    """Return the module inside any number of wrappers. Return any other value as it is."""
+    children = getattr(value, "__dict__", {}).get("_modules")
+    return next((unwrap(children[name]) for name in _WRAPPED if isinstance(children, dict) and name in children), value)
+
+
+def unwrapped_name(name: str) -> str:
+    """Return the dotted name that a submodule or tensor would have without wrappers."""
+    return ".".join(part for part in name.split(".") if part not in _WRAPPED)
