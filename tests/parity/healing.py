@@ -79,6 +79,8 @@ class SolitaryGroup(ReplicatedCoordinator):
 class InProcessHeal:
     """Makes one run the donor of the state after `step`, and a later run the group that heals from it."""
 
+    _outlast_untracked = True
+
     def __init__(self, step: int) -> None:
         self.step = step
         self.groups: list[SolitaryGroup] = []
