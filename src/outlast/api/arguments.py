@@ -23,6 +23,16 @@ def check_flag(name: str, value: object) -> None:
         raise ConfigError(f"outlast.run(…, {name}={value!r}): expected True or False")
 
 
+def check_names(name: str, value: Any) -> frozenset[str]:
+    """Return the names in an argument that lists some, or is one."""
+    names = [value] if isinstance(value, str) else value
+    if not isinstance(names, list | tuple | set | frozenset) or not all(isinstance(each, str) for each in names):
+        raise ConfigError(
+            f"outlast.run(…, {name}=…) got a {type(value).__name__}: expected a list of names, as strings"
+        )
+    return frozenset(names)
+
+
 def check_model(model: object) -> None:
     """Reject a second argument that isn't a module."""
     if not isinstance(model, nn.Module):

@@ -49,7 +49,7 @@ class BatchFeed:
 
     def __init__(self, data: Any, seed: int, microbatches: int, is_semi_sync: bool) -> None:
         self.source: BatchSource = open_source(data, seed, bypasses_iter=False)
-        self.microbatches, self._is_semi_sync = microbatches, is_semi_sync
+        self.data, self.microbatches, self._is_semi_sync = data, microbatches, is_semi_sync
         loader, length = PreparedLoader(data).plain, self.source.length or 0
         sampler = getattr(loader, "batch_sampler", None)
         self.batch_size: int | None = getattr(loader if sampler is None else sampler, "batch_size", None)
@@ -98,15 +98,21 @@ class BatchFeed:
             DataError: The epoch has no batches.
         """
         (epoch, start), self._is_selected = self.position(step), True
-        if epoch != self._refreshed_epoch:
-            self._refreshed_epoch = epoch
-            self.source.refresh()
+        self.enter(epoch)
         self.span = BatchSpan(epoch, start, self.source.available(epoch, start, self.microbatches))
         if not self.span.count:
             raise DataError(
                 f"the data has no batch number {start} in epoch {epoch}: expected a loader that can be iterated once "
                 "per epoch, and the same data as before a restart"
             )
+
+    def enter(self, epoch: int) -> None:
+        """Fix an epoch's sample order from the present state of the dataset and the sampler, unless that is done."""
+        if epoch != self._refreshed_epoch:
+            self._refreshed_epoch = epoch
+            self.source.refresh()
+            if self.source.is_indexed:
+                self.source.available(epoch, 0, 1)
 
     def finish_step(self) -> bool:
         """Move past the step's batches, if they were trained on. Return whether that has ended the epoch."""

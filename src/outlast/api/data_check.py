@@ -7,8 +7,6 @@ model without training.
 
 import base64
 import math
-import os
-import re
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -19,6 +17,7 @@ from typing import Any
 import torch
 import xxhash
 
+from outlast.api.resume_verification import DATA, MAX_MICROBATCHES
 from outlast.api.step import Step, Unit
 from outlast.api.step_driver import StepDriver
 from outlast.api.workload import CustomLoop
@@ -31,26 +30,19 @@ from outlast.numerics.microbatch_check import module_hashes
 from outlast.optim import side_values
 from outlast.semisync.strategy import SemiSync
 
-MAX_MICROBATCHES = 8
-"""How many microbatches of the first step are compared."""
-DATA = "data"
-"""The entry of `allow_change` that permits other data."""
-
 _calls = Counter[str]()
 
 
 def command_hash(run_dir: str) -> str:
     """Return a hash that identifies this invocation of the script, to detect a resume by a different command.
 
-    It covers the script's text and arguments, the environment variables that it names, and the number of earlier calls
-    for the directory in this process.
+    It covers the script's text and arguments, and the number of earlier calls for the directory in this process.
     """
     text = ""
     with suppress(OSError, IndexError):
         text = Path(getattr(sys.modules.get("__main__"), "__file__", None) or sys.argv[0]).read_text(errors="replace")
-    variables = sorted((name, os.environ[name]) for name in set(re.findall(r"\w+", text)) & os.environ.keys())
     _calls[folder := str(Path(run_dir).resolve())] += 1
-    return xxhash.xxh3_64_hexdigest(ascii([text, sys.argv[1:], variables, _calls[folder]]).encode())
+    return xxhash.xxh3_64_hexdigest(ascii([text, sys.argv[1:], [], _calls[folder]]).encode())
 
 
 def is_in_doubt(metadata: Mapping[str, Any], command: str, steps: int, is_pure: bool) -> bool:

@@ -6,6 +6,7 @@ a head, and perhaps a tail, that the state already includes. Their changes to th
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 from outlast.api.batch_feed import BatchFeed
@@ -69,11 +70,14 @@ class EpochLoop:
         self._loop, self._sequence, self._driver, self._feed = loop, sequence, driver, feed
         self._variables, self.is_leader = variables, is_leader
         self._saved: StoredState | None = None
+        self._until_steps = ExitStack()
         self._number, self._has_jumped, self._has_steps = -1, False, False
 
     def epochs(self, start: int) -> Iterator[Epoch]:
         """Yield the remaining epochs, numbered from `start`."""
         feed, sequence = self._feed, self._sequence
+        tracker = self._loop.tracker
+        tracker.restores_itself = False
         step = sequence.advance()
         while step is not None:
             previous, (self._number, index) = self._number, feed.position(step)
@@ -85,6 +89,11 @@ class EpochLoop:
                 self._save()
             else:
                 self._variables.forget()
+            tracker.restore(self._number)
+            if feed.epoch_steps != 1 and not sequence.is_stopping:
+                tracker.begin_epoch(self._number)
+                tracker.recreated.clear()
+                self._until_steps.enter_context(tracker.recreating())
             self._driver.seed(EPOCH, self._number)
             epoch = Epoch(self._number + start)
             epoch._loop, self._has_jumped, self._has_steps = self, False, True
@@ -96,14 +105,20 @@ class EpochLoop:
                 )
             step = sequence.current if self._has_jumped else self._end_epoch()
         self.restore()
+        tracker.restore()
 
     def steps(self, variables: Callable[[], Any] | None) -> Iterator[tuple[int, Step]]:
         """Yield the remaining steps of the current epoch, each with its index."""
         feed, sequence = self._feed, self._sequence
         if not self._has_steps:
             raise UserError("epoch.steps() was called twice in one epoch: expected one loop over its steps")
-        self._has_steps, step = False, sequence.current
-        self.restore()
+        self._has_steps, step, tracker = False, sequence.current, self._loop.tracker
+        tracker.ignore_variables(variables)
+        self._until_steps.close()
+        if self._saved is not None:
+            self.restore()
+            feed.enter(self._number)
+            tracker.restore()
         while step is not None:
             self._variables.bind(variables)
             self._driver.seed(step, TOP)
@@ -113,6 +128,8 @@ class EpochLoop:
             step = sequence.advance()
             if step is not None and not self._continues(step):
                 break
+            if step is not None:
+                tracker.restore()
         self._has_jumped = True
         self._save()
 
@@ -135,6 +152,6 @@ class EpochLoop:
         """Undo the changes of a head or tail that the loaded state already included, if the script has run one."""
         saved, self._saved = self._saved, None
         if saved is not None:
-            self._loop.state.load(saved)
+            self._loop.state.load_objects(saved)
             self._sequence.is_repeating = False
             self._driver.assign_loaded(in_step=self._sequence.current is not None)

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from outlast.api.gradients import GradientManager
 from outlast.api.reopen import reopen
+from outlast.api.resume_verification import ResumeVerifier
 from outlast.api.unseeded_resume import UnseededResume
 from outlast.checkpoint.manager import StateSnapshot
 from outlast.checkpoint.state_dict import StoredState, group_digest, slice_digest
@@ -29,6 +30,8 @@ from outlast.parallel.parallelize import local
 from outlast.state.export_restore import export_state, restore_flags, restore_state
 from outlast.state.migration import migrate, read_outer
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
+from outlast.state.tracking.stored import KEY
+from outlast.state.tracking.tracker import StateTracker
 from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
 from outlast.storage.run_identity import INITIAL_STATE
 
@@ -49,6 +52,7 @@ class CustomLoopState:
         evaluation_losses: The results of the evaluations that followed the last step.
         replayed_losses: The same results from a peer, which the evaluations of a replayed step return in order.
         is_ending: The script has called `run.end()`.
+        is_reproducible: No group has found that a kernel is nondeterministic.
         is_healed: The state that was loaded last is a peer's.
         last_rates: The number of a semi-synchronous run's last step -> its learning rates, once it has begun.
         origin: JSON about how the run began. It is checkpointed and healed, but not compared between groups.
@@ -84,6 +88,11 @@ class CustomLoopState:
         """The state after the last commit. Peers may ask for it after the loop body has set the next learning rate."""
         self._is_loaded, self._is_restorable, self._has_updated = False, True, False
         self._initial: StoredState | None = None
+        self.tracker, self.verifier = (
+            StateTracker(objects, lambda: self._captured.tensors, engine.log),
+            ResumeVerifier(engine),
+        )
+        self.is_reproducible = True
 
     # Updates ---------------------------------------------------------------------------------------
 
@@ -98,6 +107,7 @@ class CustomLoopState:
         else:
             self._unseeded.begin()
         self._captured = self.objects.capture()
+        self.tracker.begin()
 
     def capture_update(self) -> None:
         """Capture the state after the script has applied an update."""
@@ -148,6 +158,7 @@ class CustomLoopState:
                 f"step {step}: {IMPURE_UPDATE_MESSAGE}{difference_suffix(values[0], values[odd]) or tensor}"
             )
         plan.update_hash, plan.tensor_hashes = " ".join(part for each in hashes for part in each), tensor_hashes
+        self.verifier.on_commit(plan.update_hash)
 
     # TrainState ------------------------------------------------------------------------------------
 
@@ -160,15 +171,25 @@ class CustomLoopState:
 
     def export(self, *, for_checkpoint: bool = False) -> StateSnapshot:
         tensors, layout = export_state(self.objects, self._captured, ())
+        tracked, layout["plain"][KEY] = self.tracker.state().export()
+        tensors |= tracked
+        if for_checkpoint:
+            self.verifier.on_checkpoint()
+            self.tracker.report_saved()
         if for_checkpoint and self.is_ending:
             layout = {**layout, "ended_at": time.time()}
         if for_checkpoint and self._ranks.rank and not self._ranks.layout:
             # Only rank 0's metadata is written, so only its unshared tensors are.
-            unshared = self._captured.tensors.keys() - self._captured.shared.keys()
+            unshared = (self._captured.tensors.keys() - self._captured.shared.keys()) | tracked.keys()
             tensors = {name: t for name, t in tensors.items() if name not in unshared or t is not local(t)}
         return tensors, layout
 
     def load(self, stored: StoredState) -> None:
+        """Load a checkpoint or a peer's state. The tracked values are assigned later, in the loop."""
+        with self.tracker.loading(stored):
+            self.load_objects(stored)
+
+    def load_objects(self, stored: StoredState) -> None:
         """Load a checkpoint, a peer's state or a snapshot into the stateful objects, and verify the result."""
         outer = self._engine.sync.outer_tensors()
         stored = migrate(self.objects, stored, outer)
@@ -196,6 +217,8 @@ class CustomLoopState:
             "losses": [],
             "ranges": self.gradients.state_dict(),
             **({"last_rates": self.last_rates} if self.last_rates else {}),
+            **({} if self.is_reproducible else {"reproducible": False}),
+            **self.verifier.metadata(),
         }
 
     def replay_metadata(self) -> dict[str, Any]:
@@ -207,6 +230,8 @@ class CustomLoopState:
         self.origin, self.end_salt = metadata.get("origin", {}), metadata.get("end_salt", [])
         self.loss = math.nan if metadata["loss"] is None else metadata["loss"]
         self.last_rates = metadata.get("last_rates", {})
+        self.is_reproducible &= metadata.get("reproducible", True)
+        self.verifier.load_metadata(metadata, _is_checkpoint(metadata))
         self.gradients.load_state_dict(metadata.get("ranges", {}))
         self.is_ending = metadata["ends"] and not (_is_checkpoint(metadata) and self._reopen(metadata))
         if self.is_ending:
@@ -247,7 +272,7 @@ class CustomLoopState:
 
     def restore(self, snapshot: StoredState) -> None:
         """Reset the training state and the step counter to a copy that `snapshot` made."""
-        self.load(snapshot)
+        self.load_objects(snapshot)
         self._engine.step, self._engine.previous_step = snapshot.facts["step"], snapshot.facts["before"]
         self._engine.load_metadata(copy.deepcopy(snapshot.facts))
 

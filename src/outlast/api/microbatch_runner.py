@@ -17,14 +17,21 @@ from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.plain_backward import BackwardWatcher
-from outlast.api.step import Scaling, Unit
+from outlast.api.step import BATCH, Scaling, Unit
 from outlast.api.workload import CustomLoop
 from outlast.errors import UserError
-from outlast.numerics.microbatch_check import check_repeated, check_unchanged, module_hashes
+from outlast.numerics.microbatch_check import (
+    check_unchanged,
+    differ_by_rounding,
+    gradient_sample,
+    impure_error,
+    module_hashes,
+)
 from outlast.numerics.rng import seed_all
 from outlast.optim.folding import PADDING, Expected
 from outlast.optim.rank_accumulator import ShardedModelAccumulator
-from outlast.state.script_changes import ScriptChanges
+from outlast.state.structure_changes import StructureChanges
+from outlast.state.tracking.ownership import summarize
 from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.tasks import Task
 from outlast.utils.batch_multiplier import batch_multiplier
@@ -50,7 +57,7 @@ class MicrobatchRunner:
         loop: Gives access to the engine, the model and its gradients.
         user_values: The script's `run.state` dictionary, which a repeated microbatch must not change.
         unapplied: The gradients that earlier steps have left.
-        changes: Tracks attributes, layers and hooks that the script changes. None for transformers and Lightning.
+        changes: Tracks the layers and hooks that the script changes. None for an integration.
         feed: The run's data, if it was passed to `outlast.run`.
         check: Whether to verify that this process's first microbatch is reproducible; see `outlast.run`.
 
@@ -66,17 +73,19 @@ class MicrobatchRunner:
         loop: CustomLoop,
         user_values: dict[str, Any],
         unapplied: UnappliedGradients,
-        changes: ScriptChanges | None,
+        changes: StructureChanges | None,
         feed: BatchFeed | None,
         check: Check,
     ) -> None:
         self._loop, self._engine, self._changes, self._feed = loop, loop.engine, changes, feed
-        self._user_values, self._unapplied, self._check = user_values, unapplied, check
+        self._user_values, self._unapplied, self.check = user_values, unapplied, check
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
         buffers = ForwardBuffers(loop, is_checked=check is not False)
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([feed] if feed else [])]
         self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
+        self.trial_batch: int | None = None
+        """The hash of the last trial's batch, if it was taken."""
         self._is_cold = False
         """Whether the next microbatch is the first that this process computes, and not a trial."""
         self._schedulers = loop.objects.schedulers()
@@ -97,43 +106,56 @@ class MicrobatchRunner:
         Returns:
             In that case, the hashes of the modules, which no microbatch may change.
         """
-        if not self._check or self.phase in self._checked_phases or not self._is_computed(number):
+        if not self.check or self.phase in self._checked_phases or not self._is_computed(number):
             return None
         self._checked_phases.add(self.phase)
-        if (
-            self._check is True
-            and not self._changes
-            and self._loop.state.is_healed
-            and self._engine.sync.is_synchronous
-        ):
+        if self.check is True and not self._changes and self._loop.state.is_healed and self._engine.sync.is_synchronous:
             self._is_cold = True
             return None
         with self._computing_first():
             before = module_hashes(self._loop.objects.modules())
-            if self._check != "buffers":
-                with self._changes.finding_counters() if self._changes and not self.phase else nullcontext():
-                    first = yield from self.trial(slot, number, before, is_first=True)
-                    second = yield from self.trial(slot, number, before, is_first=True)
-                check_repeated(number, first, second)
+            if self.check != "buffers":
+                samples = list[torch.Tensor | None]()
+                first = yield from self.trial(slot, number, before, samples)
+                second = yield from self.trial(slot, number, before, samples)
+                if self._engine.ranks.any(repr(first) != repr(second)):  # by repr, so that NaN equals NaN
+                    if repr(first) != repr(second) and not differ_by_rounding([first[0], second[0]], samples):
+                        raise impure_error(
+                            number, first, second, summarize(sorted(self._loop.side_effects.accumulated))
+                        )
+                    self.note_irreproducible("a kernel rounds differently each time")
         return before
+
+    def note_irreproducible(self, reason: str) -> None:
+        """Stop comparing recomputed microbatches, and say so once in the run."""
+        if self._loop.state.is_reproducible:
+            self._engine.log(
+                f"warning: this program isn't reproducible: {reason}. It trains and resumes, but a restart may change "
+                "the result, and isn't verified"
+            )
+        self._loop.state.is_reproducible = self._loop.verifier.is_enabled = False
 
     def _computing_first(self) -> AbstractContextManager[Any]:
         """Return a context manager in which peers wait only briefly, because compilation may take minutes."""
         return self._engine.coordinator.busy("computing its first microbatch", FIRST_MICROBATCH_WAIT_S)
 
     def trial(
-        self, slot: int, number: int, before: dict[str, int] | None, is_first: bool = False
+        self, slot: int, number: int, before: dict[str, int] | None, samples: list[torch.Tensor | None] | None = None
     ) -> Generator[Unit, None, tuple[float, int, int]]:
         """Compute a microbatch on all ranks without accumulating it. Return its loss, target count and gradient hash.
 
-        If the modules' hashes from `before` are given, check that it leaves them unchanged.
+        If the modules' hashes from `before` are given, check that it leaves them unchanged. The first
+        trials of a process append some elements of their gradients to `samples`.
         """
-        loop = self._loop
+        loop, is_first = self._loop, samples is not None
         with loop.gradients.discarding(is_first):
             loop.gradients.start_hash()
             unit, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
             if before is not None:
                 check_unchanged(loop.objects.modules(), before, number)
+            if samples is not None:
+                samples.append(gradient_sample(loop.gradients.params))
+            self.trial_batch = unit.records.get(BATCH)
             result = unit.loss, unit.weight, loop.gradients.finish_hash()
             is_wrong = not loop.gradients.verify_folding() and not is_first
             self._engine.clear_gradients()
@@ -149,7 +171,7 @@ class MicrobatchRunner:
         if slot == 0 and not is_padding:
             self._unapplied.mark(self._loop.gradients.set_aside)
         unit, factor = yield from self._compute(slot, number, is_padding, is_repeat)
-        if before is not None and self._check == "buffers":
+        if before is not None and self.check == "buffers":
             check_unchanged(self._loop.objects.modules(), before, number)
         cleared = self._unapplied.cleared()
         return unit, factor, unit.values | unit.records | ({CLEARED: cleared} if cleared else {})
@@ -199,7 +221,7 @@ class MicrobatchRunner:
 
     def _count_updates(self) -> list[int]:
         """Return numbers that change when an optimizer or scheduler of a checked custom loop steps."""
-        if not (self._check and self._changes):
+        if not (self.check and self._changes):
             return []
         objects = self._loop.objects
         steps = sum(optimizer in objects.optimizers for optimizer in self._unapplied.stepped)
@@ -222,7 +244,10 @@ class MicrobatchRunner:
         records = {hook.key: dict[str, Any]() for hook in self.hooks}
         if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
             unit.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
-        with changes.repeating() if changes and unit.is_repeat else nullcontext(), ExitStack() as stack:
+        unit.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
+        with ExitStack() as stack:
+            if changes:  # an integration's callbacks may run while a microbatch is open, so it encloses less
+                stack.enter_context(loop.side_effects.computing(unit.is_repeat, self.phase))
             for hook in self.hooks:
                 stack.enter_context(hook.recording(slot, records[hook.key]))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, unit, terms)
@@ -239,7 +264,7 @@ class MicrobatchRunner:
                 losses.clear()
             reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then
             unit.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
-        unit.records = {key: record for key, record in records.items() if record}
+        unit.records |= {key: record for key, record in records.items() if record}
 
     def _expected(self, slot: int, unit: Unit, terms: float) -> Expected | None:
         """Return the weight of a microbatch whose backward pass is running, or None if its gradients must stay."""

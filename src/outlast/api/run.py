@@ -9,6 +9,7 @@ with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatc
         scheduler.step()
 """
 
+import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -28,15 +29,17 @@ from outlast.api.arguments import (
     check_mesh_options,
     check_microbatches,
     check_model,
+    check_names,
     check_sizes,
     either,
     recheck_rate,
 )
 from outlast.api.batch_feed import BatchFeed
-from outlast.api.data_check import DATA, DataCheck
+from outlast.api.data_check import DataCheck
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
+from outlast.api.resume_verification import DATA
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
 from outlast.api.step_sequence import Ended, StepSequence
@@ -56,9 +59,9 @@ from outlast.optim.optimizer import norm_by_rows
 from outlast.parallel import Ranks
 from outlast.parallel.devices import nondeterminism_message, use_script_device
 from outlast.parallel.mesh import MeshLayout
-from outlast.state.module_attributes import ModuleAttributes
-from outlast.state.script_changes import ScriptChanges
 from outlast.state.stateful_objects import StatefulObjects, UserValues
+from outlast.state.structure_changes import STRUCTURE, StructureChanges
+from outlast.state.tracking.stored import earlier_formats
 from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.storage import checkpoint_files
 from outlast.storage.run_lock import RunLock, lock_holder_for
@@ -96,7 +99,12 @@ class Run:
     """The threads that are inside a run now."""
 
     def __init__(
-        self, loop: CustomLoop, changes: ScriptChanges | None, check: Check, check_data: bool, epochs: int | None = None
+        self,
+        loop: CustomLoop,
+        changes: StructureChanges | None,
+        check: Check,
+        check_data: bool,
+        epochs: int | None = None,
     ) -> None:
         self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
         self.group: int = loop.engine.events.common["group"]
@@ -115,6 +123,9 @@ class Run:
         data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._epochs = feed and EpochLoop(loop, sequence, driver, feed, variables[-1], lambda: self.is_leader)
+        if feed:
+            loop.side_effects.watch_data(feed.source, [feed.data])
+        self._verifies = bool(check) and (check_data or not changes)
         if changes:
             changes.log = loop.engine.log
         self._copied_variables = set[str]()
@@ -131,7 +142,11 @@ class Run:
     @property
     def is_leader_group(self) -> bool:
         """Whether this process belongs to the leading group. Use it around collectives, such as a sharded export."""
-        if self._sequence.is_checking_data or self._sequence.is_repeating:
+        if (
+            self._sequence.is_checking_data
+            or self._sequence.is_repeating
+            or (self._sequence.is_stopping and self._changes)
+        ):
             return False
         return self._engine.is_leader() if self._leads_after_end is None else self._leads_after_end
 
@@ -258,14 +273,20 @@ class Run:
             )
             until_exit.callback(self._unapplied.watch())
             if self._changes:
-                until_exit.enter_context(self._changes.structure.watch())
+                until_exit.enter_context(self._changes.watch())
                 until_exit.enter_context(self._runner.watcher.installed())
                 until_exit.enter_context(self._runner.overriding_accumulation())
                 until_exit.enter_context(warning_of_unregistered(objects, engine.log))
             if self._feed:
                 until_exit.callback(self._feed.source.close)
             engine.coordinator.__enter__()
+            until_exit.enter_context(self._loop.side_effects.cleanup)
+            if self._changes:  # an integration may restore a finished run's values after it
+                until_exit.callback(self._loop.tracker.close)
             engine.resume()
+            self._loop.verifier.is_enabled = (
+                self._verifies and engine.sync.is_synchronous and not engine.checkpoints.is_read_only
+            )
             engine.checkpoints.check_disk_space(engine.tensors())
             self._resumed_values = dict(self.state)
             if self._ranks.first(engine.is_done()):
@@ -274,6 +295,8 @@ class Run:
             engine.coordinator.__exit__(type(e), e, None)
             raise self._reject(e) from None
         engine.emit_start("a script", 1, self._loop.gradients.num_elements, config.training.steps)
+        if self._runner.check is False and engine.sync.is_synchronous and not (engine.step or self.group):
+            engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if self._changes:  # an integration knows its batch size
             self.report_batch_size(self._feed and self._feed.batch_size)
         return self
@@ -302,6 +325,11 @@ class Run:
             error = e
         if error and (hint := self._hint(error)):
             error.add_note(f"outlast: {hint}")
+        if type(error) is SystemExit or (
+            error is None and self._loop.state.is_ending and self._leads_after_end is None
+        ):
+            if hint := self._loop.tracker.hint:
+                engine.log(f"notice: the script has stopped right after its restart, and {hint}")
         self._sequence.close()
         try:
             if error is None or isinstance(error, Ended):
@@ -349,7 +377,7 @@ class Run:
                 "a group may get no microbatch in a step. After the microbatch loop, use step.loss, or list the "
                 "variables that the loop assigns in outlast.run(variables=…)"
             )
-        return ""
+        return self._loop.tracker.hint if isinstance(error, Exception) else ""
 
     def _leave_loop(self) -> None:
         """End the run because the script has left the loop over the steps with `break` or `return`."""
@@ -405,6 +433,7 @@ def run(
     check_data: bool = True,
     accumulate_in_backward: bool = False,
     mesh: DeviceMesh | None = None,
+    untracked: Sequence[str] = (),
     units: int | None = None,
     save_every: int | None = None,
 ) -> Run:
@@ -420,8 +449,8 @@ def run(
         steps: The number of optimizer steps. With `epochs`, it is an optional upper limit.
         data: A `DataLoader`, a sequence of batches, or a stream. Iterating over a step then yields its batches.
         epochs: The number of passes over `data`; see `Run.epochs`.
-        variables: A lambda that lists variables of the script, as in `lambda: (best_loss, lr)`. They are checkpointed
-            and healed, and a value that a microbatch assigns reaches all groups.
+        variables: A lambda that lists variables which microbatches assign, as in `lambda: (hidden, loss)`. Their values
+            reach all groups, and must be equal there.
         microbatches: The number of microbatches per step, which the groups share. Default: 1.
         seed: The seed from which each microbatch's RNG state is derived.
         checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, which is 100.
@@ -440,14 +469,15 @@ def run(
         load_step: Resume from this step's checkpoint instead of the newest; see `checkpoint.load_step`.
         resume: Continue a run that `run.end()` ended early. Other runs always resume. A function is asked
             once that run's state is loaded.
-        check_data: Whether a resume verifies that the data is the same: by its first batch if `data` is
-            given, otherwise by recomputing the first step's losses.
+        check_data: Whether a resume verifies that the data and the computation are the same, by comparing losses.
         accumulate_in_backward: Whether to accumulate and free each gradient as soon as backward produces it, and to
             start the all-reduce during the last backward pass. That saves memory and time, and changes no bit. Each
             microbatch should run one backward pass and not use `p.grad`; otherwise the option turns itself off.
         mesh: A `DeviceMesh` of all ranks of the group, which then compute each microbatch together: for tensor,
             pipeline, context and expert parallelism, and HSDP. Along dimensions named `dp`, `dp_replicate`, `dp_shard`,
             `ep` and `cp`, each rank reports its own targets; along `tp`, the same; along `pp`, one stage reports them.
+        untracked: Variables and attributes that belong to the process, such as `["started", "timer.used"]`, by the names
+            that the log shows. Everything else that training changes is saved and restored. `"*"` stands for all.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """
@@ -497,9 +527,13 @@ def run(
         check_load_step(config.checkpoint)
         recheck = recheck_rate(recheck, config.fault_tolerance)
 
-        changes = None if is_integration else ScriptChanges(model, others, config.checkpoint.allow_change)
-        built_in = [UserValues(), UnappliedGradients(not is_integration), ModuleAttributes([model, *others])]
-        built_in += [*(changes.states if changes else ()), *_loop_objects(feed, epochs, variables, check_data)]
+        changes = None if is_integration else StructureChanges([model, *others], STRUCTURE in allow_change)
+        floats, attributes, omitted = earlier_formats(model, others)
+        built_in = [UserValues(), UnappliedGradients(not is_integration), floats]
+        built_in += [
+            *((attributes, changes, omitted) if changes else ()),
+            *_loop_objects(feed, epochs, variables, check_data),
+        ]
         objects = StatefulObjects(model, [*others, *built_in])
         device = next(iter(objects.parameters().values())).device
         use_script_device(device, config.training.deterministic)
@@ -524,6 +558,10 @@ def run(
             recheck_rate=recheck,
             recheck_after_heal=check is True,
         )
+        loop.tracker.untracked = check_names("untracked", untracked)
+        loop.tracker.ignore_variables(variables)
+        if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
+            loop.tracker.scope.package = caller
         return Run(loop, changes, check, check_data, epochs)
     except UserError as e:
         raise exit_for_error(e) from None

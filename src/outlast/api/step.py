@@ -11,6 +11,7 @@ from torch.distributed.tensor import DTensor
 
 from outlast.api import mesh_reports
 from outlast.api.workload import CustomLoop
+from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
 from outlast.optim.optimizer import norm_by_rows
 from outlast.optim.rank_accumulator import ShardedModelAccumulator
@@ -19,6 +20,8 @@ from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
 from outlast.parallel.parallelize import full_tensor, reshard
 
+BATCH = "outlast.batch"
+"""The key of the side value that `Unit.report_batch` sets."""
 OWN_MEAN = "outlast.own_mean"
 """The key of the side value that `Unit.report_own_mean` sets."""
 
@@ -64,6 +67,7 @@ class Unit:
         self.values: dict[str, Any] = {}
         self.records: dict[str, Any] = {}
         self.factor: float | None = None
+        self.hashes_batch = False
         self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
         self._expected_weight: int | None = None
         self._is_inspected = bool(loop and loop.is_inspected)
@@ -194,6 +198,11 @@ class Unit:
             self.factor = factor
         value = self._plain(loss) if isinstance(loss, Tensor) else loss
         self._add(float(value) if weight else 0.0, weight)
+
+    def report_batch(self, batch: Any) -> None:
+        """Note the batch before it is used, so that a resume which doesn't match can say whether the data differs."""
+        if self.hashes_batch:
+            self.records[BATCH] = hash_batch(batch)
 
     def report_own_mean(self, describe: Callable[[], tuple[int, float]]) -> None:
         """Tell a replay about a loss that isn't the mean over this microbatch's own targets.

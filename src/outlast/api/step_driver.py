@@ -13,8 +13,9 @@ import xxhash
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner, seed_section
 from outlast.api.phases import reduce_phase
+from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
-from outlast.api.step import Step, Unit
+from outlast.api.step import BATCH, Step, Unit
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -22,7 +23,7 @@ from outlast.errors import UserError
 from outlast.events import HASH_BITS
 from outlast.numerics.microbatch_check import combine_hashes
 from outlast.optim.accumulator import Totals
-from outlast.state.script_changes import ScriptChanges
+from outlast.state.structure_changes import StructureChanges
 from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 from outlast.tasks import Task, TaskKind
@@ -39,7 +40,7 @@ class StepDriver:
         loop: Gives access to the engine, the model and its gradients.
         runner: Yields single microbatches.
         unapplied: Carries over gradients that a script accumulates across steps before it calls `optimizer.step`.
-        changes: Tracks attributes, layers and hooks that the script changes. None for transformers and Lightning.
+        changes: Tracks the layers and hooks that the script changes. None for an integration.
         feed: The run's data, if it was passed to `outlast.run`.
         variables: The script's variables that last for the run, if any.
     """
@@ -49,7 +50,7 @@ class StepDriver:
         loop: CustomLoop,
         runner: MicrobatchRunner,
         unapplied: UnappliedGradients,
-        changes: ScriptChanges | None,
+        changes: StructureChanges | None,
         feed: BatchFeed | None,
         variables: ScriptVariables | None,
     ) -> None:
@@ -58,6 +59,7 @@ class StepDriver:
         self._forgotten, self._hold = UnregisteredOptimizerCheck(loop.objects), ScheduleHold(loop.objects)
         self._last_values: Sequence[dict[str, Any]] = ()
         self._until_update_ends = ExitStack()
+        self._batch_hash: int | None = None
         self._numbers: dict[int, int] = {}
         """The microbatch numbers that this rank has computed in the current step, by slot."""
         self._overflowed_scale: float | None = None
@@ -65,7 +67,7 @@ class StepDriver:
 
     def has_changed_structure(self) -> bool:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
-        return bool(self._changes and self._changes.structure.state_dict()["changes"])
+        return bool(self._changes and self._changes.state_dict()["changes"])
 
     def seed(self, *section: int) -> None:
         """Seed the global RNGs for a section of the run, identically on every group."""
@@ -118,7 +120,11 @@ class StepDriver:
 
     def _yielded(self, step: Step, units: Iterator[Unit]) -> Iterator[Any]:
         for step.microbatch in units:
-            yield self._feed.read(step.microbatch.number) if self._feed else step.microbatch
+            if self._feed:
+                step.microbatch.report_batch(batch := self._feed.read(step.microbatch.number))
+                yield batch
+            else:
+                yield step.microbatch
 
     def _scheduling(self, step: Step) -> AbstractContextManager[Any]:
         """Return the context manager for a step's body. Extra steps after the last step reuse its learning rates."""
@@ -171,19 +177,39 @@ class StepDriver:
         self._numbers[slot] = number
         before = yield from runner.check_first(slot, number)
         if task.kind is TaskKind.RECHECK:
-            plan.gradient_hashes[task.index] = combine_hashes((yield from runner.trial(slot, number, before)))
+            plan.gradient_hashes[task.index] = self._comparable((yield from runner.trial(slot, number, before)))
             return
         needs_hash = engine.needs_gradient_hash(task)
         if needs_hash:
             loop.gradients.start_hash()
         unit, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         if needs_hash:
-            plan.gradient_hashes[task.index] = combine_hashes((unit.loss, unit.weight, loop.gradients.finish_hash()))
+            plan.gradient_hashes[task.index] = self._comparable((unit.loss, unit.weight, loop.gradients.finish_hash()))
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
         proxy = unit.loss if engine.sync.is_synchronous and math.isfinite(unit.loss) else 0.0
         data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, unit.weight)) % 2**HASH_BITS
         loss, samples = torch.tensor(unit.loss, dtype=torch.float64), range(number, number + 1)
         engine.record(task, MicrobatchResult(loss, unit.weight, data_hash, samples, started_at, factor, values))
+        if loop.verifier.expected and runner.check == "buffers" and not slot and engine.ranks.size == 1:
+            yield from self._check_reproducible(unit, loop.verifier.expected["losses"][0])
+
+    def _check_reproducible(self, unit: Unit, expected: str) -> Iterator[Unit]:
+        """If a resumed microbatch has an unexpected loss, find out whether it has another one each time."""
+        if self._loop.verifier.is_enabled and not is_close(expected, repr(unit.loss / max(unit.weight, 1))):
+            loss, *_ = yield from self.runner.trial(0, unit.number, None)
+            if repr(loss) != repr(unit.loss):
+                self.runner.note_irreproducible(f"microbatch {unit.number} has another loss each time")
+
+    def _comparable(self, result: Sequence[object]) -> int:
+        """Return the hash by which groups compare a microbatch, which is constant if they can't reproduce it."""
+        return combine_hashes(result if self._loop.state.is_reproducible else ())
+
+    def record_first_microbatch(self, step: Step) -> Iterator[Unit]:
+        """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
+        if not self.runner.is_skipping:
+            self.begin_microbatches(step)
+            loss, weight, _ = yield from self.runner.trial(0, self._loop.microbatch_number(0), None)
+            self._loop.verifier.on_losses([loss / max(weight, 1)], self.runner.trial_batch)
 
     def _later_phase(self, step: Step) -> Generator[Unit, None, None]:
         """Yield this rank's microbatches of a further loop over a step, then assign the new gradient."""
@@ -235,7 +261,7 @@ class StepDriver:
         if self._changes:
             self._changes.after_microbatches()
         self._last_values = step.values = accumulator.side_values()
-        cleared = step.values[0].pop(CLEARED, ())
+        cleared, self._batch_hash = step.values[0].pop(CLEARED, ()), step.values[0].pop(BATCH, None)
         for hook in self.runner.hooks:
             hook.apply([values.pop(hook.key, {}) for values in step.values])
         step.loss, step.weight, step.norm = totals.loss, totals.tokens, math.nan
@@ -293,6 +319,8 @@ class StepDriver:
         if plan.is_inner:
             plan.skipped = step.skipped or ""
         elif not plan.is_replay:
+            if state.verifier.hashes_batch and state.is_reproducible and totals.tokens:
+                state.verifier.on_losses(self._loop.accumulator.mean_losses(), self._batch_hash)
             engine.emit_commit(totals, self._loop.learning_rate(step), step.norm, skipped, plan.commit_fields)
         is_routine = (self._overflowed_scale or 0.0) > 1  # the scaler has yet to find a scale that fits
         engine.count_skip(None if is_routine else skipped)

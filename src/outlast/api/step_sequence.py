@@ -1,12 +1,14 @@
 """The steps of a custom loop, in order: each is opened, yielded to the script, and committed when the next is due."""
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from contextlib import suppress
 
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.data_check import DataCheck
 from outlast.api.step import Step, Unit
 from outlast.api.step_driver import END, StepDriver
 from outlast.api.workload import CustomLoop
+from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
 
@@ -29,6 +31,7 @@ class StepSequence:
         current: The step that is open.
         is_checking_data: Whether `current` is the run's first step again, recomputed to check the data.
         is_repeating: Whether the script is running code whose effects the loaded state already includes.
+        is_stopping: Whether `current` is opened only to record a loss, after the last checkpoint.
     """
 
     def __init__(
@@ -42,7 +45,7 @@ class StepSequence:
         self._loop, self._engine, self._driver, self._data_check = loop, loop.engine, driver, data_check
         self._feed, self._epochs = feed, epochs
         self.current: Step | None = None
-        self.is_checking_data = self.is_repeating = False
+        self.is_checking_data = self.is_repeating = self.is_stopping = False
         self._steps = self._generate()
 
     def advance(self) -> Step | None:
@@ -54,10 +57,13 @@ class StepSequence:
         if self.current is not None:
             self.current.close()
         self._steps.close()
+        self.is_stopping = False
 
     def _generate(self) -> Generator[Step, None, None]:
         engine, state, data_check = self._engine, self._loop.state, self._data_check
+        tracker = self._loop.tracker
         state.begin()
+        self._loop.side_effects.watch_signals()
         state.gradients.keep_flat_buffers()
         engine.clear_gradients()  # gradients from before the run would count again after each resume
         if data_check and data_check.is_due:
@@ -70,16 +76,60 @@ class StepSequence:
                 data_check.before_step()
             self.current = step = Step(plan.number)
             step.is_extra = plan.is_extra
+            self._open(step)
             yield from self._driver.body(step, self._microbatches(step, plan))
             self.current = None
             if plan.is_inner:
                 state.capture_update()
+                self._commit_tracked(step)
             elif plan.totals:  # otherwise a peer's state is loaded now
                 self._commit(plan)
+        tracker.freeze()
         if engine.step < engine.total_steps:
+            yield from self._record_next_step()
             raise Ended(self._exit_code())
+        if tracker.restores_itself:
+            tracker.restore()
         self._driver.assign_loaded(in_step=False)
         self.seed_end()
+
+    def _open(self, step: Step) -> None:
+        """Give the script the tracked values with which a step begins."""
+        tracker, feed = self._loop.tracker, self._feed
+        if tracker.restores_itself:
+            epoch, index = feed.position(step) if feed else (None, 0)
+            tracker.restore(epoch)
+            if feed and epoch is not None and not index and feed.epoch_steps != 1:
+                tracker.begin_epoch(epoch)
+            elif feed and epoch is not None and tracker.loaded:
+                feed.enter(epoch)
+                tracker.restore()
+        tracker.open_step(has_peers=not isinstance(self._engine.coordinator, LocalCoordinator))
+
+    def _commit_tracked(self, step: int) -> None:
+        is_synchronous = self._engine.sync.is_synchronous
+        is_due = step.bit_count() == 1 or (is_synchronous and step % self._engine.config.checkpoint.interval == 0)
+        if self._loop.tracker.commit(is_due, compares=is_synchronous):
+            self._loop.side_effects.watch_signals()
+
+    def _record_next_step(self) -> Iterator[Step]:
+        """Write a stopped run's checkpoint, and then yield the next step as far as its first microbatch."""
+        engine = self._engine
+        if not (self._loop.verifier.is_enabled and self._loop.state.is_reproducible):
+            return
+        engine.discard()
+        engine.finish(mark_done=False)
+        if not self._loop.verifier.needs_record or engine.ranks.any(engine.stop.must_abandon_step()):
+            return
+
+        def microbatches() -> Generator[Unit, None, None]:
+            yield from self._driver.record_first_microbatch(step)
+            raise Ended(self._exit_code())
+
+        self.current = step = Step(engine.step + 1)
+        self.is_stopping = True
+        with suppress(UserError):  # the script has left the step
+            yield from self._driver.body(step, microbatches())
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
@@ -89,7 +139,9 @@ class StepSequence:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         yield from self._driver.microbatches(step, plan)
         if not plan.totals and not plan.skipped:
+            self._loop.tracker.freeze()
             raise Ended(self._exit_code())
+        self._loop.tracker.begin_update()
         step.skipped = plan.skipped or None
         if plan.is_idle:
             self._driver.begin_idle_update(step)
@@ -108,6 +160,7 @@ class StepSequence:
         state.capture_update()
         engine.advance()
         state.hash_update(plan)
+        self._commit_tracked(engine.step)
         if state.is_ending:
             engine.end_run()
         if not plan.is_replay:

@@ -1,6 +1,7 @@
 """The adapter through which the engine drives a custom training loop."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 
@@ -15,6 +16,7 @@ from outlast.optim.rank_accumulator import ReplicatedModelAccumulator, ShardedMo
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import SAMPLE_DIMS
 from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.tracking.side_effects import SideEffects
 
 
 def _rng_stream(ranks: Ranks) -> int:
@@ -65,7 +67,8 @@ class CustomLoop(Workload):
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
         self.state = CustomLoopState(self.engine, objects, may_reopen, folds)
-        self.gradients = self.state.gradients
+        self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
+        self.side_effects = SideEffects(self.tracker)
         self.engine.attach(
             self.state,
             self,
@@ -89,6 +92,13 @@ class CustomLoop(Workload):
 
     def recheck_rate(self) -> float:
         return self._recheck_rate
+
+    def tracked_summary(self) -> Mapping[str, Any] | None:
+        return self.tracker.summary
+
+    def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
+        self.tracker.summary = None
+        self.tracker.compare(summaries)
 
     def on_early_end(self) -> None:
         self.state.is_ending = True

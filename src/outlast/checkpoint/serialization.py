@@ -376,11 +376,11 @@ class _Decoder:
             case {"dict": items}:
                 return _BUILTINS[node["type"]](self._items(items)) if "type" in node else self._items(items)
             case {"tuple": items, "class": name}:
-                return _find_class(name, tuple, lambda kind: hasattr(kind, "_make"))._make(self.decode(items))
+                return find_class(name, tuple, lambda kind: hasattr(kind, "_make"))._make(self.decode(items))
             case {"tuple": items}:
                 return torch.Size(items) if "type" in node else tuple(self.decode(items))
             case {"enum": value, "class": name}:
-                return _find_class(name, Enum, lambda kind: issubclass(kind, Enum))(self.decode(value))
+                return find_class(name, Enum, lambda kind: issubclass(kind, Enum))(self.decode(value))
             case {"value": value, "numpy": dtype}:
                 return np.dtype(dtype).type(value)
             case {"array": data, "dtype": dtype, "shape": shape}:
@@ -443,7 +443,7 @@ class _Decoder:
             return self._references[node["reference"]]
         if "copy" in node:
             return copy.copy(self.decode(node["copy"]))
-        kind = _find_class(node["class"], object, lambda kind: dataclasses.is_dataclass(kind) or kind in _NAMESPACES)
+        kind = find_class(node["class"], object, lambda kind: dataclasses.is_dataclass(kind) or kind in _NAMESPACES)
         return kind() if kind in _NAMESPACES else object.__new__(kind)
 
 
@@ -471,7 +471,7 @@ def _class_name(value: Any) -> str:
     return f"{type(value).__module__}:{type(value).__qualname__}"
 
 
-def _find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any:
+def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any:
     """Look up an already defined class by name. If a function defined several under one name, return the newest."""
     module, _, path = name.partition(":")
     found: Any = sys.modules.get(module)

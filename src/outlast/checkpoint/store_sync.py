@@ -18,9 +18,10 @@ from outlast.events import seconds_since
 from outlast.storage import checkpoint_files
 from outlast.storage.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.storage.event_sync import upload_events
-from outlast.storage.remote_fs import describe_error, is_permanent
+from outlast.storage.remote_fs import RemoteFS, describe_error, is_permanent
 from outlast.storage.run_identity import Metadata, differences
 from outlast.storage.store_ownership import ForeignStoreError, StoreClaim
+from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.background import run_cancellable
 
 EVENTS_S = 30.0
@@ -67,6 +68,7 @@ class StoreSync:
             set[Literal["checkpoints", "events"]](),
         )
         self._retry_at, self._failures = 0.0, 0
+        self._uploaded_losses = b""
         self._events_at, self._is_expedited = time.monotonic() + EVENTS_S, False
         self._thread: Thread | None = None
         self._uploaded: list[tuple[int, int, float]] = []
@@ -141,9 +143,17 @@ class StoreSync:
                 upload_events(self.run_dir, self.store.address, 0.0 if now else EVENTS_S / 2)
                 while "checkpoints" in self._uploading and self._upload_one():
                     pass
+                self._upload_losses()
             self.error, self.is_foreign = "", False
         except Exception as e:  # each storage backend has its own exception types
             self.error, self.is_foreign = describe_error(e), isinstance(e, ForeignStoreError)
+
+    def _upload_losses(self) -> None:
+        """Upload the losses by which a resume is verified, if they have changed."""
+        file = self.run_dir / checkpoint_files.NEXT_LOSSES
+        if file.exists() and (data := file.read_bytes()) != self._uploaded_losses:
+            RemoteFS(self.store.address).write(file.name, data)
+            self._uploaded_losses = data
 
     def _upload_one(self) -> bool:
         """Prune the remote store, and upload the newest checkpoint that it lacks. Return False if there was none."""
@@ -345,6 +355,11 @@ class StoreSync:
             url, started = self.store.checkpoint_url(step), time.perf_counter()
             found = self.store.fetch(self.run_dir, step, lambda metadata, url=url: validate(metadata, url))
             if not found:
+                with suppress(FileNotFoundError):
+                    name = checkpoint_files.NEXT_LOSSES
+                    write_atomic(
+                        self.run_dir / name, RemoteFS(self.store.address).read(name, 1 << 20).decode(errors="replace")
+                    )
                 self._emit_event("fetch", step, path=url, seconds=seconds_since(started))
                 self._log(f"downloaded the checkpoint of step {step} from {self.store.address}")
                 return

@@ -71,21 +71,23 @@ class ScriptOptions:
         Raises:
             ConfigError: The value of `--survive` is invalid.
         """
-        text = "true" if self.survive is None else str(self.survive).lower()
-        if text in _BOOLEANS:
-            return {} if _BOOLEANS[text] else None
+        text = "true" if self.survive is None else str(self.survive)
+        if text.lower() in _BOOLEANS:
+            return {} if _BOOLEANS[text.lower()] else None
         arguments: dict[str, Any] = {}
         for item in text.split(","):
-            name, _, value = (part.strip() for part in item.partition("="))
-            if value in _SURVIVE_CHOICES.get(name, ()):
+            name, _, value = (part.strip() for part in item.lower().partition("="))
+            if name == "untracked" and value:
+                arguments.setdefault(name, []).append(item.partition("=")[2].strip())
+            elif value in _SURVIVE_CHOICES.get(name, ()):
                 arguments[name] = _SURVIVE_CHOICES[name][value]
             elif _is_number(value) and (name == "digest_every" or (name == "data_shards" and int(value))):
                 arguments[name] = int(value)
             else:
                 raise ConfigError(
                     f"--survive {item!r}: expected true, false, or a comma-separated list of check=true|false|buffers, "
-                    "sequential=true|false, accumulate_in_backward=true|false, data_shards=N and digest_every=N; the "
-                    "other arguments of survive are settings, such as --checkpoint.interval"
+                    "sequential=true|false, accumulate_in_backward=true|false, data_shards=N, digest_every=N and "
+                    "untracked=NAME; the other arguments of survive are settings, such as --checkpoint.interval"
                 )
         return arguments
 

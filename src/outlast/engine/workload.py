@@ -123,6 +123,13 @@ class Workload:
         """Describe the validation data and schedule, on which all groups must agree."""
         return "none"
 
+    def tracked_summary(self) -> Mapping[str, Any] | None:
+        """Return JSON about the values outside the digest, if the groups compare them after the last commit."""
+        return None
+
+    def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
+        """Compare the groups' results of `tracked_summary`."""
+
     def on_early_end(self) -> None:
         """Handle an early end of the run: the step that was just committed or loaded is now the last."""
 

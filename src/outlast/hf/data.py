@@ -2,7 +2,6 @@
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
@@ -70,7 +69,6 @@ class StepLoader:
         self.length = len(loader) if self.is_sized else UNSIZED_EPOCH_STEPS * num_microbatches
         self.is_waiting = False
         """Whether the current step has yet to be yielded to the trainer."""
-        self.reading: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns the context manager for calls that may advance a stream."""
         self._is_consumed = False
         """Whether the source has moved past the current step's batches."""
@@ -153,8 +151,7 @@ class StepLoader:
 
     def available(self, epoch: int, indices: range) -> int:
         """Return how many of a step's batches the data has."""
-        with self.reading():
-            return self.source.available(epoch, indices.start, len(indices))
+        return self.source.available(epoch, indices.start, len(indices))
 
     def require(self, epoch: int, indices: range) -> None:
         """Check that the data has all batches of a step.
@@ -182,8 +179,7 @@ class StepLoader:
     def consume(self, step: int, records: Sequence[Mapping[str, Any]]) -> None:
         """Mark a synchronous step's batches as used, given the records of their reads."""
         epoch, indices = self.locate(step)
-        with self.reading():
-            self.source.commit(epoch, indices.stop, records[: len(indices)])
+        self.source.commit(epoch, indices.stop, records[: len(indices)])
         self.leftover, self._leftover_batches, self._is_consumed = None, (None, []), True
 
     def leftover_batches(self) -> list[Any]:

@@ -10,7 +10,7 @@ from transformers import TrainerCallback
 
 from outlast.api.step import Step
 from outlast.errors import DataError
-from outlast.hf.attributes import UserAttributes
+from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
 from outlast.hf.hook_replay import RngState, preserved
 from outlast.numerics.rng import seed_all
@@ -25,7 +25,7 @@ class EpochPosition:
     """
 
     _outlast_label = "Position"
-    compared = False  # the attributes in `epoch_start` may differ between groups
+    compared = False
     manages_accelerator = True
 
     def __init__(self, steps: StepLoader) -> None:
@@ -58,7 +58,7 @@ class EpochHooks:
         self,
         trainer: Any,
         steps: StepLoader,
-        attributes: UserAttributes,
+        attributes: TrainerAttributes,
         counters: Sequence[Any],
         notify: Callable[[str], Any],
     ) -> None:
@@ -76,9 +76,10 @@ class EpochHooks:
             if start.get("epoch") == epoch or (not start and is_resumed):
                 self._repeat(epoch)
             else:
-                self._attributes.restore()
+                self._attributes.tracker.restore(epoch)
                 self.begin(epoch)
-        self._attributes.restore()
+                return
+        self._attributes.tracker.restore()
 
     def begin(self, epoch: int) -> None:
         """Run the hooks of a new epoch, and record what a later process needs to repeat them."""
@@ -86,9 +87,9 @@ class EpochHooks:
         start = {
             "epoch": epoch,
             "state": [t.state.global_step, t.state.epoch],
-            "attributes": self._attributes.scalars(),
         }
         start["parameter groups"] = len(t.optimizer.param_groups)
+        self._attributes.tracker.begin_epoch(epoch)
         self.position.epoch_start = start | {"first batch": self._call(epoch)}
 
     def repeating(self, event: str, num_groups: int) -> AbstractContextManager[None]:
@@ -100,14 +101,16 @@ class EpochHooks:
     def _has_hook(self, event: str) -> bool:
         """Return whether any user-defined callback overrides the hook named `event`."""
         default = getattr(TrainerCallback, event)
-        return any(getattr(getattr(c, event), "__func__", None) is not default for c in self._attributes.callbacks)
+        return any(
+            getattr(getattr(c, event), "__func__", None) is not default for c in self._attributes.callbacks.values()
+        )
 
     def _repeat(self, epoch: int) -> None:
         """Rerun `on_epoch_begin` and `set_epoch` after a mid-epoch resume, to recreate effects that aren't saved."""
         t, start = self._trainer, self.position.epoch_start  # empty in checkpoints of earlier versions
         counters, control = (t.state.global_step, t.state.epoch), copy.copy(t.control)
         with self.repeating("on_epoch_begin", start.get("parameter groups", len(t.optimizer.param_groups))):
-            self._attributes.rewind(start.get("attributes", {}))
+            self._attributes.rewind(epoch, start.get("attributes", {}))
             t.state.global_step, t.state.epoch = start.get("state", counters)
             found = self._call(epoch)
         (t.state.global_step, t.state.epoch), t.control = counters, control
@@ -130,6 +133,8 @@ class EpochHooks:
         self._notify("on_epoch_begin")
         steps.start_epoch(epoch)
         rng.restore()
+        if steps.source.is_indexed:  # fixes the sample order before later values of the sampler are restored
+            steps.available(epoch, range(1))
         may_change = any(map(self._has_hook, ("on_epoch_begin", "on_epoch_end"))) or hasattr(steps.dataset, "set_epoch")
         if may_change and steps.source.is_indexed and steps.available(epoch, range(1)):
             return batch_digest(steps.source.read(epoch, 0, {}))

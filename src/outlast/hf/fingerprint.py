@@ -12,8 +12,8 @@ from transformers import TrainingArguments
 from transformers.trainer_utils import has_length
 
 from outlast.fingerprint.entries import FingerprintEntries
-from outlast.hf.attributes import user_attributes
 from outlast.hf.data import StepLoader
+from outlast.integrations.subclasses import user_attributes
 
 ARGUMENTS = (
     *("per_device_train_batch_size", "dataloader_drop_last", "data_seed", "train_sampling_strategy", "group_by_length"),

@@ -14,15 +14,17 @@ import torch
 from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
-from outlast.api.run import Run
 from outlast.api.step import Step, Unit
+from outlast.errors import UserError
 from outlast.hf import mean_loss
-from outlast.hf.attributes import UserAttributes, is_plain, is_user_class
 from outlast.hf.data import StepLoader
 from outlast.hf.hook_replay import RngState
 from outlast.hf.trl import TrlMetrics
 from outlast.integrations.folding import FoldingPolicy
+from outlast.integrations.subclasses import is_user_class
 from outlast.log import logger
+from outlast.optim import side_values
+from outlast.state.tracking.side_effects import SideEffects
 
 
 class Placeholder(dict[str, Tensor]):
@@ -40,10 +42,10 @@ class MicrobatchRunner:
         trainer: The trainer that was passed to `survive`.
         steps: Provides the batches.
         metrics: The metrics of a TRL trainer, or None.
-        attributes: The attributes that user code keeps on the trainer.
         is_semi_sync: Whether a step has only this group's microbatches, from anywhere in the data.
     """
 
+    side_effects: SideEffects
     loss = 0.0
     """Sum of the steps' losses since the last log line; the trainer's loop has it in a local variable."""
     unit: Unit | None = None
@@ -60,11 +62,10 @@ class MicrobatchRunner:
         trainer: Any,
         steps: StepLoader,
         metrics: TrlMetrics | None,
-        attributes: UserAttributes,
         is_semi_sync: bool,
     ) -> None:
         self._is_semi_sync = is_semi_sync
-        self._trainer, self._steps, self._metrics, self._attributes = trainer, steps, metrics, attributes
+        self._trainer, self._steps, self._metrics = trainer, steps, metrics
         self._original: Any = super(type(trainer).__mro__[1], trainer)
         self._main_input = getattr(trainer.model, "main_input_name", "input_ids")
         self._is_correctable = mean_loss.is_correctable(trainer, type(trainer).__bases__[1])
@@ -80,9 +81,7 @@ class MicrobatchRunner:
         self._step, self._microbatches, self._size = step, iter(step), len(self._steps.locate(step)[1])
         self._next: Unit | None = None
         self._rng: RngState | None = None
-        self._first: int | None = None
-        """Number of the first microbatch that this group has computed in this step."""
-        self._applied, self._has_repeated = 0, False
+        self._applied, self._has_computed = 0, False
         self._counted: tuple[int, Any] | None = None
         """The step whose `num_items_in_batch` is known, and that value."""
         self._batches = dict[int, tuple[Any, dict[str, Any]]]()
@@ -100,7 +99,6 @@ class MicrobatchRunner:
         self.is_padding = not placeholder.is_last and index >= self._size - 1
         if index == 0:
             self.train_mode()  # this moves a schedule-free optimizer's weights, which no microbatch may do
-            self._before = self._attributes.snapshot_trainer()
         if placeholder.is_last:
             self._finish(model)
             self._count_step()
@@ -111,7 +109,6 @@ class MicrobatchRunner:
         """Compute a step's gradient outside the `Trainer` loop. If `is_counted`, add it to the trainer's totals."""
         self.begin_step(step, 0)
         self.train_mode()
-        self._before = self._attributes.snapshot_trainer()
         self._finish(self._trainer.model_wrapped)
         if is_counted:
             self._count_step()
@@ -153,13 +150,8 @@ class MicrobatchRunner:
     def _finish(self, model: Any) -> None:
         while unit := self._next_microbatch():
             self._compute(model, unit)
-        if self._first is None:
+        if not self._has_computed:
             model.train()
-        if Run.launched and (changed := self._attributes.changed_on_trainer(self._before)):
-            self._log_once(
-                f"warning: {type(self._trainer).__name__}.{changed[0]} changes in training_step or compute_loss, where "
-                "each group sees only its own microbatches; the loss must not depend on it"
-            )
         self._batches.clear()
         if not self._is_semi_sync and not self._step.is_replaced:
             self._steps.consume(self._step, [values.get("read", {}) for values in self._step.values])
@@ -180,7 +172,7 @@ class MicrobatchRunner:
         """Run forward and backward of one microbatch."""
         t, (step, slot) = self._trainer, self._position(unit)
         size = len(self._steps.locate(step)[1])
-        self._undo_repeats(unit)
+        self._has_computed = True
         is_empty = slot >= size
         if is_empty and not t._sharding:
             return unit.count(0.0, 0)
@@ -192,7 +184,8 @@ class MicrobatchRunner:
         self._weight = 0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / size))
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
-        with self._computing(unit, size):
+        unit.report_batch(batch)
+        with self.side_effects.computing(unit.is_repeat), self._computing(unit, size):
             trained = self._train_on_leftover(model, slot)
             trained.append((batch, self._training_step(model, batch, items, size)))
         loss = sum(loss for _, loss in trained)
@@ -271,14 +264,6 @@ class MicrobatchRunner:
     def _gradient_versions(self) -> list[tuple[int, int]]:
         return [(id(p.grad), p.grad._version) for p in self._trainer.model.parameters() if p.grad is not None]
 
-    def _undo_repeats(self, unit: Unit) -> None:
-        """Reset the trainer's user attributes before microbatches are recomputed, so that each affects them once."""
-        if unit.number == self._first or (self._first is None and self._has_repeated and not unit.is_repeat):
-            self._attributes.reset_trainer(self._before)
-        self._has_repeated |= unit.is_repeat
-        if self._first is None and not unit.is_repeat:
-            self._first = unit.number
-
     def _read(self, step: int, slot: int) -> tuple[Any, dict[str, Any], Any]:
         """Return a batch of a step, the record of its read, and the step's `num_items_in_batch`.
 
@@ -341,9 +326,12 @@ class MicrobatchRunner:
         if self.unit is None:
             return False
         logs = {name: value.item() if isinstance(value, np.generic) else value for name, value in logs.items()}
-        if can_send := is_plain(logs):
-            self.unit.values.setdefault("logs", []).append(logs)
-        return can_send
+        try:
+            side_values.encode(logs)
+        except UserError:
+            return False
+        self.unit.values.setdefault("logs", []).append(logs)
+        return True
 
     def _count_tokens(self, batch: Any) -> int:
         """Return the number of tokens in a batch, as `Trainer` counts them for `num_input_tokens_seen`."""

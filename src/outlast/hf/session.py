@@ -15,7 +15,7 @@ from outlast.api.run import Run
 from outlast.api.step import Step
 from outlast.errors import ConfigError, UserError
 from outlast.hf import fingerprint, fused_backward, gradient_access, trl
-from outlast.hf.attributes import UserAttributes
+from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import StepLoader
 from outlast.hf.epochs import EpochHooks
 from outlast.hf.microbatches import MicrobatchRunner
@@ -104,6 +104,10 @@ class Session:
             outlast.run(str(self._starting_point.run_dir), t.model, *objects, **self._run_options())
         )
         self._folding.attach(self.run)
+        self._attributes.attach(self.run._loop.tracker)
+        self._stack.callback(self._attributes.tracker.close)
+        self.microbatches.side_effects = self.run._loop.side_effects
+        self.microbatches.side_effects.watch_data(steps.source, [steps.loader])
         self.run.report_batch_size(t.args.per_device_train_batch_size)
         if (sampler := steps.reseeded_sampler()) and self.run.is_leader:
             logger.info(
@@ -120,8 +124,8 @@ class Session:
         entries = fingerprint.fingerprint_entries(t, self.steps)
         reshard(t.model)
         metrics = trl.TrlMetrics(t) if trl.has_metrics(t) else None
-        self._attributes = UserAttributes(t, self.steps.dataset)
-        self.microbatches = MicrobatchRunner(t, self.steps, metrics, self._attributes, self._is_semi_sync)
+        self._attributes = TrainerAttributes(t, self.steps.dataset)
+        self.microbatches = MicrobatchRunner(t, self.steps, metrics, self._is_semi_sync)
         self._counters = TrainerCounters(t, self.microbatches, metrics)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
         history = LogHistory(t)
@@ -135,7 +139,6 @@ class Session:
         objects += [self._epochs.position, self._attributes]
         if not self.steps.source.is_indexed:
             objects.append(self.steps.source)
-            self.steps.reading = self._attributes.reading_stream
         if t.accelerator.scaler is not None and t.accelerator.scaler.is_enabled():
             objects.append(t.accelerator.scaler)
         return objects
@@ -201,12 +204,12 @@ class Session:
                 self.run.end()
             self.steps.advance()
         while self._is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
-            self._attributes.restore()
+            self._attributes.tracker.restore()
             self._step_outside_loop(step)
             self.microbatches.train_mode()
             self.steps.advance()
         self._run_context.close()
-        self._attributes.restore()
+        self._attributes.tracker.restore()
         self._update_leader()
 
     def after_log_save_evaluate(self) -> None:
@@ -280,7 +283,8 @@ class Session:
             if not t.args.restore_callback_states_from_checkpoint:
                 self._counters.load_callbacks(self._fresh_callbacks)
         with self._epochs.repeating("on_train_begin", num_groups) if is_resumed else nullcontext():
-            self._notify("on_train_begin")
+            with self._attributes.tracker.recreating():
+                self._notify("on_train_begin")
         self._has_begun = True
         if is_resumed:
             t.args.eval_on_start = False  # until the first epoch begins

@@ -13,7 +13,7 @@ In a sequential step only the first batch is a microbatch. Every group computes 
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
@@ -24,8 +24,7 @@ from torch import Tensor
 from outlast.api.step import Step, Unit
 from outlast.data.batch_contents import copy_batch
 from outlast.integrations.folding import FoldingPolicy
-from outlast.lightning.attribute_snapshot import Node, describe, find_changes
-from outlast.lightning.attributes import UserAttributes
+from outlast.lightning.attributes import UserAttributes, batch_changes, describe
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
 from outlast.lightning.batch_reader import BatchReader
@@ -34,6 +33,9 @@ from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights
+from outlast.state.tracking.side_effects import SideEffects
+from outlast.state.tracking.snapshot import Snapshot
+from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.patching import replaced
 
 Gradients = list[tuple[Tensor, Tensor]]
@@ -52,6 +54,7 @@ class WindowContext:
         data: The training data.
         reader: Reads its batches.
         attributes: The tracked attributes.
+        side_effects: Observes what else a batch changes, such as a global variable.
         effects: Records and replays a batch's effects.
         buffers: Records and applies a batch's writes to buffers.
         sharing: Decides whether a step is sequential.
@@ -66,6 +69,7 @@ class WindowContext:
     data: TrainingData
     reader: BatchReader
     attributes: UserAttributes
+    side_effects: SideEffects
     effects: BatchEffects
     buffers: BatchBuffers
     sharing: BatchSharingPolicy
@@ -119,7 +123,7 @@ class Window:
         trainer = context.trainer
         self._optimization = trainer.fit_loop.epoch_loop.automatic_optimization
         self._first_batch: Any = None
-        self._start: Node = context.attributes.snapshot()
+        self._start: Snapshot = context.attributes.snapshot()
         self._dependency, self._is_closed = "", False
         size, sharing = len(span.indices), context.sharing
         self._is_watching = size > 1 and sharing.is_automatic and not span.leased
@@ -238,10 +242,11 @@ class Window:
         """Return why the step's batches can't be computed independently, or an empty string if they can."""
         if is_edited:
             return "on_train_batch_start changes the batch"
-        changes = find_changes(self._start, self._context.attributes.snapshot())
-        relevant = (c for c in changes if c.path[0] == "module" and c.action != "append" and not c.in_metric)
         name = self._changed_weights or self._context.buffers.written
-        name = name or next((describe(c.path) for c in relevant if c.encoded()), "")
+        for path, action, value in batch_changes(self._start):
+            if not name and path[0] == "module" and action != "append":
+                with suppress(UnsupportedValue):  # an object that can't be sent is taken for a by-product
+                    name = encode(value) and describe(path)
         return name and f"{name} changes between the batches of a step"
 
     def _fall_back(self, i: int) -> None:
@@ -282,7 +287,8 @@ class Window:
         if i >= self._available:
             unit.count(0.0, 0)
             return
-        with self._folding(unit if folds else None):
+        unit.report_batch(self._first_batch)
+        with self._folding(unit if folds else None), self._context.side_effects.computing(unit.is_repeat):
             loss, recordings = self._speculate(i)
         self._count(unit, loss)
         self._context.attach(unit.values, self.span.indices[i])
@@ -317,7 +323,7 @@ class Window:
         return backward_fn and backward
 
     def _speculate(
-        self, i: int, start: Node | None = None, backward: bool = True
+        self, i: int, start: Snapshot | None = None, backward: bool = True
     ) -> tuple[Tensor | None, dict[str, Recording]]:
         """Compute the step's batch `i` out of order, keeping its gradient and undoing its other side effects.
 
@@ -409,6 +415,7 @@ class LocalWindow(Window):
             gradients = self._take_gradients()
             unit = self._next_unit(i)
             assign_gradients(gradients)
+        unit.report_batch(self._first_batch)
         self._count(unit, result.loss)
         self._context.attach(unit.values, self.span.indices[i])
         self._computed = i + 1

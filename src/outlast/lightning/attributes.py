@@ -1,34 +1,50 @@
-"""The plain attributes of the module, the callbacks and the data, as training state."""
+"""The attributes of the module, the data module and the callbacks: as training state, and as side effects of batches."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+import dataclasses
+from collections import deque
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
-from torch import nn
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
+from torchmetrics import Metric, MetricCollection
 
 from outlast.errors import UserError
-from outlast.lightning.attribute_snapshot import (
-    MISSING,
-    Change,
-    Kind,
-    Node,
-    Path,
-    Scope,
-    apply_change,
-    describe,
-    find_changes,
-    resolve,
-    restore,
-    take_snapshot,
-)
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.state import DeferredState
-from outlast.lightning.value_encoding import Encoded, decode, encode, join
+from outlast.state.tracking.objects import MISSING, Kind, assign, fill, resolve
+from outlast.state.tracking.snapshot import Change, Limits, Path, Snapshot
+from outlast.state.tracking.tracker import StateTracker
+from outlast.state.value_encoding import decode, encode
 
+METRICS = (Metric, MetricCollection)
 _LOCAL_CALLBACKS = ("ProgressBar", "Checkpoint", "LearningRateMonitor", "ModelSummary", "ThroughputMonitor")
 _TRACKED_BUILTINS = ("StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning")
+_INTERNALS = {
+    "_trainer",
+    "trainer",
+    "_current_fx_name",
+    "_metric_attributes",
+    "_dtype",
+    "_hparams_initial",
+    "log",
+    "log_dict",
+}
+_METRIC_INTERNALS = {
+    "update",
+    "compute",
+    "forward",
+    "reset",
+    "_defaults",
+    "_reductions",
+    "_persistent",
+    "_update_signature",
+}
+_PER_BATCH = Limits(items=16, length=1_000_000, elements=2**24, hashed_bytes=0)
 
 
 def tracked_callbacks(trainer: Any) -> dict[str, Any]:
@@ -43,177 +59,146 @@ def tracked_callbacks(trainer: Any) -> dict[str, Any]:
 
 
 class UserAttributes(DeferredState):
-    """Checkpoints the changes that user code has made to attributes of the module, callbacks and data during `fit`.
+    """Connects a `fit` to the tracker, and reads the attributes in the checkpoints of earlier releases.
 
-    A value that can't be encoded, such as a new transform or scheduler, is recreated by running the hook
-    `on_train_epoch_start` of the epoch in which it was assigned. Changes to the dataset count only if an epoch's hooks
-    make them, because loading fills caches that differ between groups.
+    A value that can't be stored, such as a new function or scheduler, is recreated by running `on_train_epoch_start`
+    of the epoch in which it was assigned. This object's state lists those epochs.
 
     Args:
         trainer: Lightning's trainer, which provides the module, the data module and the callbacks.
-        root: The name of Lightning's package.
         loader: The training loader.
-        registered: Objects whose state is tracked elsewhere.
     """
 
     _outlast_label = "Attributes"
-    compared = False
-    """Not compared between groups: attributes may hold timings, or values that only the leader computes."""
+    compared = followed = False
+    tracker: StateTracker
 
-    def __init__(self, trainer: Any, root: str, loader: Any, registered: Sequence[Any]) -> None:
-        self._trainer, self._device = trainer, trainer.strategy.root_device
-        module, callbacks = trainer.lightning_module, tracked_callbacks(trainer)
-        self.roots = {"module": module, "datamodule": trainer.datamodule, **callbacks, "schedulers": []}
-        lightning = import_module(root)
-        always_opaque = (lightning.Trainer, lightning.loggers.Logger, DataLoader)
-        untracked = [c for c in trainer.callbacks if not any(c is other for other in callbacks.values())]
-        dataset = getattr(loader, "dataset", loader)  # any iterable can serve as a loader
-        self._scope = Scope(
-            opaque_types=(*always_opaque, Dataset, Sampler),
-            opaque_ids={id(o) for o in (*registered, *untracked, dataset)},
-            registered_ids={id(module)},
-            open_types=(lightning.Callback,),
-        )
-        self._data = {"dataset": dataset} | {name: getattr(loader, name, None) for name in ("collate_fn", "sampler")}
-        self._data_scope = Scope(
-            opaque_types=(*always_opaque, lightning.LightningModule, lightning.LightningDataModule, lightning.Callback),
-            open_types=(Dataset, Sampler),
-            max_items=1000,
-            max_copied_elements=4096,
-        )
-        self._latest: Node | None = None
-        self._initial, self._latest_data = self.snapshot(), take_snapshot(self._data, self._data_scope)
-        self._data_changes: dict[Path, Encoded] = {}
-        self._epochs: dict[int, Encoded] = {}
-        """Epoch -> the changes that undo what the epoch's start hooks did to scalar attributes."""
-        self._created_in: dict[Any, int] = {}
-        """Path of a value that can't be encoded -> the epoch whose start hooks assigned it."""
-        self._unrecoverable: dict[Path, bool] = {}
+    def __init__(self, trainer: Any, loader: Any) -> None:
+        self._trainer, self._loader, self._created_in = trainer, loader, dict[Any, int]()
+        self.roots = {
+            "module": trainer.lightning_module,
+            "datamodule": trainer.datamodule,
+            **tracked_callbacks(trainer),
+        }
+        self._latest: Snapshot | None = None
         super().__init__()
 
-    def snapshot(self) -> Node:
-        """Return a snapshot of the attributes of the module, data module, callbacks and schedulers."""
-        self.roots["schedulers"][:] = [config.scheduler for config in self._trainer.lr_scheduler_configs]
-        self._latest = take_snapshot(self.roots, self._scope, self._latest)
+    def attach(self, tracker: StateTracker, root: str) -> None:
+        """Have a run's tracker cover the `fit`. `root` is the name of Lightning's package."""
+        self.tracker, scope, lightning = tracker, tracker.scope, import_module(root)
+        tracker.roots = self.roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.roots
+        tracker.restores_itself, scope.tracks_modes, scope.inspected = False, True, set(map(id, self.roots.values()))
+        scope.saved |= set(map(id, self._trainer.callbacks)) - scope.inspected
+        scope.opaque_types = (lightning.Trainer, lightning.loggers.Logger)
+        owners = (lightning.LightningModule, lightning.LightningDataModule, lightning.Callback)
+        scope.filters = {
+            owners: lambda _, name: name not in _INTERNALS,
+            METRICS: lambda _, name: name not in _METRIC_INTERNALS,
+        }
+        opaque_types = (*scope.opaque_types, DataLoader, Dataset, Sampler)
+        saved = scope.saved | {id(getattr(self._loader, "dataset", self._loader)), *map(id, self._trainer.optimizers)}
+        self._batch_scope = dataclasses.replace(scope, saved=saved, opaque_types=opaque_types, follows_code=False)
+
+    def snapshot(self) -> Snapshot:
+        """Return a snapshot of what a batch may change, which shares unchanged tensors' copies with the last one."""
+        latest = self._latest
+        self._latest = Snapshot(
+            self.roots, self._batch_scope, _PER_BATCH, latest.unchanged if latest else lambda _: None
+        )
         return self._latest
 
-    def restore(self, snapshot: Node) -> None:
-        """Reset the attributes of the module, data module, callbacks and schedulers to a snapshot.
+    def restore(self, snapshot: Snapshot) -> None:
+        """Undo all changes since a snapshot.
 
         Raises:
             UserError: A tensor that is too large to be copied has changed in place.
         """
-        if lost := restore(snapshot, self.snapshot()):
-            raise UserError(
-                f"{describe(lost[0])} is changed in place while a batch is computed, and is too large to be sent to "
-                "other groups: change it in on_train_batch_end, which every group runs"
-            )
-        self._latest = snapshot
+        for change in snapshot.changes(exact=True):
+            if not change.undo() and change.entry.kind is Kind.ARRAY:
+                raise UserError(
+                    f"{change.name} is changed in place while a batch is computed, and is too large to be sent to "
+                    "other groups: change it in on_train_batch_end, which every group runs"
+                )
 
     @contextmanager
-    def epoch_hooks(self, starting_epoch: int | None = None) -> Iterator[None]:
-        """Context manager that records the attribute and dataset changes made by epoch-start or epoch-end hooks."""
-        before = self.snapshot()
-        data_before = take_snapshot(self._data, self._data_scope, self._latest_data)
-        yield
-        self._latest_data = take_snapshot(self._data, self._data_scope, data_before)
-        data_changes = find_changes(data_before, self._latest_data)
-        for change in data_changes:
-            self._data_changes.pop(change.path, None)
-            complete = change._replace(action="fill") if change.action == "append" and change.old else change
-            if encoded := complete.encoded():
-                self._data_changes[change.path] = encoded
-        if starting_epoch is not None:
-            self._record_start(starting_epoch, [*find_changes(before, self.snapshot()), *data_changes])
+    def starting_epoch(self, epoch: int) -> Iterator[None]:
+        """Context manager for an epoch's start hooks, which records what a later process needs to repeat them."""
+        self.tracker.begin_epoch(epoch, kept=self._created_in.values())
+        with self.tracker.recreating() as changes:
+            yield
+        # A change in place builds on those of earlier epochs.
+        self._created_in |= {c.name if c.action == "set" else (c.name, epoch): epoch for c in changes}
 
-    def _record_start(self, epoch: int, changes: Sequence[Change]) -> None:
-        for change in changes:
-            if change.encoded() is None:  # a change in place builds on those of earlier epochs
-                self._created_in[change.path if change.action == "set" else (change.path, epoch)] = epoch
-        scalars = (c for c in changes if c.old and c.old.kind is Kind.SCALAR and c.new and c.new.kind is Kind.SCALAR)
-        inverses = (change._replace(old=change.new, new=change.old).encoded() for change in scalars)
-        needed = set(self._created_in.values())
-        self._epochs = {e: undo for e, undo in self._epochs.items() if e in needed}
-        self._epochs[epoch] = join(["list"], filter(None, inverses))
+    def epochs_to_replay(self) -> set[int]:
+        """Return the epochs whose start hooks must run again, to recreate values that a checkpoint can't hold."""
+        return set(self._decode(self.loaded["created in"]).values()) if self.loaded else set()
 
     def read(self) -> dict[str, Any]:
-        """Return the attribute changes since `fit` began, serialized for a checkpoint."""
-        changes, unencoded = list[Encoded](), dict[Path, bool]()
-        for change in find_changes(self._initial, self.snapshot()):
-            if encoded := change.encoded():
-                changes.append(encoded)
-            else:
-                unencoded[change.path] = _affects_training(change)
-        return {
-            "changes": tuple(join(["list"], changes)),
-            "data": [[encode(path).text, tuple(encoded)] for path, encoded in self._data_changes.items()],
-            "epochs": [[epoch, undo.text] for epoch, undo in self._epochs.items()],
-            "created in": encode(self._created_in).text,
-            "unencoded": encode(unencoded).text,
+        """Return the epochs in which hooks have created such values."""
+        return {"created in": encode(self._created_in).text}
+
+    def write(self, values: Mapping[str, Any], epoch: int | None = None) -> None:
+        """Assign the loaded attributes, or those with which an epoch began."""
+        self._created_in = self._decode(values["created in"])
+        self.tracker.recreated |= {name if isinstance(name, str) else name[0] for name in self._created_in}
+        self.tracker.restore(epoch)
+        if "changes" in values:
+            self._write_earlier_format(values, epoch)
+
+    def _write_earlier_format(self, values: Mapping[str, Any], epoch: int | None) -> None:
+        roots = self.roots | {"schedulers": [config.scheduler for config in self._trainer.lr_scheduler_configs]}
+        roots |= {name: getattr(self._loader, name, self._loader) for name in ("dataset", "collate_fn", "sampler")}
+        changes = [*self._decode(*values["changes"]), *(self._decode(*encoded) for _, encoded in values["data"])]
+        changes += [change for number, text in values["epochs"] if number == epoch for change in self._decode(text)]
+        incomplete = {
+            path[:-1]
+            for path in self._decode(values["unencoded"])
+            if any(resolve(roots, path) is v for v in (None, MISSING))
         }
-
-    def write(self, values: Mapping[str, Any]) -> None:
-        """Undo this process's attribute changes since `fit` began, and apply those from a checkpoint."""
-        self._data_changes = {self._decode(path): Encoded(*encoded) for path, encoded in values["data"]}
-        self._epochs = {epoch: Encoded(text) for epoch, text in values["epochs"]}
-        self._created_in, unencoded = self._decode(values["created in"]), self._decode(values["unencoded"])
-        local = find_changes(self._initial, self.snapshot())
-        created = {change.path for change in local if change.encoded() is None}
-        self._unrecoverable = {path: affects for path, affects in unencoded.items() if path not in created}
-        for change in reversed(local):
-            if not any(change.path[:n] in created for n in range(len(change.path) + 1)):
-                self._revert(change)
-        incomplete = {path[:-1] for path in self._unrecoverable}
-        for path, action, value in decode(values["changes"], self._device):
-            is_present = any(path[:n] in created for n in range(len(path)))
-            if isinstance(value, bool) and path[:-1] in incomplete and path[-1] != "training":
-                continue  # the flag may mean that the missing object has been created
-            if not any(path[:n] in self._unrecoverable for n in range(len(path))):
-                apply_change(self.roots, path, "set" if is_present and action == "append" else action, value)
-        for encoded in self._data_changes.values():
-            apply_change(self._data, *decode(encoded, self._device))
-
-    def _revert(self, change: Change) -> None:
-        if change.old is None:
-            apply_change(self.roots, change.path, "delete", None)
-            return
-        restore(change.old, change.new)
-        if resolve(self.roots, change.path) is not change.old.value:
-            apply_change(self.roots, change.path, "set", change.old.value)
-
-    def _decode(self, text: str) -> Any:
-        return decode((text, ()), self._device)
-
-    def epochs_to_replay(self) -> list[int]:
-        """Return the epochs whose start hooks must run again, to recreate values that a checkpoint can't hold."""
-        return sorted(set(self._decode(self.loaded["created in"]).values())) if self.loaded else []
-
-    def rewind_to_start(self, epoch: int) -> None:
-        """Reset the scalar attributes that an epoch's start hooks changed, so that the hooks can run again."""
-        for change in decode(self._epochs.get(epoch, encode([])), self._device):
-            apply_change(self.roots | self._data, *change)
-
-    def check_restored(self, allowed: Collection[str]) -> list[str]:
-        """Return the names of the attributes that could not be restored.
-
-        Raises:
-            UserError: Training probably depends on one that `allowed` doesn't name.
-        """
-        names = {describe(path): affects for path, affects in self._unrecoverable.items() if path[0] in self.roots}
-        for name, affects_training in names.items():
-            if affects_training and name not in allowed:
-                raise UserError(
-                    f"{name} was changed during training to a value that a checkpoint can't hold: use tensors and "
-                    "plain values, assign it in on_train_epoch_start, or resume with its initial value: "
-                    f"survive(trainer, allow_change=[{name!r}])"
+        assert self.tracker.initial
+        for path, action, value in changes:
+            if action == "append" and isinstance(present := resolve(roots, path), list | deque):
+                action, value = (
+                    "fill",
+                    [*getattr(self.tracker.initial.entries.get(id(present)), "contents", ()), *value],
                 )
-        return [*names]
+            if not (isinstance(value, bool) and path[:-1] in incomplete):  # it may mean that the missing object exists
+                apply_change(roots, path, action, value)
+
+    def _decode(self, text: str, tensors: Any = ()) -> Any:
+        return decode((text, tensors), self._trainer.strategy.root_device)
 
 
-def _affects_training(change: Change) -> bool:
-    """Guess whether an attribute that can't be checkpointed affects training, as a list, function or layer does."""
-    old = change.old.value if change.old else MISSING
-    is_replaced = (
-        change.new is not None and callable(change.new.value) and (callable(old) or isinstance(old, nn.Module))
-    )
-    return is_replaced or (change.new is not None and change.new.kind is Kind.SEQUENCE)
+def batch_changes(since: Snapshot) -> Iterator[tuple[Path, str, Any]]:
+    """Yield the arguments of `apply_change` for what has changed, except for metrics and layers' activations."""
+    for change in since.changes():
+        in_metric = any(isinstance(owner.value, METRICS) for owner in change.entry.owners)
+        if not (in_metric or change.is_activation or (change.action != "replace" and change.is_equal)):
+            yield change.path, *_action(change)
+
+
+def _action(change: Change) -> tuple[str, Any]:
+    value, old = change.value, [] if change.old is MISSING and change.entry.kind is Kind.DICT else change.old
+    if change.action == "set" and type(old) is type(value) is list and [*map(id, value[: len(old)])] == [*map(id, old)]:
+        return "append", value[len(old) :]
+    if change.action in ("fill", "replace"):
+        return "fill", value.detach() if isinstance(value, Tensor) else value
+    return change.action, value
+
+
+def apply_change(roots: dict[str, Any], path: Path, action: str, value: Any) -> None:
+    """Set, fill, append to or delete the value at an attribute path. Do nothing if its owner doesn't exist."""
+    owner, present = resolve(roots, path[:-1]), resolve(roots, path)
+    if action == "append" and isinstance(present, list | deque):
+        present.extend(value)
+    elif action == "fill" and isinstance(present, Optimizer | LRScheduler):
+        present.load_state_dict(value)
+    elif action == "fill" and not (present is MISSING or present is None):
+        fill(present, value)
+    elif action != "fill" and not (owner is MISSING or owner is None):
+        assign(owner, path[-1], MISSING if action == "delete" else value)
+
+
+def describe(path: Path) -> str:
+    """Format an attribute path as a dotted name, such as `module.losses`."""
+    return ".".join(map(str, path))

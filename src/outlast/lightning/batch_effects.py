@@ -8,9 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.lightning.attribute_snapshot import Node, Path, apply_change, describe, find_changes, find_metrics, resolve
-from outlast.lightning.attributes import UserAttributes
-from outlast.lightning.value_encoding import Encoded, UnsupportedValue, decode, encode, join
+from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, batch_changes, describe
+from outlast.state.tracking.objects import resolve
+from outlast.state.tracking.snapshot import Path, Snapshot
+from outlast.state.value_encoding import Encoded, UnsupportedValue, decode, encode, join
 from outlast.utils.patching import replaced
 
 MAX_BYTES = 2**24
@@ -56,7 +57,7 @@ class Recording:
 
     def side_values(self) -> dict[str, Any]:
         """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""
-        events = join(["list"], [] if self.obstacle else self._events)
+        events = join([] if self.obstacle else self._events)
         return {
             "events": tuple(events),
             "obstacle": self.obstacle,
@@ -90,7 +91,9 @@ class BatchEffects:
             is_first: Whether this is the step's first batch, so that the attributes have their true values.
         """
         recording, before, connector = Recording(), self._attributes.snapshot(), self._trainer._logger_connector
-        metrics = [*find_metrics(before)]
+        metrics = [
+            (tuple(o.key for o in e.owners), e.value) for e in before.entries.values() if isinstance(e.value, METRICS)
+        ]
         with ExitStack() as stack:
             stack.callback(setattr, connector, "_current_fx", connector._current_fx)
             stack.enter_context(replaced(self._results, "log", self._log_recorder(recording, batch, metrics)))
@@ -102,10 +105,11 @@ class BatchEffects:
             if not is_first:
                 stack.enter_context(_watching_lists(self._trainer.lightning_module, recording.reads))
             yield recording
-        for change in find_changes(before, self._attributes.snapshot()):
-            if not change.in_metric:
-                is_valid = is_first or change.action == "append"
-                recording.add_encoded(describe(change.path), change.encoded() if is_valid else None)
+        for path, action, value in batch_changes(before):
+            if is_first or action == "append":
+                recording.add(describe(path), path, action, value)
+            else:
+                recording.add_encoded(describe(path), None)
 
     def _log_recorder(self, recording: Recording, batch: Any, metrics: list[tuple[Path, Any]]) -> Callable[..., None]:
         def log(hook: str, name: str, value: Any, *, sync_dist_fn: Any, **options: Any) -> None:
@@ -121,14 +125,14 @@ class BatchEffects:
 
         return log
 
-    def obstacle(self, recorded: Mapping[str, Any], start: Node) -> str:
+    def obstacle(self, recorded: Mapping[str, Any], start: Snapshot) -> str:
         """Return the name of what prevents replaying a batch's recorded side effects, or an empty string.
 
         `start` is the attribute snapshot from which the batch was computed.
         """
         if recorded["obstacle"] or not recorded["reads"]:
             return recorded["obstacle"]
-        changed = {change.path[:2] for change in find_changes(start, self._attributes.snapshot())}
+        changed = {path[:2] for path, *_ in batch_changes(start)}
         return next((f"module.{name}" for name in recorded["reads"] if ("module", name) in changed), "")
 
     def replay(self, recorded: Mapping[str, Any]) -> Any:

@@ -48,12 +48,14 @@ class TrainingData:
         """The number of batches that this epoch trains on."""
         return min(len(self), self._loop.max_batches)
 
-    def refresh(self) -> None:
-        """Make later batches reflect the changes that hooks have made to the datasets or the samplers."""
+    def enter(self, epoch: int) -> None:
+        """Make an epoch's batches and their order reflect what hooks have changed in the datasets or the samplers."""
         if self.source.is_indexed and self._loader_lengths() != self._lengths:
             self.source.close()
             self._open()
         self.source.refresh()
+        if self.source.is_indexed:
+            self.source.available(epoch, 0, 1)
 
     def load(self, epoch: int, index: int) -> Any:
         """Return the batch of an indexed source at an epoch and index."""

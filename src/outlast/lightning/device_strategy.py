@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded
-from outlast.lightning.value_encoding import UnsupportedValue, decode, encode
 from outlast.parallel import Ranks
+from outlast.state.value_encoding import UnsupportedValue, decode, encode
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 

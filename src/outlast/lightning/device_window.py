@@ -18,12 +18,13 @@ from torch import Tensor
 from outlast.api.step import Step, Unit
 from outlast.errors import UserError
 from outlast.lightning.accumulation_window import Gradients, Span, WindowContext
-from outlast.lightning.attribute_snapshot import describe, resolve
+from outlast.lightning.attributes import describe
 from outlast.lightning.batch_effects import Recording
 from outlast.lightning.hooks import reseed
 from outlast.lightning.replicated_window import ReplicatedWindow
-from outlast.lightning.value_encoding import decode, encode
 from outlast.lightning.weight_changes import StagedWeights
+from outlast.state.tracking.objects import resolve
+from outlast.state.value_encoding import decode, encode
 from outlast.utils.patching import replaced
 
 

@@ -14,7 +14,6 @@ from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.multiplied_batches import set_up_multiplied
 from outlast.lightning.session import Session
 from outlast.lightning.state import preserved
-from outlast.log import logger
 
 
 class FitLoop:
@@ -109,7 +108,9 @@ class FitLoop:
         if not self._has_started:
             self._has_started = True
             reseed(cast(Any, self).trainer, Phase.TRAIN_START)
-            cast(Any, self).on_run_start()
+            assert self.session
+            with self.session.attributes.tracker.recreating():
+                cast(Any, self).on_run_start()
 
     def _restore(self, session: Session) -> None:
         """Set up Lightning's loop to continue from the state loaded from a checkpoint or a peer.
@@ -123,19 +124,21 @@ class FitLoop:
         if attributes.loaded is None:
             _reopen_epoch(loop, session)
         self.continues_epoch = progress.ready > progress.processed
-        epochs = {*attributes.epochs_to_replay(), *([progress.processed] if self.continues_epoch else [])}
+        current = progress.processed
+        epochs = {*attributes.epochs_to_replay(), *([current] if self.continues_epoch else [])}
         epochs -= self._started_epochs
         has_hooks = has_hook(trainer, "on_train_start", "on_train_epoch_start")
         with preserved(trainer) if has_hooks and (epochs or not self._has_started) else nullcontext():
             with self.leader_role.muted():
                 self._start()
                 for epoch in sorted(epochs):
-                    session.apply_state()
-                    attributes.rewind_to_start(epoch)
+                    session.apply_state(attributes=False)
+                    if attributes.loaded:
+                        attributes.write(attributes.loaded, epoch)
                     self._replay_epoch_start(epoch)
+        if self.continues_epoch and current in epochs:
+            session.data.enter(current)
         session.apply_state()
-        for name in attributes.check_restored(session.allowed_changes):
-            logger.warning(f"outlast: warning: {name} was not restored, because a checkpoint can't hold its value")
         session.accept_state()
         has_batches = self.continues_epoch and loop.epoch_loop.batch_progress.current.ready
         trainer._logger_connector._first_loop_iter = False if has_batches else None
@@ -160,9 +163,9 @@ class FitLoop:
             return
         if not self.continues_epoch:
             epoch = cast(Any, self).epoch_progress.current.processed
-            with self.session.attributes.epoch_hooks(epoch):
+            with self.session.attributes.starting_epoch(epoch):
                 self._start_epoch(epoch)
-        self.session.data.refresh()
+            self.session.data.enter(epoch)
 
     def on_advance_end(self) -> None:
         """End an epoch.
@@ -177,8 +180,7 @@ class FitLoop:
             is_at_limit = 0 <= loop.max_steps <= loop.trainer.global_step
             if (is_stopping or is_at_limit) and not loop.epoch_loop._num_ready_batches_reached():
                 session.end()
-        with session.attributes.epoch_hooks() if session else nullcontext():
-            cast(Any, super()).on_advance_end()
+        cast(Any, super()).on_advance_end()
 
 
 def _reopen_epoch(loop: Any, session: Session) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from outlast.lightning.state import DeferredState
-from outlast.lightning.value_encoding import decode, encode
+from outlast.state.value_encoding import decode, encode
 
 _OPTIONS = ("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx")
 _FIELDS = ("value", "cumulated_batch_size", "_forward_cache", "_update_count", "has_reset")

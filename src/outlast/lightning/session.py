@@ -84,7 +84,7 @@ class Session:
             LoggedMetrics(trainer, root),
             CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers)),
         )
-        self.attributes = UserAttributes(trainer, root, data.loader, registered)
+        self.attributes = UserAttributes(trainer, data.loader)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
         keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not self._is_semi_sync)
         self._kept_gradients = [KeptGradients(trainer.lightning_module)] if keeps_gradients else []
@@ -93,7 +93,6 @@ class Session:
         entries = fingerprint_entries(trainer, data)
         objects = (*registered, self.progress, self.logged, callbacks, leader_role, entries, self.attributes, sharing)
         objects += tuple(optional)
-        self.allowed_changes = options["allow_change"]
         microbatches = self._num_microbatches * trainer.world_size
         find_obstacle = partial(find_gradient_access, trainer)
         folding = FoldingPolicy(options.get(OPTION), trainer.lightning_module, microbatches, find_obstacle)
@@ -107,9 +106,23 @@ class Session:
         )
         record_program()
         folding.attach(self._run)
+        tracker, side_effects = self._run._loop.tracker, self._run._loop.side_effects
+        self.attributes.attach(tracker, root)
+        side_effects.watch_data(data.source, data.loaders)
+        cleanup.callback(tracker.close)
         effects, buffers = BatchEffects(trainer, root, self.attributes), BatchBuffers(self._run)
         self._context = WindowContext(
-            trainer, data, self.reader, self.attributes, effects, buffers, sharing, folding, self.clock, self._notify
+            trainer,
+            data,
+            self.reader,
+            self.attributes,
+            side_effects,
+            effects,
+            buffers,
+            sharing,
+            folding,
+            self.clock,
+            self._notify,
         )
         if self._manual:
             cleanup.enter_context(self._manual.watching_losses())

@@ -1,7 +1,9 @@
 """Checks that a microbatch of a user's script is a pure function of its number and the weights."""
 
+import math
 from collections.abc import Sequence
 
+import torch
 import xxhash
 from torch import Tensor, nn
 
@@ -56,16 +58,29 @@ def combine_hashes(parts: Sequence[object]) -> int:
     return xxhash.xxh3_64_intdigest(repr(list(parts)).encode()) >> 24
 
 
-def check_repeated(number: int, first: tuple[float, int, int], second: tuple[float, int, int]) -> None:
-    """Check that two computations of a microbatch gave the same loss, weight and gradient hash.
+def gradient_sample(params: Sequence[Tensor]) -> Tensor | None:
+    """Return evenly spaced elements of the parameters' gradients, or None if they have none."""
+    flat = (flatten_gradient(p.grad).detach() for p in params if p.grad is not None)
+    parts = [grad[:: len(grad) // 1024 | 1].double().cpu() for grad in flat]
+    return torch.cat(parts) if parts else None
 
-    Raises:
-        UserError: The results differ.
-    """
-    if repr(first) != repr(second):  # by repr, so that NaN equals NaN
-        what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
-        raise UserError(
-            f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
-            f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
-            "look for a data iterator, a private RNG or a nondeterministic kernel in the microbatch loop"
-        )
+
+def differ_by_rounding(losses: Sequence[float], samples: Sequence[Tensor | None]) -> bool:
+    """Return whether two computations of a microbatch are as close as a nondeterministic kernel leaves them."""
+    first, second = samples
+    if first is None or second is None or first.shape != second.shape or not math.isclose(*losses, rel_tol=1e-5):
+        return False
+    return bool((first - second).norm() <= 1e-2 * first.norm())
+
+
+def impure_error(number: int, first: tuple[float, int, int], second: tuple[float, int, int], changed: str) -> UserError:
+    """Build the error for a microbatch whose loss, weight or gradient hash varies. It changes the names `changed`."""
+    what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
+    suspects = (
+        f"it changes {changed}" if changed else "look for a data iterator or a private RNG in the microbatch loop"
+    )
+    return UserError(
+        f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
+        f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
+        f"{suspects}. If the program isn't meant to be reproducible, pass check=False"
+    )

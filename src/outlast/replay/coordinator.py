@@ -10,7 +10,7 @@ from typing import NoReturn
 
 import torch
 
-from outlast.api.data_check import DATA
+from outlast.api.resume_verification import DATA
 from outlast.checkpoint.writer import write_checkpoint_files
 from outlast.config import Checkpoint, Config
 from outlast.engine.core import Engine

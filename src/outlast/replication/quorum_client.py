@@ -5,6 +5,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -130,12 +131,19 @@ class QuorumClient:
         """Request a quorum from the lighthouse, and return the same result on all ranks."""
         timeouts, self.requested_at = self._timeouts, time.perf_counter()
         self._membership.reset()
+        own, workload = effect.request, self._engine.workload
+        if (summary := workload.tracked_summary()) is not None:
+            effect = replace(effect, request=replace(own, data={**own.data, "tracked": summary}))
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
             wait_phase = partial(self._heartbeat.phase, timeouts.phase, timeouts.exchange)  # of the other ranks
             reply = self._ranks.wait_first(partial(self._call, effect), timeouts.heartbeat, wait_phase)
         if "answer" not in reply:
             return Failed(reply["error"], reply["gone"])
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
+        if summary is not None:
+            workload.compare_tracked(
+                [p.data["tracked"] for p in answer.participants if p.step == own.step and "tracked" in p.data]
+            )
         peers = {p.name: p.store for p in answer.participants if p.name != self._name}
         self._membership.on_quorum(reply["created_ns"], peers)
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}

@@ -50,6 +50,6 @@ class ChangingCaches:
                 self._reported.add(kind)
                 self._warn(
                     f"warning: forward passes keep changing the non-persistent buffer {name}, which is treated as a "
-                    "cache: each process has its own, and a restart resets it. If training depends on its earlier "
+                    "cache: each process has its own. If training depends on its earlier "
                     "values, register it with persistent=True"
                 )

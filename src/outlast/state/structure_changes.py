@@ -12,10 +12,14 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils.prune import BasePruningMethod
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from outlast.errors import UserError
+from outlast.log import logger
+from outlast.state.object_keys import object_key
+from outlast.state.tensor_inventory import submodules
 from outlast.state.unregistered_optimizers import holds_reference
 
 STRUCTURE = "structure"
@@ -51,10 +55,11 @@ class StructureChanges:
     same changes again.
 
     Args:
-        modules: Returns all submodules, by name.
         objects: All objects that were passed to `outlast.run`.
-        warn: Logs a warning, once per text.
         is_allowed: Whether to resume even if changes are missing.
+
+    Attributes:
+        log: Receives the warning.
     """
 
     _outlast_label = "StructureChanges"
@@ -63,15 +68,13 @@ class StructureChanges:
     followed = False
     """Not sent to a group that replays an optimizer step, because its script makes the same changes."""
 
-    def __init__(
-        self,
-        modules: Callable[[], Mapping[str, nn.Module]],
-        objects: Sequence[Any],
-        warn: Callable[[str], None],
-        is_allowed: bool,
-    ) -> None:
-        self._modules, self._objects, self._warn, self._is_allowed = modules, objects, warn, is_allowed
-        initial = modules()
+    def __init__(self, objects: Sequence[Any], is_allowed: bool) -> None:
+        named = {"model": objects[0]} | {object_key(i, o): o for i, o in enumerate(objects[1:])}
+        roots = {name: o.module if isinstance(o, DistributedDataParallel) else o for name, o in named.items()}
+        self._modules = partial(submodules, {name: o for name, o in roots.items() if isinstance(o, nn.Module)})
+        self._objects, self._is_allowed = objects, is_allowed
+        self.log: Callable[[str], None] = logger.warning
+        initial = self._modules()
         self._layers = {name: (module, _describe(module)) for name, module in initial.items()}
         self._functions = {
             (prefix, name): value
@@ -156,7 +159,7 @@ class StructureChanges:
         lasting = [subject for change in changes if (subject := change.partition(" (")[0]) in earlier]
         if lasting and not self._has_warned:
             self._has_warned = True
-            self._warn(
+            self.log(
                 f"warning: {lasting[0]} during the run, a change that no checkpoint can hold. Resuming or recovering "
                 "from a peer will fail unless the script repeats the change above the microbatch loop; preferably "
                 "make it before outlast.run"

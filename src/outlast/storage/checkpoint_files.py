@@ -32,6 +32,8 @@ from outlast.utils.atomic_fs import install_dir, refresh, remove, staging_dir, s
 FORMAT = 2
 MANIFEST = "manifest.json"
 DONE = "done.json"
+NEXT_LOSSES = "next_losses.json"
+"""The file, in a run directory and its store, with the losses of the step after each of a script's checkpoints."""
 MAX_METADATA_DEPTH = 1000
 """Maximum nesting of `state.json`, which is more than Python can write. Its size is limited only by the manifest."""
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from outlast.api.step import Step, Unit
 from outlast.parallel.parallelize import local
+from outlast.state.tracking.side_effects import SideEffects
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.router_statistics import RouterStatistics
@@ -42,13 +43,14 @@ class MicrobatchLoop:
         self.statistics = RouterStatistics(model)
         self._step_ratios: Tensor | None = None
 
-    def run(self, step: Step) -> float | None:
+    def run(self, step: Step, side_effects: SideEffects) -> float | None:
         """Compute a step's gradient. Return this rank's mean loss, or None if the step has no update."""
         self._step_ratios = None
         self._data.begin_step(step)
         with internals.once_per_step(self._trainer):
             for microbatch in step:
-                self._compute(microbatch)
+                with side_effects.computing(microbatch.is_repeat):
+                    self._compute(microbatch)
         self._data.end_step(step)
         records = [values[KEY] for values in step.values if KEY in values]
         if step.skipped or step.is_replaced or not step.weight or not records:
@@ -61,6 +63,7 @@ class MicrobatchLoop:
         if (batches := self._read(microbatch)) is None:
             microbatch.count(0.0, 0)
             return
+        microbatch.report_batch(batches)
         counts = internals.token_counts(batches)
         targets = int(counts[0])
         weight = self._own_share(targets) if self._has_loss else 0

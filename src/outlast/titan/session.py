@@ -19,6 +19,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.integrations.folding import OPTION, FoldingPolicy, is_defined_in
+from outlast.integrations.subclasses import user_attributes
 from outlast.log import logger
 from outlast.parallel import Ranks
 from outlast.titan import internals
@@ -126,6 +127,11 @@ class Session:
         self._run = self._stack.enter_context(outlast.run(str(self._run_dir), self._model, *objects, **options))
         folding.attach(self._run)
         self._data.attach(self._run)
+        tracker = self._run._loop.tracker
+        tracker.roots["trainer"], tracker.scope.filters = (
+            t,
+            {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])},
+        )
         self._run.report_batch_size(None)
         self._steps = iter(self._run)
         self._set_progress(self._run.step)
@@ -232,7 +238,7 @@ class Session:
                 "train_step; put further passes inside that method"
             )
         counter = internals.completed_steps(t)
-        if (loss := self._loop.run(step)) is None:
+        if (loss := self._loop.run(step, self._run._loop.side_effects)) is None:
             raise _NoUpdate
         self._set_progress(counter - self._initial_step, token_steps=step)
         # `train_step` has counted one target on each data-parallel rank, and derives this rank's mean loss from that.

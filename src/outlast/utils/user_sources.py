@@ -61,6 +61,18 @@ def imported_user_files() -> list[Path]:
     return [file for name, file in paths.items() if name == "__main__" or not is_installed(file)]
 
 
+@cache
+def is_user_module(name: str) -> bool:
+    """Return whether a module belongs to the user's program, as code that was run without an import does."""
+    if name == "__main__" or name.startswith("outlast.examples."):
+        return True
+    package = name.partition(".")[0]
+    if _is_library(name) or (package in sys.stdlib_module_names and not _file_of(sys.modules.get(name))):
+        return False
+    file = _file_of(sys.modules.get(name)) or _file_of(sys.modules.get(package))
+    return not (file and is_installed(Path(file).absolute()))
+
+
 def _is_library(module: str) -> bool:
     return module.partition(".")[0] in _LIBRARIES
 

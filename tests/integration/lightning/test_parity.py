@@ -2,7 +2,6 @@
 
 import json
 import multiprocessing
-import random
 import subprocess
 import sys
 import threading
@@ -27,7 +26,6 @@ from outlast.api import gradients
 from outlast.api.run import Run
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, ConfigError
 from outlast.lightning import survive
-from outlast.lightning.attribute_snapshot import Scope, find_changes, take_snapshot
 from outlast.lightning.data import TrainingData
 from outlast.lightning.leader import LeaderRole
 
@@ -297,19 +295,3 @@ def test_groups_reject_a_step_that_reads_the_list_it_fills(tmp_path: Path) -> No
     launch(tmp_path, "Baseline", 3)
     assert (tmp_path / "groups/code").read_text() == str(EXIT_REFUSED)
     assert "training_step depends on module.losses" in (tmp_path / "groups/out.txt").read_text()
-
-
-def test_a_growing_attribute_is_encoded_as_if_it_were_seen_for_the_first_time() -> None:
-    rng, losses = random.Random(0), [0.5, 0.25]
-    roots = {"losses": losses}
-    snapshots = [initial := take_snapshot(roots, Scope())]
-    for _ in range(100):
-        if rng.random() < 0.1:
-            losses[rng.randrange(len(losses))] = rng.random()
-        elif rng.random() < 0.1:
-            del losses[rng.randrange(2, len(losses) + 1) :]
-        losses += [rng.random() for _ in range(rng.choice((0, 1, 30)))]
-        snapshots.append(take_snapshot(roots, Scope(), rng.choice(snapshots[-2:])))
-        for old in (snapshots[-2], initial):
-            incremental, fresh = (find_changes(old, new) for new in (snapshots[-1], take_snapshot(roots, Scope())))
-            assert [change.encoded() for change in incremental] == [change.encoded() for change in fresh]

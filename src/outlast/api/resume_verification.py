@@ -1,0 +1,162 @@
+"""Verifies a resume: the step after a checkpoint must have the losses that it had in the process which wrote it.
+
+That step runs after the checkpoint is written, so its losses are in a file of their own. A process that stops computes
+one more microbatch for them.
+"""
+
+import json
+import math
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+import xxhash
+
+from outlast.checkpoint.numerics_version import SCRIPT_NUMERICS
+from outlast.engine.core import Engine
+from outlast.errors import UserError
+from outlast.models.numerics_probe import describe_platform
+from outlast.storage.checkpoint_files import NEXT_LOSSES
+from outlast.utils import bounded_json
+from outlast.utils.atomic_fs import write_atomic
+
+DATA, COMPUTATION = "data", "computation"
+"""The entries of `allow_change` that permit other batches, and another loss for the same batch."""
+MAX_MICROBATCHES = 8
+"""How many microbatches of a step are compared."""
+_MAX_RECORDS = 32
+_TOLERANCE = 1e-6
+
+Record = Mapping[str, Any]
+"""A step's `losses`, the hash of its first `batch` or None, and the `kernels` and `rollbacks` that it ran with."""
+
+
+def is_close(recorded: str, found: str) -> bool:
+    """Return whether two losses, each given as its `repr`, are equal up to rounding."""
+    return recorded == found or math.isclose(float(recorded), float(found), rel_tol=_TOLERANCE)
+
+
+def find_mismatch(recorded: Record, found: Record) -> tuple[str, str] | None:
+    """Return the entry of `allow_change` that would permit a difference between two records, and a description."""
+    pairs = enumerate(zip(recorded["losses"], found["losses"], strict=False))
+    for slot, (old, new) in ((slot, pair) for slot, pair in pairs if not is_close(*pair)):
+        losses = f"a microbatch had the loss {float(old):.8g} before the restart, and has {float(new):.8g} now"
+        if slot or None in (recorded["batch"], found["batch"]):
+            return COMPUTATION, f"the data or the computation differs: {losses}"
+        if recorded["batch"] == found["batch"]:
+            return COMPUTATION, f"the data is the same, but the computation differs: {losses}"
+        return DATA, f"the data differs: {losses}"
+    return None
+
+
+class ResumeVerifier:
+    """Records the losses of the step after each checkpoint, and compares them after a resume.
+
+    Attributes:
+        is_enabled: Whether the program is taken to be reproducible.
+        expected: The record that the open step must match, if any.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self.is_enabled, self._file = engine, False, engine.run_dir / NEXT_LOSSES
+        self.expected: Record | None = None
+        self._state_id, self._has_checkpoint, self._is_resumed = "", False, False
+
+    def on_commit(self, update_hash: str) -> None:
+        """Note that a step was committed."""
+        self._state_id = f"{self._engine.step}:{xxhash.xxh3_64_hexdigest(update_hash.encode())}"
+        self.expected, self._has_checkpoint, self._is_resumed = None, False, False
+
+    def on_checkpoint(self) -> None:
+        """Note that this group writes a checkpoint of the last commit."""
+        self._has_checkpoint = True
+
+    def metadata(self) -> dict[str, Any]:
+        """Return what identifies the state, and the record for a group that heals before it is verified."""
+        return {"state_id": self._state_id} | ({"expected": self.expected} if self.expected else {})
+
+    def load_metadata(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
+        """Adopt a loaded state's identity, and look up its record. All ranks call this together."""
+        self._state_id, self.expected = metadata.get("state_id", ""), metadata.get("expected")
+        if is_checkpoint:
+            self.expected = self._engine.ranks.first(self._read().get(self._state_id))
+            self._resumed_id = self._state_id
+        self._has_checkpoint = self._is_resumed = bool(self._state_id) and self._state_id == self._resumed_id
+
+    _resumed_id = ""
+
+    @property
+    def needs_record(self) -> bool:
+        """Whether this group has written a checkpoint of the last commit, whose next step it has yet to record."""
+        return self.is_enabled and self._has_checkpoint and not self._is_resumed
+
+    @property
+    def hashes_batch(self) -> bool:
+        """Whether this group or a peer probably records or verifies the open step."""
+        is_scheduled = self._engine.reached_multiple(self._engine.config.checkpoint.interval)
+        return self.is_enabled and (self._has_checkpoint or is_scheduled or bool(self.expected))
+
+    def on_losses(self, losses: Sequence[float], batch: int | None) -> None:
+        """Verify and record the open step's losses, as far as that is due. All ranks call this together.
+
+        Raises:
+            UserError: They differ from the recorded ones for no known reason.
+        """
+        engine = self._engine
+        if not (self._has_checkpoint or self.expected):
+            return
+        is_compiled = bool((dynamo := sys.modules.get("torch._dynamo.utils")) and dynamo.counters["frames"]["ok"])
+        found = {
+            "losses": [*map(repr, losses[:MAX_MICROBATCHES])],
+            "batch": batch,
+            "kernels": [self._platform, is_compiled],
+        }
+        found = engine.ranks.first(found | {"rollbacks": sorted(engine.checkpoints.rollbacks)})
+        if self.expected:
+            self._verify(self.expected, found)
+        elif self._is_resumed:
+            engine.log(f"notice: this resume can't be verified, because no loss of step {engine.step + 1} was recorded")
+        if self._has_checkpoint and engine.ranks.rank == 0:
+            records = [*(self._read() | {self._state_id: found}).items()][-_MAX_RECORDS:]
+            with suppress(OSError):  # the next checkpoint reports a full disk
+                write_atomic(self._file, json.dumps(dict(records)) + "\n")
+
+    def _verify(self, recorded: Record, found: Record) -> None:
+        engine = self._engine
+        if not (mismatch := find_mismatch(recorded, found)):
+            return
+        (name, text), allowed = mismatch, engine.config.checkpoint.allow_change
+        is_unknown = " or " in text.partition(":")[0]
+        reasons = {
+            "allow_change permits that": name in allowed or (is_unknown and DATA in allowed) or "structure" in allowed,
+            "settings were changed on purpose": any(step == engine.step for step, *_ in engine.changes),
+            "that step was rolled back": recorded["rollbacks"] != found["rollbacks"],
+            "the hardware, a library or torch.compile has changed": name != DATA
+            and recorded["kernels"] != found["kernels"],
+        }
+        if reason := next((reason for reason, applies in reasons.items() if applies), ""):
+            engine.log(f"notice: in step {engine.step + 1}, {text}. Continuing, because {reason}")
+            return
+        flag = (
+            f"--checkpoint.allow_change={name}" if engine.config.fault_tolerance.enable else f"allow_change=[{name!r}]"
+        )
+        raise UserError(
+            f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. Look for "
+            "an edit, for state that a warning has named, and for an order that comes from a set (set PYTHONHASHSEED) "
+            f"or a directory listing; to continue on purpose, pass {flag}"
+        )
+
+    @cached_property
+    def _platform(self) -> str:
+        platform = describe_platform(self._engine.ranks.device, self._engine.config.training.deterministic)
+        return xxhash.xxh3_64_hexdigest(repr([platform, SCRIPT_NUMERICS]).encode())
+
+    def _read(self) -> dict[str, Record]:
+        with suppress(OSError, ValueError, AttributeError):
+            records = bounded_json.load(self._file).items()
+            return {
+                key: record for key, record in records if record.keys() >= {"losses", "batch", "kernels", "rollbacks"}
+            }
+        return {}

@@ -1,0 +1,1 @@
+"""Finds, saves and restores what training changes in Python objects, by comparing them with a snapshot."""

@@ -1,0 +1,67 @@
+"""The variables of the user's functions that are on the stack while a run trains."""
+
+import ctypes
+import sys
+from collections.abc import Collection
+from types import FrameType
+from typing import Any
+
+from outlast.state.tracking.objects import MISSING, Scope
+
+
+class Frames:
+    """Mirrors the local variables of the user's frames in dictionaries, which are tracked like a module's globals.
+
+    Attributes:
+        mirrors: The variables of each function that has been on the stack, by a name such as `train()`.
+        frames: The frames that are on the stack, by the same names.
+        globals: The variables of their Python modules, by module name.
+    """
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+        self.mirrors: dict[str, dict[str, Any]] = {}
+        self.frames: dict[str, FrameType] = {}
+        self.globals: dict[str, dict[str, Any]] = {}
+
+    def read(self, ignored: Collection[str]) -> None:
+        """Copy the variables of the frames that are on the stack now, except those whose full names are `ignored`."""
+        self.frames, stack, frame = {}, list[FrameType](), sys._getframe(1)
+        while frame:
+            stack += [frame] if self._scope.is_users(frame.f_globals.get("__name__", "")) else []
+            frame = frame.f_back
+        for mirror in self.mirrors.values():
+            for key in mirror.keys() - {"__name__", "__builtins__"}:
+                del mirror[key]
+        for frame in reversed(stack):
+            self.globals[f"module {frame.f_globals.get('__name__')}"] = frame.f_globals
+            if (variables := frame.f_locals) is frame.f_globals:
+                continue
+            name = f"{frame.f_code.co_name}()"
+            while name in self.frames:
+                name = f"'{name}"
+            self.frames[name], mirror = frame, self.mirrors.setdefault(name, {"__name__": name, "__builtins__": None})
+            for key, value in [*variables.items()]:
+                if f"{name}.{key}" not in ignored and value is not variables:
+                    mirror[key] = value
+                elif sys.version_info < (3, 13):  # `f_locals` is a copy, which would keep activations alive
+                    del variables[key]
+
+    def write(self) -> None:
+        """Assign the values in the mirrors to the frames' variables."""
+        for name, frame in self.frames.items():
+            variables, code, mirror = frame.f_locals, frame.f_code, self.mirrors[name]
+            for key in mirror.keys() & {*code.co_varnames, *code.co_cellvars, *code.co_freevars}:
+                if variables.get(key, MISSING) is not mirror[key]:
+                    variables[key] = mirror[key]
+            if sys.version_info < (3, 13):  # later versions write through (PEP 667)
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+    def has_cell(self, function: Any, name: str) -> bool:
+        """Return whether a function's free variable is a variable of one of the frames, and so is tracked there."""
+        codes = (frame.f_code for frame in self.frames.values())
+        return name in function.__code__.co_freevars and any(
+            function.__code__ is code
+            or (name in code.co_cellvars and f"{code.co_name}.<locals>" in function.__qualname__)
+            for code in codes
+        )

@@ -1,0 +1,248 @@
+"""Which objects are inspected, and how their members are read and written. Reading never calls user code."""
+
+import argparse
+import dataclasses
+import datetime
+import functools
+import io
+import logging
+import random
+import socket
+import sys
+import threading
+import types
+from collections import OrderedDict, UserDict, UserList, deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from outlast.data.streams.hidden_state import GENERATORS, load_generator_states
+from outlast.utils.module_wrappers import unwrap
+from outlast.utils.user_sources import is_user_module
+
+MISSING: Any = object()
+
+_VALUES = (type(None), int, float, complex, str, bytes, range, frozenset, Enum, PurePath, np.generic, torch.dtype)
+_RESOURCES = (
+    *(io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()), logging.Filterer),
+    *(datetime.date, random.SystemRandom, np.memmap, torch.device, torch.Stream, torch.Event),
+)
+_CODE = (type, types.ModuleType, types.FunctionType)
+_RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
+_OPAQUE_PACKAGES = ("accelerate.", "datasets.", "torchtitan.", "torch.distributed.", "transformers.tokenization")
+"""Packages whose objects hold the state of a process or a cache."""
+_MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
+
+
+class Kind(Enum):
+    """The category of an object, which determines how it is compared and stored."""
+
+    VALUE = auto()
+    ARRAY = auto()
+    GENERATOR = auto()
+    SEQUENCE = auto()
+    SET = auto()
+    DICT = auto()
+    VARIABLES = auto()
+    OBJECT = auto()
+    ITERATOR = auto()
+    """It can be seen to advance, but not stored."""
+    OPAQUE = auto()
+    """Only its replacement is seen."""
+    RESOURCE = auto()
+    """It belongs to the process, as a file, a progress bar or an experiment tracker does."""
+
+
+@dataclasses.dataclass
+class Scope:
+    """Limits on what is inspected.
+
+    Attributes:
+        saved: The ids of objects whose state is saved elsewhere, or must not be.
+        registered: The ids of the modules and optimizers whose tensors are saved elsewhere.
+        inspected: The ids of libraries' objects that are inspected whatever they hold.
+        opaque_types: Classes whose instances aren't inspected.
+        filters: Class -> a function of an instance and an attribute's name that returns whether to inspect it.
+        package: An installed package that counts as the user's, because it runs the loop.
+        follows_code: Whether to inspect the user's classes, closures and Python modules.
+        tracks_modes: Whether the `training` flags of registered modules count.
+    """
+
+    saved: set[int] = dataclasses.field(default_factory=set)
+    registered: Collection[int] = ()
+    inspected: Collection[int] = ()
+    opaque_types: tuple[type, ...] = ()
+    filters: Mapping[Any, Callable[[Any, str], bool]] = dataclasses.field(default_factory=dict)
+    package: str = ""
+    follows_code: bool = True
+    tracks_modes: bool = False
+
+    def is_users(self, module: Any) -> bool:
+        """Return whether the Python module with this name is part of the user's program."""
+        return type(module) is str and (module.partition(".")[0] == self.package or is_user_module(module))
+
+    def kind_of(self, value: Any) -> Kind:
+        """Return how an object is tracked."""
+        cls = type(value)
+        if (kind := kind_of_class(cls)) is Kind.VALUE:
+            return kind
+        if id(value) in self.saved or issubclass(cls, self.opaque_types):
+            return Kind.OPAQUE
+        if kind:
+            return Kind.VARIABLES if cls is dict and "__builtins__" in value else kind
+        if issubclass(cls, _CODE):
+            module = attributes(value).get("__name__") if issubclass(cls, types.ModuleType) else value.__module__
+            return Kind.OBJECT if self.follows_code and self.is_users(module) else Kind.OPAQUE
+        if id(value) in self.inspected or self.is_users(cls.__module__):
+            return Kind.OBJECT
+        return Kind.ITERATOR if issubclass(cls, Iterator) else _kind_in_library(value)
+
+    def members(self, value: Any, kind: Kind) -> dict[Any, Any]:
+        """Return the items of a dictionary, the variables of a frame, or the attributes of an object."""
+        cls = type(value)
+        if kind is Kind.DICT:
+            return dict((OrderedDict if issubclass(cls, OrderedDict) else dict).items(value))
+        if kind is Kind.VARIABLES or issubclass(cls, type):
+            found = dict(vars(value) if kind is Kind.OBJECT else value)
+            found = {name: v for name, v in found.items() if not str(name).endswith("__") or callable(v)}
+            return found | {"__bases__": value.__bases__} if kind is Kind.OBJECT else found
+        if issubclass(cls, types.ModuleType):
+            return {"__dict__": attributes(value)}
+        found = dict(attributes(value))
+        for name, slot in _slots(cls).items():
+            with suppress(AttributeError):
+                found[name] = slot.__get__(value)
+        if cls is types.FunctionType:
+            cells = dict(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True))
+            found |= {"__defaults__": value.__defaults__, **cells}
+            found |= {"__globals__": value.__globals__} if self.is_users(value.__globals__.get("__name__")) else {}
+        elif cls is types.CellType:
+            with suppress(ValueError):
+                found["cell_contents"] = value.cell_contents
+        elif issubclass(cls, nn.Module):
+            found = self._module_members(value, found)
+        elif issubclass(cls, Optimizer | DataLoader):
+            saved = ("state", "param_groups", "defaults") if id(value) in self.registered else ()
+            for name in (*saved, "step", "_opt_called", "_iterator", "_zero_grad_profile_name"):
+                found.pop(name, None)
+        for base, is_inspected in self.filters.items():
+            if issubclass(cls, base):
+                found = {name: member for name, member in found.items() if is_inspected(value, name)}
+        return found | {"__class__": cls} if self.follows_code and self.is_users(cls.__module__) else found
+
+    def _module_members(self, module: nn.Module, found: dict[str, Any]) -> dict[str, Any]:
+        if isinstance(module, DistributedDataParallel) or unwrap(module) is not module:
+            return dict(module._modules)
+        found = {name: member for name, member in found.items() if name not in _MODULE_INTERNALS}
+        found |= {name: child if child is None else unwrap(child) for name, child in module._modules.items()}
+        if id(module) not in self.registered:
+            return found | module._buffers | module._parameters
+        if not self.tracks_modes:
+            del found["training"]
+        return found | {name: t for name, t in module._buffers.items() if name in module._non_persistent_buffers_set}
+
+
+@functools.lru_cache(4096)
+def kind_of_class(cls: type) -> Kind | None:
+    """Return how the instances of a class are tracked, or None if that depends on the instance."""
+    is_own = cls.__module__.startswith("outlast.") and not is_user_module(cls.__module__)
+    is_resource = (is_own and cls.__name__ != "Batches") or hasattr(cls, "_outlast_untracked")
+    bases = {
+        Kind.VALUE: _VALUES,
+        Kind.RESOURCE: object if is_resource else _RESOURCES,
+        Kind.OPAQUE: (torch.jit.ScriptModule, nn.UninitializedParameter),
+        Kind.ARRAY: (Tensor, np.ndarray),
+        Kind.GENERATOR: GENERATORS,
+        Kind.SEQUENCE: (list, tuple, deque),
+        Kind.SET: set,
+        Kind.DICT: dict,
+        Kind.OBJECT: object
+        if is_own
+        else (*_RECORDS, types.CellType, nn.Module, Optimizer, Dataset, Sampler, DataLoader),
+    }
+    return next((kind for kind, base in bases.items() if issubclass(cls, base)), None)
+
+
+def _kind_in_library(value: Any) -> Kind:
+    """Inspect a library's transforms, configs and meters, but not its clients, tables or figures."""
+    cls, held = type(value), attributes(value).values()
+    if _holds_resource(value, 3):
+        return Kind.RESOURCE
+    if cls.__module__.partition(".")[0] in sys.stdlib_module_names or cls.__module__.startswith(_OPAQUE_PACKAGES):
+        return Kind.OPAQUE
+    is_helper = callable(value) or hasattr(cls, "state_dict") or issubclass(cls, Mapping)
+    is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
+    return Kind.OBJECT if held and (is_helper or is_plain or dataclasses.is_dataclass(cls)) else Kind.OPAQUE
+
+
+def _holds_resource(value: Any, depth: int) -> bool:
+    if kind_of_class(type(value)) or issubclass(type(value), _CODE):
+        return issubclass(type(value), _RESOURCES[:5])
+    return depth > 0 and any(_holds_resource(member, depth - 1) for member in [*attributes(value).values()])
+
+
+def attributes(value: Any) -> dict[str, Any]:
+    """Return an object's `__dict__`, or an empty dictionary."""
+    return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+
+
+@functools.lru_cache(4096)
+def _slots(cls: type) -> dict[str, Any]:
+    bases = () if cls is types.FunctionType else cls.__mro__
+    found = (item for base in bases for item in vars(base).items() if type(item[1]) is types.MemberDescriptorType)
+    return {name: slot for name, slot in found if name in ("__self__", "__func__") or not name.endswith("__")}
+
+
+def resolve(roots: Any, path: Sequence[Any]) -> Any:
+    """Follow a path of attribute names, keys and indices from `roots`, and return the value there or `MISSING`."""
+    for key in path:
+        if isinstance(roots, dict):
+            roots = roots.get(key, MISSING)
+        elif isinstance(roots, list | tuple | deque) and isinstance(key, int):
+            roots = roots[key] if key < len(roots) else MISSING
+        elif roots is not MISSING:
+            roots = getattr(roots, str(key), MISSING)
+    return roots
+
+
+def assign(owner: Any, key: Any, value: Any) -> None:
+    """Set an item or an attribute, or delete it if `value` is `MISSING`."""
+    is_registered = isinstance(owner, nn.Module) and (
+        isinstance(value, nn.Module | nn.Parameter) or key in owner._modules | owner._buffers | owner._parameters
+    )
+    if isinstance(owner, dict | list | deque):
+        if value is not MISSING:
+            owner[key] = value
+        elif key in owner:
+            del owner[key]
+    elif is_registered or isinstance(owner, type | types.CellType) or key in (*_slots(type(owner)), "__class__"):
+        base = next(base for base in (nn.Module, type, object) if isinstance(owner, base))
+        base.__delattr__(owner, key) if value is MISSING else base.__setattr__(owner, key, value)  # pyright: ignore
+    else:
+        assign(attributes(owner), key, value)
+
+
+def fill(target: Any, value: Any) -> None:
+    """Overwrite a tensor, an array, a random number generator or a collection in place."""
+    if isinstance(target, GENERATORS):
+        load_generator_states({"": target}, {"": value})
+    elif isinstance(target, Tensor):
+        with torch.inference_mode(target.is_inference()), torch.no_grad():
+            if (target.shape, target.dtype) == (value.shape, value.dtype):
+                target.copy_(value)
+            else:
+                target.data = value.to(target.device, copy=True)
+    elif isinstance(target, np.ndarray):
+        target[...] = value
+    elif target is not value:
+        target.clear()
+        (target.update if isinstance(target, set | dict) else target.extend)(value)

@@ -1,0 +1,94 @@
+"""Decides from observations which values belong to a process, and so must not be restored in another."""
+
+import re
+import time
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+CLOCKS = {"wall": time.time, "monotonic": time.monotonic}
+_MAX_SETUP_S = 86_400.0
+_MAX_DEADLINE_S = 30 * 86_400.0
+_MAX_LISTED = 12
+
+
+def prefixes(name: str) -> Iterator[str]:
+    """Yield a name, and those of the objects that it is part of."""
+    return (name[: match.start()] for match in re.finditer(r"[.\[]|$", name))
+
+
+def is_listed(name: str, listed: Collection[str]) -> bool:
+    """Return whether the user's list covers a name, with or without the function that it is a variable of."""
+    return any(prefix in listed for each in (name, name.partition("().")[2], "*") for prefix in prefixes(each))
+
+
+def summarize(names: Iterable[str]) -> str:
+    """Join names for a message. Items, and the deeper attributes of one object, are merged."""
+    groups: dict[str, set[str]] = {}
+    for name in names:
+        name = re.sub(r"^'*\w+\(\)\.", "", name).partition("[")[0]
+        groups.setdefault(".".join(name.split(".")[:2]), set()).add(name)
+    short = [members.pop() if len(members) == 1 else prefix for prefix, members in groups.items()]
+    return ", ".join(short[:_MAX_LISTED]) + f" and {len(short) - _MAX_LISTED} more" * (len(short) > _MAX_LISTED)
+
+
+class ClockReadings:
+    """Recognizes floats that were read from this process's clocks, by comparing them with the clocks.
+
+    Attributes:
+        names: The variables and attributes that have held one.
+    """
+
+    def __init__(self) -> None:
+        self._began, self.names = {name: read() for name, read in CLOCKS.items()}, set[str]()
+        self.is_starting = True
+        """Whether the process is in its first steps. Later, a growing sum could pass for a monotonic reading."""
+
+    def describe(self, name: str, value: Any, initial: Any = None) -> list[Any] | None:
+        """Return a reading's clock, and for a deadline, its seconds after the loop began. None for other values."""
+        if type(value) is not float:
+            return None
+        began, now = self._began["wall"], time.time()
+        if began - _MAX_SETUP_S <= value <= now + _MAX_DEADLINE_S and (name in self.names or not value.is_integer()):
+            self.names.add(name)
+            return ["wall", round(value - began) if value > now else 0]
+        is_known = name in self.names or _has_nanoseconds(initial)
+        if self._began["monotonic"] <= value <= time.monotonic() and (
+            is_known or (self.is_starting and _has_nanoseconds(value))
+        ):
+            self.names.add(name)
+            return ["monotonic", 0]
+        return None
+
+
+def _has_nanoseconds(value: Any) -> bool:
+    return (
+        type(value) is float and value > 1 and round(value, 9) == value != round(value, 5) and bool(value * 2**20 % 1)
+    )
+
+
+class Comparison:
+    """Compares the tracked values of the groups, or of a group's ranks."""
+
+    def __init__(self) -> None:
+        self._streaks = Counter[str]()
+
+    def differing(self, summaries: Sequence[Mapping[str, Sequence[Any]]]) -> Iterator[tuple[str, bool, bool]]:
+        """Yield each name whose values differ, whether it belongs to the process, and whether it is optional.
+
+        A flag that differs belongs to the process, and so does a number or string that all processes keep changing
+        differently. Anything else, such as a best loss that only the leader updates, is worth restoring.
+
+        Args:
+            summaries: For each process, name -> its value's hash ("" if it may differ), the name of its type, whether
+                it has changed since the last summary, and `Record.is_optional`.
+        """
+        for name in sorted({name for summary in summaries for name in summary}):
+            rows = (summary.get(name, (None, "", False, False)) for summary in summaries)
+            digests, types, are_new, are_optional = zip(*rows, strict=True)
+            if "" in digests or len(set(digests)) == 1:
+                continue
+            self._streaks[name] = self._streaks[name] + 1 if all(are_new) and {*types} <= {"int", "float", "str"} else 0
+            is_own = "bool" in types or self._streaks[name] > (0 if any(are_optional) else 1)
+            if is_own or not self._streaks[name]:
+                yield name, is_own, any(are_optional)

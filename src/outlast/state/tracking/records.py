@@ -1,0 +1,372 @@
+"""The stored form of changes. An object that existed when the loop began is stored as its path, and others by value.
+
+Decoding calls no constructor and imports nothing. It creates instances only of the user's classes, of layers, datasets
+and dataclasses, and of classes that the program already has an instance of.
+"""
+
+import dataclasses
+import json
+import math
+import random
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from outlast.checkpoint.encoding_cache import SCALARS
+from outlast.checkpoint.serialization import find_class, flatten, memory_of
+from outlast.errors import UserError
+from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill
+from outlast.state.tracking.ownership import CLOCKS, ClockReadings
+from outlast.state.tracking.snapshot import (
+    Change,
+    Entry,
+    Snapshot,
+    array_hash,
+    is_equal_array,
+    is_own_iterator,
+    is_same,
+    member,
+)
+from outlast.state.value_encoding import MAX_INLINE_ELEMENTS, Decoder, Encoder, UnsupportedValue, assemble, split
+
+MAX_VALUES = 1_000_000
+"""The most values that are stored for one variable or attribute. A tensor counts as 20."""
+_BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
+
+
+class Record(NamedTuple):
+    """One stored change.
+
+    Attributes:
+        name: The name of what has changed.
+        text: Its path, action and value as JSON, or "" if it isn't stored.
+        tensors: The large tensors that the text refers to.
+        problem: Why a new process can't rebuild the value, if so. A process that has made a similar one updates it.
+        is_optional: Whether it is a resource, or a variable whose absence Python would report.
+    """
+
+    name: str
+    text: str
+    tensors: Sequence[Tensor] = ()
+    problem: str = ""
+    is_optional: bool = False
+
+    def digest(self) -> str:
+        """Return a short hash of the value."""
+        hashes = [array_hash(t, 0) for t in self.tensors if not isinstance(t, DTensor)]
+        return xxhash.xxh32_hexdigest(f"{self.text}{hashes}".encode())
+
+
+class TooLarge(Exception):
+    """A value has more parts than are stored."""
+
+
+class _References:
+    """The objects that every process has: those of a snapshot, and those in `saved`, by name."""
+
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
+        self._snapshot, self._saved = snapshot, saved
+        self._saved_names = {id(value): name for name, value in saved.items()}
+
+    @cached_property
+    def _classes(self) -> set[type]:
+        return {type(entry.value) for entry in self._snapshot.entries.values() if entry.kind is Kind.OBJECT}
+
+    def _can_create(self, cls: type) -> bool:
+        is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
+        is_allowed = is_known or self._snapshot.scope.is_users(cls.__module__) or cls in self._classes
+        return cls is SimpleNamespace or (is_allowed and cls.__new__ is object.__new__)
+
+
+class RecordWriter(_References, Encoder):
+    """Encodes the changes since a snapshot.
+
+    Args:
+        snapshot: The snapshot.
+        saved: The objects of the training state, by name.
+        clocks: Recognizes readings of the process's clocks.
+        at: A later snapshot whose contents are stored instead of the present ones.
+    """
+
+    def __init__(
+        self, snapshot: Snapshot, saved: Mapping[str, Any], clocks: ClockReadings, at: Snapshot | None = None
+    ) -> None:
+        super().__init__(snapshot, saved)
+        self._at, self._clocks, self._earlier = at, clocks, dict[int, tuple[Any, list[Any]]]()
+
+    def write(self, change: Change) -> Record:
+        """Return the record of a change."""
+        self.tensors, self._name, self._problems, self._count = [], change.name, dict[Kind, str](), 0
+        self._seen: dict[int, tuple[Any, list[Any]]] = {}
+        entry, action, value, text = change.entry, change.action, change.value, ""
+        try:
+            path = self.encode(change.path)
+            if value is MISSING:
+                plain = self._unsupported(entry.value, entry.kind)
+            elif entry.kind is Kind.ARRAY:
+                plain = self._array(value.detach() if isinstance(value, Tensor) else value)
+            elif entry.kind is Kind.SEQUENCE and action != "append":
+                action, plain = "reorder", self.encode(_reordered(entry.contents if action == "fill" else (), value))
+            elif entry.kind is Kind.DICT and change.key is MISSING:
+                action, plain = "fill", self.encode(dict(value))
+            else:
+                plain = self._member(self._name, value, change.old)
+            action = "buffer" if change.key in attributes(entry.value).get("_buffers", ()) else action
+            text = "" if value is MISSING else json.dumps([path, action, plain])
+            self._earlier |= self._seen
+        except (TooLarge, RecursionError):
+            self.tensors, self._problems = [], {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
+        problems = [text for kind, text in self._problems.items() if kind is not Kind.RESOURCE]
+        is_optional = (change.is_new_variable and bool(text) and Kind.ITERATOR not in self._problems) or bool(
+            self._problems
+        ) > bool(problems)
+        return Record(self._name, text, self.tensors, [*problems, *self._problems.values(), ""][0], is_optional)
+
+    def _member(self, name: str, value: Any, initial: Any = None) -> Any:
+        return ["clock", *reading] if (reading := self._clocks.describe(name, value, initial)) else self.encode(value)
+
+    def encode(self, value: Any) -> Any:
+        """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
+        if type(value) in SCALARS:
+            return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
+        if (known := self._snapshot.entries.get(id(value))) and type(value) is not tuple:
+            return ["initial", [self.encode(owner.key) for owner in known.owners]]
+        if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
+            return ["saved", name]
+        if seen := self._seen.get(id(value)) or self._earlier.get(id(value)):
+            return seen[1]
+        kind = self._snapshot.scope.kind_of(value)
+        try:
+            if kind is Kind.VALUE or isinstance(value, tuple):
+                return self._immutable(value)
+            number = len(self._seen)
+            self._seen[id(value)] = value, ["same", self._name, number]
+            return ["new", number, self._mutable(value, kind)]
+        except (UnsupportedValue, UserError):
+            self._seen[id(value)] = value, self._unsupported(value, kind)
+            return ["keep"]
+
+    def _unsupported(self, value: Any, kind: Kind) -> list[str]:
+        kind = Kind.RESOURCE if is_own_iterator(value) else kind
+        what = "an iterator" if kind is Kind.ITERATOR else f"an object of type {type(value).__name__}"
+        self._problems.setdefault(kind, f"holds {what}")
+        return ["keep"]
+
+    def _immutable(self, value: Any) -> Any:
+        try:
+            return Encoder.encode(self, value)
+        except UnsupportedValue:
+            if not isinstance(value, int):
+                raise
+            return ["int", int(value)]  # such as a `Step`
+
+    def _mutable(self, value: Any, kind: Kind) -> Any:
+        cls, then = type(value), self._at and self._at.entries.get(id(value))
+        if kind is Kind.ARRAY:
+            is_aliased = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
+            if is_aliased and (name := self._saved_memory.get(memory_of(value.detach()))):
+                return ["detached", name]
+            plain = self._array(value if not then or then.contents is None else then.contents)
+            is_leaf = isinstance(value, Tensor) and (cls is nn.Parameter or (value.requires_grad and value.is_leaf))
+            return ["leaf", cls is nn.Parameter, value.requires_grad, plain] if is_leaf else plain
+        if (contents := self._snapshot.view(value, self._at, kind).contents) is None or kind is Kind.VARIABLES:
+            raise UnsupportedValue
+        self._spend(1 if kind is Kind.GENERATOR else len(contents))
+        if kind is Kind.GENERATOR:
+            return ["generator", cls.__name__, str(getattr(value, "device", "")), self.encode(contents)]
+        if cls is defaultdict and value.default_factory not in (list, dict, set, int, float):
+            factory = value.default_factory
+            known = self.encode(factory) if id(factory) in self._snapshot.entries else ["keep"]
+            return ["with factory", known, self.encode(contents)]
+        if kind is not Kind.OBJECT:
+            head, parts = split(value, contents)
+            return [*head, [*map(self.encode, parts)]]
+        if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
+            raise UnsupportedValue
+        has_hooks = isinstance(value, nn.Module) and bool(value._forward_hooks or value._forward_pre_hooks)
+        if not (can_create := self._can_create(cls) and id(value) not in self._saved_names and not has_hooks):
+            self._unsupported(value, kind)
+        buffers = attributes(value).get("_buffers", ()) if isinstance(value, nn.Module) else ()
+        persistent = {name: name not in value._non_persistent_buffers_set for name in buffers}
+        members = {
+            name: self._member(f"{self._name}.{name}", each) for name, each in contents.items() if name != "__class__"
+        }
+        return ["object", f"{cls.__module__}:{cls.__qualname__}", can_create, persistent, members]
+
+    def _array(self, value: Any) -> Any:
+        self._spend(20)
+        if isinstance(value, np.ndarray):
+            if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
+                return Encoder.encode(self, value)
+            return ["array", self._array(torch.from_numpy(np.require(value, value.dtype.newbyteorder("="), "CW")))]
+        flatten(value := value.detach(), "", {})  # raises for what a checkpoint can't hold
+        if isinstance(value, DTensor) or value.layout is not torch.strided:
+            self.tensors.append(value)
+            return ["large tensor", value.is_cpu]
+        is_elsewhere = not value.is_cpu and value.device.index != torch.get_device_module(value.device).current_device()
+        return (
+            ["on device", str(value.device), Encoder.encode(self, value)]
+            if is_elsewhere
+            else Encoder.encode(self, value)
+        )
+
+    @cached_property
+    def _saved_memory(self) -> dict[Any, str]:
+        dense = {name: t for name, t in self._saved.items() if isinstance(t, Tensor) and t.layout is torch.strided}
+        return {memory_of(t.detach()): name for name, t in dense.items() if t.numel()}
+
+    def _spend(self, count: int) -> None:
+        self._count += count
+        if self._count > MAX_VALUES:
+            raise TooLarge
+
+
+class RecordReader(_References):
+    """Applies records to this process's objects. See `RecordWriter` for the arguments."""
+
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any], device: torch.device) -> None:
+        super().__init__(snapshot, saved)
+        self._device, self._decoded, self._used = device, dict[tuple[str, int], Any](), set[int]()
+
+    def apply(self, record: Record) -> bool:
+        """Make a recorded change. Return False if this process lacks the object, or a part that isn't stored."""
+        self._name, self._decoder = record.name, Decoder(record.tensors, self._device)
+        path, action, plain = json.loads(record.text)
+        try:
+            *path, key = (*self._decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
+            if not (entry := self._snapshot.entries.get(id(self._snapshot.resolve(path)))):
+                return False
+            self._apply(entry, action, key, plain)
+        except (UnsupportedValue, UserError, LookupError, TypeError, ValueError, AttributeError):  # an edited program
+            return False
+        return True
+
+    def _apply(self, entry: Entry, action: str, key: Any, plain: Any) -> None:
+        target, initial = entry.value, entry.contents
+        if action == "append":
+            fill(target, [*initial, *self._decode(plain, [*target][len(initial) :])])
+        elif action == "reorder":
+            known = set(map(id, initial or ()))
+            positions, items = self._decode(plain, (None, [item for item in target if id(item) not in known]))
+            new = iter(items)
+            fill(target, [next(new) if i < 0 else initial[i] for i in positions.tolist()])
+        elif action == "fill":
+            fill(target, self._decode(plain, dict(target) if entry.kind is Kind.DICT else MISSING))
+        else:
+            present = member(self._snapshot.view(target, kind=entry.kind), key)
+            if (value := MISSING if action == "delete" else self._decode(plain, present)) is not present:
+                if action == "buffer" and present is MISSING:
+                    target.register_buffer(key, None, persistent=False)
+                assign(target, key, value)
+
+    def _decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
+        """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
+        if type(plain) is not list:
+            return plain
+        is_own = present is not MISSING and present is not None and id(present) not in self._snapshot.entries
+        is_free = is_own and id(present) not in self._used and id(present) not in self._saved_names
+        match plain:
+            case ["new", number, inner]:
+                key = self._name, number
+                value = self._decoded[key] = self._decode(inner, present, lambda new: self._decoded.update({key: new}))
+                self._used.add(id(value))
+                return value
+            case ["same", name, number]:
+                return self._decoded[name, number]
+            case ["initial", path] if (value := self._snapshot.resolve([*map(self._decode, path)])) is not MISSING:
+                return value
+            case ["saved" | "id" | "detached" as how, name]:
+                return {"saved": lambda each: each, "id": id, "detached": Tensor.detach}[how](self._saved[name])
+            case ["keep"] if is_own and type(present) not in SCALARS:
+                return present
+            case ["keep"] | ["initial", _]:
+                raise UnsupportedValue
+            case ["clock", clock, offset_s]:
+                return present if type(present) is float and 0 < present < math.inf else CLOCKS[clock]() + offset_s
+            case ["int", number] if type(present).__module__.startswith("outlast.api."):
+                vars(value := present if present == number else type(present)(number)).update(vars(present))
+                return value
+            case ["int", number]:
+                return number
+            case ["leaf", is_parameter, requires_grad, data]:
+                value = self._decode(data)
+                if is_free and isinstance(present, Tensor) and present.is_leaf and present.requires_grad:
+                    fill(present, value)
+                    return present.requires_grad_(requires_grad)
+                return nn.Parameter(value, requires_grad) if is_parameter else value.requires_grad_()
+            case ["generator", name, device, state]:
+                state, is_like = self._decode(state), is_free and type(present).__name__ == name
+                fill(
+                    value := present if is_like else _new_generator(name, device and self._place(device), state), state
+                )
+                return value
+            case ["with factory", factory, items]:
+                factory = present.default_factory if factory == ["keep"] else self._decode(factory)
+                return defaultdict(factory, self._decode(items, present))
+            case ["object", name, can_create, persistent, members]:
+                is_like = is_own and f"{type(present).__module__}:{type(present).__qualname__}" == name
+                is_kept = is_like and id(present) not in self._used and (not can_create or _is_shared(present, members))
+                created(value := present if is_kept else self._create(name, can_create, persistent))
+                own = self._snapshot.scope.members(value, Kind.OBJECT)
+                for key, each in {key: self._decode(v, own.get(key, MISSING)) for key, v in members.items()}.items():
+                    if each is not own.get(key, MISSING):
+                        assign(value, key, each)
+                return value
+            case ["array", data]:
+                value = self._decode(data).numpy()
+            case ["on device", device, data]:
+                value = self._decode(data).to(device if self._device.type != "cpu" else "cpu")
+            case [*head, list(items)]:
+                is_ordered = isinstance(present, list | tuple | dict)
+                own = [p for item in present.items() for p in item] if isinstance(present, dict) else present
+                own = [*own] if is_ordered else []
+                parts = [self._decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
+                value, is_equal = assemble(head, parts), len(own) == len(parts) and all(map(is_same, own, parts))
+                return present if is_free and is_ordered and is_equal and type(value) is type(present) else value
+            case _:
+                value = self._decoder.decode(plain)
+        return present if is_free and is_equal_array(present, value) else value
+
+    def _place(self, device: str) -> torch.device:
+        return torch.device("cpu") if device == "cpu" else self._device
+
+    def _create(self, name: str, can_create: bool, buffers: Mapping[str, bool]) -> Any:
+        cls = find_class(name, object, lambda cls: can_create and self._can_create(cls))
+        if isinstance(value := cls.__new__(cls), nn.Module):
+            nn.Module.__init__(value)
+            for key, is_persistent in buffers.items():
+                value.register_buffer(key, None, is_persistent)
+        return value
+
+
+def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.ndarray, list[Any]]:
+    """Return each item's initial position or -1, and the new items, so that shuffled samples aren't stored."""
+    if not initial or (len(items) < MAX_VALUES // 2 and SCALARS.issuperset(map(type, items))):
+        return np.full(len(items), -1, np.int8), [*items]
+    old, new = (np.fromiter(map(id, each), np.int64, len(each)) for each in (initial, items))
+    order = old.argsort(kind="stable")
+    positions = order[old[order].searchsorted(new).clip(max=len(old) - 1)]
+    positions[old[positions] != new] = -1
+    return positions, [items[i] for i in np.flatnonzero(positions < 0)]
+
+
+def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:
+    """Return whether to update an object instead of replacing it, because hooks or resources may be tied to it."""
+    return callable(value) or hasattr(type(value), "state_dict") or '["keep"]' in json.dumps(members)
+
+
+def _new_generator(name: str, device: Any, state: Any) -> Any:
+    if device:
+        return torch.Generator(device)
+    if name == "Generator":
+        return np.random.Generator(_BIT_GENERATORS[state["bit_generator"]]())  # pyright: ignore
+    return {"Random": random.Random, "RandomState": np.random.RandomState}[name]()

@@ -1,0 +1,396 @@
+"""Snapshots of the objects that are reachable from some roots, to find what has changed since, or to undo it."""
+
+import dataclasses
+import gc
+import itertools
+import operator
+import types
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+from outlast.checkpoint.encoding_cache import SCALARS
+from outlast.data.batch_contents import hash_batch
+from outlast.data.streams.hidden_state import generator_states
+from outlast.parallel.parallelize import local
+from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, kind_of_class
+
+MAX_OBJECTS = 100_000
+"""How many objects a snapshot has. Those closest to the roots come first."""
+MAX_INSPECTED_ITEMS = 256
+"""How many items of a collection are inspected. Of a longer one, a sample is."""
+MAX_HASHED_BYTES = 16 << 20
+"""The size of the largest array or CPU tensor that is compared completely. Of others, a sample is."""
+_SAMPLED_ELEMENTS = 4096
+KEYED = (Kind.DICT, Kind.VARIABLES, Kind.OBJECT)
+
+Path = tuple[Any, ...]
+"""The attribute names, keys and indices that lead from the roots to a value."""
+
+
+class Limits(NamedTuple):
+    """Bounds on the cost of a snapshot.
+
+    Attributes:
+        objects: How many objects it has.
+        items: How many items of a sequence it inspects.
+        length: The length of the longest sequence that it copies. For dictionaries and sets it is a 50th.
+        elements: The size of the largest tensor that it copies.
+        hashed_bytes: See `MAX_HASHED_BYTES`. If it is None, tensors aren't read, so the host never waits for a GPU.
+    """
+
+    objects: int = MAX_OBJECTS
+    items: int = MAX_INSPECTED_ITEMS
+    length: int = 50_000_000
+    elements: int = 1 << 16
+    hashed_bytes: int | None = MAX_HASHED_BYTES
+
+
+@dataclass(eq=False)
+class Entry:
+    """One object in a snapshot.
+
+    Attributes:
+        value: The live object, which may have changed since.
+        kind: How it is tracked.
+        contents: A shallow copy, or None if the object is too large.
+        signature: What is compared if the contents aren't.
+        parent: The object through which it was reached first.
+        key: Its name, key or index there.
+        sample_of: The long collection for whose other items this object stands, if any.
+    """
+
+    value: Any
+    kind: Kind
+    contents: Any = None
+    signature: Any = None
+    parent: "Entry | None" = None
+    key: Any = None
+    sample_of: "Entry | None" = None
+
+    @cached_property
+    def owners(self) -> list["Entry"]:
+        """The objects on the way from a root to this one, including both."""
+        return [*(self.parent.owners if self.parent else ()), self]
+
+    @cached_property
+    def name(self) -> str:
+        """The expression by which the program knows the object, such as `ema.shadow['bias']`."""
+        if self.kind is Kind.VARIABLES:
+            return str(self.value.get("__name__")).removeprefix("__main__")
+        return self.parent.name_of(self.key) if self.parent else str(self.key)
+
+    def name_of(self, key: Any) -> str:
+        """Return the name of one of the object's members."""
+        if self.kind in (Kind.OBJECT, Kind.VARIABLES):
+            return self.name if key == "cell_contents" else f"{self.name}.{key}".lstrip(".")
+        return f"{self.name}[{repr(key) if type(key) in SCALARS else f'#{self._positions[id(key)]}'}]"
+
+    @cached_property
+    def _positions(self) -> dict[int, int]:
+        return {id(key): i for i, key in enumerate(self.contents or self.value)}
+
+
+class Change(NamedTuple):
+    """A difference between an object and its snapshot.
+
+    Attributes:
+        entry: The object's snapshot.
+        action: "set" or "delete" for a member; "append" or "fill" for the object itself; "replace" for a long
+            collection whose items have changed in place.
+        key: The member's key, or `MISSING`.
+        value: The member's value, the appended items, or the new contents. `MISSING` if they can't be read.
+    """
+
+    entry: Entry
+    action: str
+    key: Any
+    value: Any
+
+    @property
+    def path(self) -> Path:
+        """The location of the change."""
+        return tuple(key for key in (*(owner.key for owner in self.entry.owners), self.key) if key is not MISSING)
+
+    @property
+    def name(self) -> str:
+        """The name of what has changed."""
+        return self.entry.name if self.key is MISSING else self.entry.name_of(self.key)
+
+    @property
+    def old(self) -> Any:
+        """The member's earlier value, or `MISSING`."""
+        return MISSING if self.key is MISSING else self.entry.contents.get(self.key, MISSING)
+
+    @property
+    def is_new_variable(self) -> bool:
+        """Whether a variable was assigned for the first time."""
+        return self.entry.kind is Kind.VARIABLES and self.old is MISSING
+
+    @property
+    def dataset(self) -> str:
+        """The name of the dataset that has changed, if any."""
+        return next((owner.name for owner in self.entry.owners if issubclass(type(owner.value), Dataset)), "")
+
+    @property
+    def is_activation(self) -> bool:
+        """Whether a layer has kept a tensor with an autograd graph, or a variable has kept a large one."""
+        owners, parts = self.entry.owners, self.value[:8] if type(self.value) in (list, tuple) else [self.value]
+        if not (sizes := [t.numel() for t in parts if issubclass(type(t), Tensor) and t.grad_fn]):
+            return False
+        in_layer = any(isinstance(owner.value, nn.Module) for owner in owners[1:])
+        return in_layer or (owners[0].kind is Kind.VARIABLES and max(sizes) > _SAMPLED_ELEMENTS)
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether a value was only replaced or overwritten by an equal one, as far as that can be told."""
+        entry = self.entry
+        if entry.kind is Kind.ARRAY:
+            return is_equal_array(entry.contents, entry.value) or (
+                entry.contents is None
+                and type(entry.signature) is tuple
+                and entry.signature[0] == array_hash(entry.value)
+            )
+        return self.action != "append" and _is_equal(entry.contents if self.key is MISSING else self.old, self.value, 4)
+
+    def undo(self) -> bool:
+        """Put the earlier value back. Return False if the snapshot has no copy of it."""
+        entry = self.entry
+        if entry.contents is None:
+            return False
+        if self.key is MISSING:
+            fill(entry.value, entry.contents)
+        else:
+            assign(entry.value, self.key, self.old)
+        return True
+
+
+class Snapshot:
+    """A shallow copy of each object that is reachable from `roots`, in `entries`, by the object's id.
+
+    Args:
+        roots: The objects to start from, by name.
+        scope: Decides what is inspected.
+        limits: Bound the cost.
+        reuse: Given an object, returns an entry to use instead of reading it, or None.
+        skipped: The ids of objects to omit, unless they are roots.
+    """
+
+    def __init__(
+        self,
+        roots: Mapping[Any, Any],
+        scope: Scope,
+        limits: Limits = Limits(),  # noqa: B008
+        reuse: Callable[[Any], Entry | None] = lambda _: None,
+        skipped: Collection[int] = (),
+    ) -> None:
+        self.roots, self.scope, self._limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
+        pending: deque[Any] = deque((None, name, value, None) for name, value in roots.items())
+        while pending and len(self.entries) < limits.objects:
+            parent, key, value, sample_of = pending.popleft()
+            if id(value) in self.entries or kind_of_class(type(value)) is Kind.VALUE:
+                continue
+            read = reuse(value) or self.read(value)
+            self.entries[id(value)] = entry = Entry(
+                value, read.kind, read.contents, read.signature, parent, key, sample_of
+            )
+            children, is_sample = self._children(entry)
+            sample_of = sample_of or (entry if is_sample else None)
+            pending += [
+                (entry, key, child, sample_of)
+                for key, child in children
+                if type(child) not in SCALARS and id(child) not in skipped
+            ]
+
+    def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
+        """Return the members of an object to inspect, and whether they are only a sample."""
+        if entry.contents is None or entry.kind not in (*KEYED, Kind.SEQUENCE):
+            return (), False
+        contents, count = entry.contents, 8 if entry.sample_of else self._limits.items
+        if entry.kind is Kind.SEQUENCE:
+            stride = -(-len(contents) // count) or 1
+            return zip(itertools.count(0, stride), contents[::stride]), stride > 1
+        stride = -(-len(contents) // MAX_INSPECTED_ITEMS) if contents and entry.kind is Kind.DICT else 1
+        return itertools.islice(contents.items(), 0, None, stride), stride > 1
+
+    def read(self, value: Any, kind: Kind | None = None, copies: bool = True) -> Entry:
+        """Return the present state of one object. Unless `copies` is set, a list or tensor is its own contents."""
+        entry, limits = Entry(value, kind := kind or self.scope.kind_of(value)), self._limits
+        if kind is Kind.ARRAY:
+            if not _is_readable(value):
+                return entry
+            entry.signature = array_hash(value, limits.hashed_bytes)
+            if not copies:
+                entry.contents = value
+            elif isinstance(value, np.ndarray):
+                entry.contents = value.copy() if value.size <= limits.elements else None
+            elif value.numel() <= (_SAMPLED_ELEMENTS if value.requires_grad else limits.elements):
+                entry.contents = value.detach().clone()
+            if isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference():
+                entry.signature = entry.signature, value._version
+        elif kind is Kind.GENERATOR:
+            entry.contents = generator_states({"": value})[""]
+            entry.signature = limits.hashed_bytes is not None and hash_batch(entry.contents)
+        elif kind is Kind.ITERATOR:
+            entry.signature = _position(value, 4)
+        elif kind in (Kind.SEQUENCE, Kind.SET, Kind.DICT):
+            base: Any = next(base for base in (list, tuple, dict, set, deque) if issubclass(type(value), base))
+            if (length := base.__len__(value)) > limits.length // (1 if kind is Kind.SEQUENCE else 50):
+                entry.signature = length
+            elif kind is Kind.DICT:
+                entry.contents = self.scope.members(value, kind)
+            else:
+                is_usable = type(value) is tuple or (type(value) is list and not copies)
+                entry.contents = value if is_usable else (set if base is set else list)(base.__iter__(value))
+        elif kind in KEYED:
+            entry.contents = self.scope.members(value, kind)
+        return entry
+
+    def unchanged(self, value: Any) -> Entry | None:
+        """Return the entry of a large tensor or array that hasn't changed, so that a later snapshot needn't copy it."""
+        entry = self.entries.get(id(value))
+        is_large = (
+            entry is not None
+            and entry.kind is Kind.ARRAY
+            and entry.contents is not None
+            and value.nbytes > _SAMPLED_ELEMENTS
+        )
+        return entry if entry and is_large and not _compare(entry, self.view(value)) else None
+
+    def view(self, value: Any, at: "Snapshot | None" = None, kind: Kind | None = None) -> Entry:
+        """Return the state of an object as far as the later snapshot `at` has it, and otherwise its present one."""
+        if not (then := at and at.entries.get(id(value))):
+            return self.read(value, kind, copies=False)
+        if then.contents is not None:
+            return then
+        now = self.read(value, kind, copies=False)
+        return Entry(value, now.kind, now.contents[: then.signature]) if then.kind is Kind.SEQUENCE else now
+
+    def changes(self, at: "Snapshot | None" = None, exact: bool = False) -> list[Change]:
+        """Return what has changed since the snapshot, until now or until the later snapshot `at`.
+
+        Unless `exact` is set, a change in a sampled item counts as one of its whole collection too.
+        """
+        found: dict[Entry, list[Change]] = {}
+        for entry in self.entries.values():
+            if entry.contents is entry.value or (entry.contents is None and entry.signature is None):
+                continue
+            if changes := _compare(entry, self.view(entry.value, at, entry.kind)):
+                found[entry] = changes
+                if (whole := entry.sample_of) and not exact and not isinstance(whole.value, tuple):
+                    found[whole] = [Change(whole, "replace", MISSING, whole.value)]
+        return [change for changes in found.values() for change in changes]
+
+    def resolve(self, path: Sequence[Any]) -> Any:
+        """Return the object that was at a path, or `MISSING`."""
+        value = self.roots.get(path[0], MISSING)
+        for key in path[1:]:
+            value = member(self.entries.get(id(value)) or self.view(value), key)
+        return value
+
+
+def member(entry: Entry, key: Any) -> Any:
+    """Return an item or an attribute of an entry's contents, or `MISSING`."""
+    if entry.kind is Kind.SEQUENCE and type(key) is int and key < len(entry.contents or ()):
+        return entry.contents[key]
+    return (entry.contents or {}).get(key, MISSING) if entry.kind in KEYED else MISSING
+
+
+def is_same(a: Any, b: Any) -> bool:
+    """Return whether two values are the same object, or equal and immutable."""
+    if a is b or type(a) is not type(b):
+        return a is b
+    if type(a) is tuple:
+        return len(a) == len(b) and all(map(is_same, a, b))
+    return (kind_of_class(type(a)) is Kind.VALUE or type(a) is types.MethodType) and bool(a == b or (a != a and b != b))
+
+
+def _is_equal(a: Any, b: Any, depth: int) -> bool:
+    if a is b or type(a) is not type(b) or (kind := kind_of_class(type(a))) is Kind.VALUE:
+        return is_same(a, b)
+    if kind in (Kind.SEQUENCE, Kind.DICT) and depth:
+        pairs = zip(*((a.items(), b.items()) if kind is Kind.DICT else (a, b)), strict=False)
+        return len(a) == len(b) and all(_is_equal(x, y, depth - 1) for x, y in pairs)
+    if dataclasses.is_dataclass(a) and depth:
+        return _is_equal(attributes(a), attributes(b), depth - 1)
+    return is_equal_array(a, b) if kind is Kind.ARRAY else kind is Kind.SET and a == b
+
+
+def is_equal_array(a: Any, b: Any) -> bool:
+    """Return whether two values are dense tensors or arrays with equal elements."""
+    if type(a) is not type(b) or type(a) not in (Tensor, np.ndarray) or (a.shape, a.dtype) != (b.shape, b.dtype):
+        return False
+    is_comparable = type(a) is np.ndarray or (a.device == b.device and a.layout is b.layout is torch.strided)
+    return is_comparable and bool(((a == b) | ((a != a) & (b != b))).all())
+
+
+def _compare(old: Entry, new: Entry) -> list[Change]:
+    before, after = old.contents, new.contents
+    filled = [Change(old, "fill", MISSING, MISSING if after is None else after)]
+    if old.signature is not None or after is None:
+        return [] if old.signature == new.signature else filled
+    if old.kind is Kind.SET:
+        return [] if before == after else filled
+    if old.kind is Kind.SEQUENCE:
+        if len(before) > len(after) or not (all(map(operator.is_, before, after)) or all(map(is_same, before, after))):
+            return filled
+        return [Change(old, "append", MISSING, after[len(before) :])] if len(before) < len(after) else []
+    has_keys = len(before) <= len(after) and (all(map(operator.is_, before, after)) or all(map(is_same, before, after)))
+    if has_keys and len(before) == len(after) and all(map(operator.is_, before.values(), after.values())):
+        return []
+    keys = [key for key, value in after.items() if not is_same(before.get(key, MISSING), value)]
+    is_simple = has_keys and len(keys) <= 32 and all(type(key) in (str, int) for key in keys)
+    if old.kind is Kind.DICT and not is_simple:
+        return filled
+    deleted = [Change(old, "delete", key, None) for key in before if key not in after]
+    return [*deleted, *(Change(old, "set", key, after[key]) for key in keys)]
+
+
+def _is_readable(array: Any) -> bool:
+    if isinstance(array, np.ndarray):
+        return array.flags.writeable and not isinstance(array.base, np.memmap)
+    t = local(array)
+    is_dense = type(t) in (Tensor, nn.Parameter) and t.layout is torch.strided and not (t.is_nested or t.is_quantized)
+    return is_dense and not t.is_meta and (t.untyped_storage().nbytes() > 0 or not t.numel())  # FSDP2 frees storages
+
+
+def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
+    """Return a hash of a tensor or array. For one that is large or on a GPU, it covers evenly spaced elements."""
+    if max_bytes is None or not _is_readable(array):
+        return False
+    if isinstance(array, np.ndarray):
+        sample = array if array.nbytes <= max_bytes else array.flat[:: array.size // _SAMPLED_ELEMENTS | 1]
+        return array.shape, xxhash.xxh3_64_intdigest(sample.tobytes())
+    t = local(array.detach())
+    if t.numel() > _SAMPLED_ELEMENTS and (t.nbytes > max_bytes or not t.is_cpu or isinstance(array, nn.Parameter)):
+        span = 1 + sum((size - 1) * stride for size, stride in zip(t.shape, t.stride(), strict=True))
+        t = t.as_strided([span], [1])[:: span // _SAMPLED_ELEMENTS | 1]
+    return hash_batch(t)
+
+
+def _position(value: Any, depth: int) -> Any:
+    """Return a value that changes when an iterator advances."""
+    cls = type(value)
+    if cls in SCALARS or cls is itertools.count:
+        return repr(value)[:100]
+    if kind_of_class(cls) is Kind.GENERATOR:
+        return hash_batch(generator_states({"": value}))
+    if not depth or not issubclass(cls, Iterator) or is_own_iterator(value):
+        return id(value), cls is list and len(value)
+    parts = attributes(value).values() or gc.get_referents(value)
+    remaining = cls.__module__ == "builtins" and operator.length_hint(value)
+    return remaining, [_position(part, depth - 1) for part in parts]
+
+
+def is_own_iterator(value: Any) -> bool:
+    """Return whether a value is one of outlast's iterators, such as `iter(run)`, whose position is the run's."""
+    frame = value.gi_frame if type(value) is types.GeneratorType else None
+    return bool(frame and frame.f_globals.get("__package__") == "outlast.api")

@@ -1,0 +1,171 @@
+"""Python values as JSON text and a list of tensors, without pickle.
+
+Small tensors are part of the text, so that a list of thousands of losses is one string to the checkpoint manager.
+"""
+
+import base64
+import dataclasses
+import json
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Sequence
+from enum import Enum
+from pathlib import PosixPath
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from outlast.checkpoint.encoding_cache import SCALARS
+from outlast.checkpoint.serialization import dtype_named, find_class
+
+MAX_INLINE_ELEMENTS = 256
+COLLECTIONS: dict[str, Any] = {
+    kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size, dict, OrderedDict, Counter)
+}
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float)}
+
+
+class UnsupportedValue(Exception):
+    """A value can't be encoded, or this process can't rebuild it."""
+
+
+class Encoded(NamedTuple):
+    """A serialized value: JSON text, and the large tensors that the text refers to, in order."""
+
+    text: str
+    tensors: Sequence[Tensor] = ()
+
+
+def encode(value: Any) -> Encoded:
+    """Serialize a copy of a plain value, a tensor or an array, or a collection or dataclass of them.
+
+    Raises:
+        UnsupportedValue: The value is or contains something else.
+    """
+    encoder = Encoder()
+    try:
+        return Encoded(json.dumps(encoder.encode(value), separators=(",", ":")), [t.clone() for t in encoder.tensors])
+    except RecursionError:
+        raise UnsupportedValue("a cycle") from None
+
+
+def decode(encoded: Sequence[Any], device: torch.device) -> Any:
+    """Rebuild a value from the JSON text and tensors made by `encode`. Non-CPU tensors are placed on `device`."""
+    text, tensors = encoded
+    return Decoder(tensors, device).decode(json.loads(text))
+
+
+def join(items: Sequence[Encoded]) -> Encoded:
+    """Combine encoded items into an encoded list."""
+    return Encoded(f'["list",[{",".join(item.text for item in items)}]]', [t for item in items for t in item.tensors])
+
+
+class Encoder:
+    """Converts values to JSON, and collects their large tensors in `tensors`, without copying them."""
+
+    def __init__(self) -> None:
+        self.tensors: list[Tensor] = []
+
+    def encode(self, value: Any) -> Any:
+        """Return a value as JSON, or raise `UnsupportedValue`."""
+        kind = type(value)
+        if kind in SCALARS:
+            return value
+        if kind is Tensor and value.layout is torch.strided and not (value.is_nested or value.is_quantized):
+            return self._tensor(value.detach().resolve_conj())
+        if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcUS":
+            data = base64.b64encode(value.tobytes()).decode()
+            return ["numpy", value.dtype.str, value.shape, isinstance(value, np.generic), data]
+        head, parts = split(value, value)
+        return [*head, [*map(self.encode, parts)]]
+
+    def _tensor(self, tensor: Tensor) -> list[Any]:
+        if tensor.numel() > MAX_INLINE_ELEMENTS:
+            self.tensors.append(tensor)
+            return ["large tensor", tensor.is_cpu]
+        flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu").copy_(tensor.reshape(-1))
+        data = base64.b64encode(flat.view(torch.uint8).numpy().tobytes()).decode()
+        return ["tensor", tensor.is_cpu, str(tensor.dtype).removeprefix("torch."), tensor.shape, data]
+
+
+def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
+    """Return the description of a composite value's type, and its parts. Those of a collection come from `items`."""
+    kind = type(value)
+    parts = (part for item in items.items() for part in item) if issubclass(kind, dict) else items
+    if COLLECTIONS.get(kind.__name__) is kind:
+        return [kind.__name__], parts
+    if kind is deque:
+        return ["deque", value.maxlen], parts
+    if kind is defaultdict and value.default_factory in _FACTORIES.values():
+        return ["defaultdict", value.default_factory.__name__], parts
+    if kind is bytes:
+        return ["bytes", base64.b64encode(value).decode()], ()
+    if kind is range:
+        return ["range"], (value.start, value.stop, value.step)
+    if kind in (PosixPath, complex, torch.dtype):
+        return ["path" if kind is PosixPath else kind.__name__, str(value)], ()
+    if _is_record(kind) and not issubclass(kind, dict):
+        head = ["class", kind.__module__, kind.__qualname__]
+        if issubclass(kind, Enum | tuple):
+            return head, [value.value] if issubclass(kind, Enum) else parts
+        if hasattr(value, "__dict__"):
+            return head, [vars(value)]
+    raise UnsupportedValue(kind.__name__)
+
+
+def _is_record(kind: type) -> bool:
+    is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_make")
+    return is_named_tuple or issubclass(kind, Enum) or dataclasses.is_dataclass(kind)
+
+
+class Decoder:
+    """Rebuilds values from the JSON and the tensors of an `Encoder`. Non-CPU tensors are placed on `device`."""
+
+    def __init__(self, tensors: Iterable[Tensor], device: torch.device) -> None:
+        self._tensors, self._device = iter(tensors), device
+
+    def decode(self, plain: Any) -> Any:
+        """Return the value that some JSON stands for."""
+        match plain:
+            case ["large tensor", is_cpu]:
+                return next(self._tensors).to("cpu" if is_cpu else self._device, copy=True)
+            case ["tensor", is_cpu, dtype_name, shape, text]:
+                data, dtype = bytearray(base64.b64decode(text)), dtype_named(dtype_name)
+                flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
+                return flat.view(shape).to("cpu" if is_cpu else self._device, copy=True)
+            case ["numpy", dtype, shape, is_scalar, text]:
+                array = np.frombuffer(base64.b64decode(text), dtype).reshape(shape).copy()
+                return array[()] if is_scalar else array
+            case [*head, list(items)]:
+                return assemble(head, [*map(self.decode, items)])
+            case _:
+                return plain
+
+
+def assemble(head: Sequence[Any], items: list[Any]) -> Any:
+    """Rebuild a collection or object from its type description `head` and its decoded items."""
+    pairs = zip(items[::2], items[1::2], strict=False)
+    match head:
+        case ["deque", maxlen]:
+            return deque(items, maxlen)
+        case ["defaultdict", factory]:
+            return defaultdict(_FACTORIES[factory], pairs)
+        case ["bytes", text]:
+            return base64.b64decode(text)
+        case ["range"]:
+            return range(*items)
+        case ["path" | "complex" | "dtype" as name, text]:
+            return {"path": PosixPath, "complex": complex, "dtype": dtype_named}[name](text)
+        case ["class", module, name]:
+            kind = find_class(f"{module}:{name}", object, _is_record)
+            if issubclass(kind, Enum):
+                return kind(items[0])
+            if issubclass(kind, tuple):
+                return tuple.__new__(kind, items)
+            value = object.__new__(kind)
+            vars(value).update(items[0])
+            return value
+        case _:
+            kind = COLLECTIONS[head[0]]
+            return kind(dict(pairs) if issubclass(kind, dict) else items)
