@@ -39,6 +39,7 @@ from outlast.parallel import first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
 from outlast.storage import checkpoint_files
 from outlast.storage.script_start import fix_options
+from outlast.unmodified import plain_loop
 from outlast.unmodified.after_training import AfterTraining
 from outlast.unmodified.supervision import prepare_script
 from outlast.utils.import_hooks import when_imported
@@ -97,6 +98,8 @@ def _complete(program: Program, after_training: AfterTraining) -> int:
     try:
         _run_with_threads(program)
     except SystemExit as e:
+        if plain_loop.has_warned and not (e.code or Run.begun):
+            return code  # the caller reports that there was no run
         if not after_training.is_chosen or e.code == EXIT_STOPPED:
             raise
         if isinstance(e.code, str):

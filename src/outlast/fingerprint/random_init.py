@@ -10,6 +10,7 @@ A launcher seeds the script instead, so its runs never need this.
 
 import math
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,12 +20,13 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from outlast.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.optim.rank_accumulator import is_sharded
+from outlast.storage.checkpoint_files import done_marker
 from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.atomic_fs import sync
-from outlast.utils.user_sources import mentions_seeding
 
 FILE = "random_init.safetensors"
 MIN_RANDOM_SEED = 2**44
@@ -33,6 +35,16 @@ SAMPLES = 256
 """The number of elements of a tensor that are compared."""
 MIN_SAMPLES = 64
 """The number of differing elements below which their statistics show nothing."""
+_parameter_seed: int | None = None
+"""PyTorch's seed when a module last got a parameter. None if the model was built before this module was imported."""
+
+
+def _record_seed(*_: object) -> None:
+    global _parameter_seed
+    _parameter_seed = torch.initial_seed()
+
+
+register_module_parameter_registration_hook(_record_seed)
 
 
 def is_redraw(old: Tensor, new: Tensor) -> bool:
@@ -58,9 +70,12 @@ class RandomInit:
         modules: The model and the other modules, before training.
         is_integration: Whether a trainer runs the loop. It hashes its data itself, whereas a custom loop's is checked
             by recomputing the first step, which needs all the first start's weights.
+        may_be_seeded: Whether the seed of these weights is unknown. They then match no finished run, which may be the
+            previous one of a sweep over seeds.
     """
 
-    def __init__(self, modules: Sequence[nn.Module], is_integration: bool) -> None:
+    def __init__(self, modules: Sequence[nn.Module], is_integration: bool, may_be_seeded: bool) -> None:
+        self._may_be_seeded = may_be_seeded
         self._is_integration, self._seed = is_integration, torch.initial_seed()
         self._tensors: dict[str, Tensor] = {}
         unsaved: dict[str, Any] = {}
@@ -78,10 +93,10 @@ class RandomInit:
         """Return the initial weights of the objects for `outlast.run`, or None if the script has set a seed."""
         is_integration = has_integration(others)
         # A transformers trainer sets a seed when it is constructed, which is after the model was.
-        is_seeded = torch.initial_seed() < MIN_RANDOM_SEED and (not is_integration or mentions_seeding())
-        if is_seeded or is_sharded(model):
+        seed = _parameter_seed if is_integration and "transformers.trainer" in sys.modules else torch.initial_seed()
+        if (seed is not None and seed < MIN_RANDOM_SEED) or is_sharded(model):
             return None
-        return cls([model, *(o for o in others if isinstance(o, nn.Module))], is_integration)
+        return cls([model, *(o for o in others if isinstance(o, nn.Module))], is_integration, seed is None)
 
     def record(self, run_dir: Path, digest: str) -> None:
         """Store these weights as those with which the run began, and whose fingerprint entry is `digest`."""
@@ -95,6 +110,8 @@ class RandomInit:
 
     def matches(self, run_dir: Path, stored: Mapping[str, Any]) -> bool:
         """Return whether the run with the fingerprint `stored` began unseeded, with another draw of these weights."""
+        if self._may_be_seeded and done_marker(run_dir):
+            return False
         tensors = self._dense()
         with suppress(OSError, SafetensorError), safe_open(run_dir / FILE, "pt") as file:
             recorded = file.metadata() or {}

@@ -1,5 +1,7 @@
 """What `outlast launch` does for a program that trains with torchtitan, before any rank starts."""
 
+import ast
+import contextlib
 import dataclasses
 import json
 import os
@@ -13,7 +15,6 @@ from outlast.config import last_value
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, check_outlast_options, is_torchtitan_train
 from outlast.errors import EXIT_OK, EXIT_REFUSED, ConfigError
 from outlast.utils.user_program import Program
-from outlast.utils.user_sources import read_source
 
 PRELOAD_TITAN = (
     "torchtitan.trainer",
@@ -65,10 +66,21 @@ def prepare_preload(program: Program) -> tuple[str, ...]:
     elif program.module_root or b"sys.path" in Path(program.target).read_bytes():  # it may choose another copy
         return ()
     else:
-        root, modules = Path(program.target).resolve().parent, sorted(read_source(Path(program.target)).imports)
+        root, modules = Path(program.target).resolve().parent, _imports(Path(program.target))
     # The user's own modules may run torch operations or start threads, which a fork server must not.
     if not (modules := [name for name in modules if name.partition(".")[0] in ("torchtitan", "torchtitan_recipes")]):
         return ()
     if (root / "torchtitan" / "__init__.py").is_file():  # a clone
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), os.environ.get("PYTHONPATH"))))
     return (*PRELOAD_TITAN, *modules)
+
+
+def _imports(script: Path) -> list[str]:
+    """Return the dotted names that a script imports anywhere."""
+    names = set[str]()
+    with contextlib.suppress(SyntaxError, ValueError, RecursionError):
+        for node in ast.walk(ast.parse(script.read_bytes())):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                names |= {prefix + alias.name for alias in node.names}
+    return sorted(names)

@@ -51,11 +51,6 @@ def first_value(run_dir: Path, name: str, value: object) -> object:
         raise StorageError(f"cannot write {file}: {e.strerror}") from None
 
 
-def read_start(run_dir: Path) -> ScriptStart:
-    """Return the values that `fix_options` has stored."""
-    return _parse(run_dir, first_value(run_dir, "start", None))
-
-
 def fix_options(run_dir: Path, given: ScriptOptions, new_seed: int, *, is_only_user: bool) -> ScriptOptions:
     """Return the options with the values that are fixed for a run, and store those if the run is new.
 

@@ -8,9 +8,6 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from outlast.log import logger
 from outlast.utils.startup_notices import DEFAULT_SEED
-from outlast.utils.user_sources import mentions_seeding
-
-_MAX_HANDWRITTEN_SEED = 99_999
 
 
 def use_default_seed(seed: int, announces: bool) -> None:
@@ -23,7 +20,7 @@ def use_default_seed(seed: int, announces: bool) -> None:
     def on_parameter(*_: object) -> None:
         nonlocal is_pending
         is_unchanged, is_pending = is_pending and torch.initial_seed() == seed, False
-        if is_unchanged and (seed > _MAX_HANDWRITTEN_SEED or not mentions_seeding()):  # or it has set the same one
+        if is_unchanged:
             logger.info(f"{DEFAULT_SEED} before it builds its model: all groups and restarts use --default-seed {seed}")
 
     register_module_parameter_registration_hook(on_parameter)

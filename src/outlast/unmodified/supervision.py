@@ -10,17 +10,13 @@ from outlast.config import Config
 from outlast.config.script_options import ScriptOptions
 from outlast.config.torchtitan_args import is_torchtitan_train
 from outlast.log import logger
-from outlast.storage.script_start import read_start
 from outlast.unmodified.after_training import AfterTraining
 from outlast.unmodified.default_seed import use_default_seed
-from outlast.unmodified.detection import calls_outlast, has_outlast_call
-from outlast.unmodified.name_clock import NameClock
-from outlast.unmodified.output_dirs import share_output_dirs
-from outlast.unmodified.plain_loop import stop_at_plain_step
+from outlast.unmodified.output_dirs import OutputDirs
+from outlast.unmodified.plain_loop import warn_at_plain_step
 from outlast.unmodified.trainer_hooks import TrainerHooks
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 from outlast.utils.user_program import LAUNCHED_AT, Program
-from outlast.utils.user_sources import read_source
 
 
 def prepare_script(program: Program, config: Config, options: ScriptOptions) -> AfterTraining:
@@ -34,18 +30,16 @@ def prepare_script(program: Program, config: Config, options: ScriptOptions) -> 
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
     arguments = options.survive_arguments()
-    if arguments is None or (not program.module_root and has_outlast_call(read_source(Path(program.target)))):
+    if arguments is None:
         return after_training
-    run_dir = Path(config.job.run_dir).absolute() if is_replicated and config.job.run_dir else None
-    clock = NameClock(read_start(run_dir).time_s, lambda: not calls_outlast()) if run_dir else None
+    output_dirs = OutputDirs(Path(config.job.run_dir).absolute()) if is_replicated and config.job.run_dir else None
 
     # The notices name options that the drop-in's command line doesn't have.
     announces = is_first_rank and not (is_torchtitan_train(program) and UNDER_TORCHRUN in os.environ)
 
     def before_training(trainer: Any) -> None:
-        if clock and run_dir:
-            clock.close()
-            share_output_dirs(trainer, run_dir)
+        if output_dirs:
+            output_dirs.share(trainer)
         elif is_replicated and announces:
             logger.info(
                 "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
@@ -55,8 +49,6 @@ def prepare_script(program: Program, config: Config, options: ScriptOptions) -> 
             Run.choose_final_leader = after_training.choose
 
     TrainerHooks(config, arguments, announces, before_training).install()
-    if clock:
-        clock.install()
-    if is_replicated:
-        stop_at_plain_step(Path(program.target).name)
+    if is_replicated and is_first_rank:
+        warn_at_plain_step(Path(program.target).name)
     return after_training

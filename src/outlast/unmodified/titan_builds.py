@@ -8,7 +8,7 @@ from outlast import titan
 from outlast.config import Config
 from outlast.config.torchtitan_args import TORCHFT_TRAINER
 from outlast.errors import UserError, exit_for_error
-from outlast.unmodified.detection import calls_outlast
+from outlast.unmodified.detection import imports_outlast
 from outlast.utils.import_hooks import when_imported
 
 
@@ -37,7 +37,7 @@ class TitanBuilds:
 
         @functools.wraps(initialize)
         def initialize_for_survive(trainer: Any, config: Any) -> None:
-            if calls_outlast():
+            if imports_outlast():
                 initialize(trainer, config)
                 return
             seed = config.debug.seed
@@ -50,7 +50,7 @@ class TitanBuilds:
 
     def _replace_torchft(self, module: ModuleType) -> None:
         def new(cls: type, config: Any) -> Any:
-            if calls_outlast():
+            if imports_outlast():
                 return object.__new__(cls)
             from outlast.titan.torchft_trainer import build_plain_trainer  # imports torchtitan
 

@@ -10,7 +10,7 @@ from outlast.api.run import Run
 from outlast.config import Checkpoint, Config
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.log import logger
-from outlast.unmodified.detection import calls_outlast
+from outlast.unmodified.detection import imports_outlast
 from outlast.unmodified.titan_builds import TitanBuilds
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.startup_notices import SURVIVE_APPLIED
@@ -27,7 +27,7 @@ _TRAINING_METHODS = {_HF: ("train", "hyperparameter_search"), _LIGHTNING: ("fit"
 
 
 class TrainerHooks:
-    """Calls `survive` on the first trainer that trains, unless the script calls outlast itself.
+    """Calls `survive` on the first trainer that trains, unless the script has imported outlast itself.
 
     Args:
         config: This process's config.
@@ -78,7 +78,7 @@ class TrainerHooks:
     def _wrap(self, method: Callable[..., Any], name: str, integration: str) -> Callable[..., Any]:
         @functools.wraps(method)
         def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-            if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and calls_outlast()):
+            if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and imports_outlast()):
                 return method(trainer, *args, **kwargs)
             self._survive(trainer, name, integration)
             return getattr(trainer, name)(*args, **kwargs)

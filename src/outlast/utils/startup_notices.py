@@ -1,12 +1,12 @@
 """The beginnings of the lines that every start of every group prints alike, and that the launcher shows only once."""
 
 SURVIVE_APPLIED = "outlast: calling survive"
-DEFAULT_SEED = "outlast: the script sets no seed"
-PLAIN_LOOP = "the script made an optimizer step outside outlast.run"
+DEFAULT_SEED = "outlast: the script sets no seed other than the default"
+PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
 MULTIPLIED_BATCH = "--batch-multiplier"
 IDLE_GROUPS = "warning: a step has"
 
 
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
-    return line.startswith((SURVIVE_APPLIED, DEFAULT_SEED, f"outlast: {PLAIN_LOOP}", MULTIPLIED_BATCH, IDLE_GROUPS))
+    return line.startswith((SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS))

@@ -129,7 +129,7 @@ def resume(directory: Path, *args: str) -> tuple[int, str]:
 
 
 def final_weights(directory: Path) -> torch.Tensor:
-    (file,) = directory.glob("out/*/final.pt")
+    (file,) = {file.resolve() for file in directory.glob("out/*/final.pt")}
     return torch.cat([tensor.flatten() for tensor in torch.load(file, weights_only=True).values()])
 
 
@@ -152,7 +152,7 @@ def test_script_survives_kills_and_writes_its_model_once_into_one_directory(
     code, out = launch(tmp_path, script, "--groups=2", *faults)
     assert code == EXIT_OK and "2 restarts" in out, out
     assert out.count("calling survive") == out.count("sets no seed") == 1, out
-    (folder,) = (tmp_path / "out").iterdir()
+    (folder,) = {file.parent.resolve() for file in tmp_path.glob("out/*/*")}
     assert (tmp_path / "writes").read_text() == "saved\n" and (folder / "saved").exists()
     assert len([*folder.glob("lightning_logs/*")]) == (name != "transformers")
     seed = re.findall(r"--default-seed (\d+)", out)[0]
@@ -170,7 +170,7 @@ def test_directory_with_a_unique_name_is_reused_and_a_failure_after_training_is_
     script = "out = f'unique/{uuid.uuid4()}'" + TRANSFORMERS.replace("finish(layers, out)", "sys.exit('no disk')")
     code, out = launch(tmp_path, script, "--groups=2", "--chaos=kill all at step 6", "--checkpoint.interval=2")
     assert code == EXIT_FAILED and "failed after the training loop" in out and out.count("no disk") == 1, out
-    assert len({file.parent for file in tmp_path.glob("unique/*/checkpoint-*")}) == 1
+    assert len({file.parent.resolve() for file in tmp_path.glob("unique/*/checkpoint-*")}) == 1
 
 
 @pytest.mark.full
@@ -200,10 +200,10 @@ nn.modules.module.register_module_forward_hook(lambda module, *_: stop() if modu
     assert "the script set no seed" in second.stdout and "resumed from step" in second.stdout
 
 
-def test_plain_loop_stops_at_its_first_step_with_instructions_once(tmp_path: Path) -> None:
-    code, out = launch(tmp_path, f"{STEP}print('trained')", "--groups=2")
+def test_plain_loop_gets_instructions_once_and_fails(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, f"{STEP}sys.exit()", "--groups=2")
     assert code == EXIT_REFUSED and out.count("outlast docs own-loop") == 1, out
-    assert "trained" not in out and "0 restarts" in out
+    assert "exited without calling outlast.run" in out and "0 restarts" in out
 
 
 @pytest.mark.full

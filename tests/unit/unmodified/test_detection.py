@@ -1,27 +1,26 @@
-"""Which source files count as calling outlast themselves."""
+"""The launcher leaves a script alone because of what it has imported, whatever its source mentions."""
 
-from pathlib import Path
+import sys
+from types import SimpleNamespace
 
 import pytest
 
-from outlast.unmodified.detection import has_outlast_call
-from outlast.utils.user_sources import read_source
+from outlast.api.run import Run
+from outlast.unmodified import detection
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
+    ("line", "expected"),
     [
-        ("def main():\n    import outlast as o\n    o.run()", True),
-        ("from outlast import run as start", True),
-        ("import outlast.errors\noutlast.run()", True),
-        ("from outlast import hf\nhf.survive(trainer)", True),
-        ("importlib.import_module('outlast.lightning').survive(trainer)", True),
-        ("import outlast\noutlast.batches(loader)", False),
-        ("from outlast import batches\nsubprocess.run([])", False),
-        ("# import outlast\nwandb.run", False),
-        ("import outlast; outlast.run(", False),
+        ("import outlast as o", True),
+        ("from outlast import run", True),
+        ("from outlast.errors import UserError", False),
+        ("if False: import outlast; outlast.run()", False),
     ],
 )
-def test_only_a_reference_to_run_or_survive_counts(tmp_path: Path, text: str, expected: bool) -> None:
-    (tmp_path / "train.py").write_text(text)
-    assert has_outlast_call(read_source(tmp_path / "train.py")) == expected
+def test_only_an_import_that_has_run_counts(monkeypatch: pytest.MonkeyPatch, line: str, expected: bool) -> None:
+    monkeypatch.setattr(Run, "begun", False)
+    monkeypatch.setattr(detection, "sys", SimpleNamespace(modules={}, _getframe=sys._getframe))  # without other tests
+    for source in (f"{line}\nfound = check()", f"def main():\n  {line}\n  return check()\nfound = main()"):
+        exec(source, scope := {"check": detection.imports_outlast})
+        assert scope["found"] is expected

@@ -1,5 +1,6 @@
 """A single process resumes an unseeded script only if nothing but the draw of its trainable weights differs."""
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -9,6 +10,8 @@ from torch import nn
 
 import outlast
 from outlast.api.unseeded_resume import UnseededResume
+from outlast.fingerprint.entries import FingerprintEntries
+from outlast.fingerprint.random_init import RandomInit
 
 Train = Callable[..., nn.Linear]
 FIRST, SECOND = 2**60 + 1, 2**60 + 2
@@ -80,3 +83,12 @@ def test_script_that_sets_a_seed_in_either_start_is_checked(
     with pytest.raises(SystemExit):
         train(seeds[1], 4)
     assert "different initial weights" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("seed", [1, FIRST])
+def test_seed_of_the_model_counts_and_not_that_of_its_trainer(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setitem(sys.modules, "transformers.trainer", sys)
+    torch.manual_seed(seed)
+    model = nn.Linear(2, 2)
+    torch.manual_seed(42)
+    assert (RandomInit.of(model, [FingerprintEntries({})]) is None) == (seed == 1)
