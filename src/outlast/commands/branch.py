@@ -30,7 +30,7 @@ from outlast.utils.atomic_fs import move, staging_dir, sync, unique_suffix, writ
 from outlast.utils.cli_args import Parser
 from outlast.utils.signals import handle_stop_signals
 
-_SHARED_DIRS = ("programs", "start", *STARTING_POINTS)
+_SHARED_DIRS = ("programs", "start", "hash_seed", *STARTING_POINTS)
 """The records of how a run's processes were started, to which the copied events and a script's resume refer."""
 
 

@@ -43,12 +43,13 @@ class ForkServerClient:
         token: The job's token, passed to the ranks in their environment.
         preload: Modules to import before the first fork.
         entry: The ranks' entry point as `module:function`, with signature `(config, incarnation id) -> exit code`.
+        env: Environment variables that the interpreter needs when it starts.
     """
 
-    def __init__(self, token: str, preload: Sequence[str] = PRELOAD, entry: str = ENTRY) -> None:
+    def __init__(self, token: str, preload: Sequence[str] = PRELOAD, entry: str = ENTRY, **env: str) -> None:
         self.preload = tuple(preload)
         self.entry = entry
-        self._token = token
+        self._env = {**env, "OUTLAST_TOKEN": token}
         self.process: subprocess.Popen[bytes] | None = None
         self.sock: socket.socket | None = None
         """The socket to the fork server. It becomes readable when the server has sent a message or exited."""
@@ -70,7 +71,7 @@ class ForkServerClient:
                 stdout=write_end,
                 stderr=write_end,
                 pass_fds=[child_end.fileno()],
-                env=os.environ | {"OUTLAST_TOKEN": self._token},
+                env=os.environ | self._env,
                 start_new_session=True,  # Ctrl-C reaches only the launcher, which shuts down gracefully
             )
         os.close(write_end)

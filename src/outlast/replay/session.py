@@ -30,6 +30,7 @@ from outlast.replay.segment_setup import (
     with_output,
 )
 from outlast.storage import checkpoint_files
+from outlast.storage.script_start import stored_hash_seed
 
 MIN_STALL_S = 1800.0
 """The shortest time without an event after which a replay is given up. Loading and compiling may take minutes."""
@@ -155,7 +156,8 @@ class Replay:
         is_other_program = bool(options.program) or options.program_args is not None
         checker = SegmentChecker(self.record, segment, request, outcome, is_other_program)
         try:
-            with closing(run_ranks(request, script_environment(segment), stall_s, options.shows_output)) as events:
+            env = script_environment(segment) | stored_hash_seed(Path(request.run_dir))
+            with closing(run_ranks(request, env, stall_s, options.shows_output)) as events:
                 for event in events:
                     checker.observe(event)
                     on_step(max(outcome.last_step, segment.begin))

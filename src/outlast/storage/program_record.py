@@ -25,7 +25,9 @@ from outlast.utils.user_program import Program, running_program
 from outlast.utils.user_sources import MAX_FILES, imported_user_files
 
 _VARIABLE_READ = re.compile(rb"""env(?:iron\[|iron\.get\(|\()\s*["'](\w+)["']""")
-_SET_BY_LAUNCHERS = re.compile(r"\w*(RANK|WORLD_SIZE)|(MASTER|OUTLAST|TORCHELASTIC|SLURM|REPLICA|OMP|CUDA|WANDB)_\w+")
+_SET_BY_LAUNCHERS = re.compile(
+    r"\w*(RANK|WORLD_SIZE|HASHSEED)|(MASTER|OUTLAST|TORCHELASTIC|SLURM|REPLICA|OMP|CUDA|WANDB)_\w+"
+)
 _runs = itertools.count()
 
 

@@ -1,11 +1,13 @@
 """The values with which every process of a launched script starts, in any group and after any restart.
 
 RUN/start/values.json     written by the first process of the run
+RUN/hash_seed/values.json the run's PYTHONHASHSEED
 """
 
 import contextlib
 import dataclasses
 import json
+import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,11 +15,13 @@ from pathlib import Path
 from outlast.config.script_options import ScriptOptions, flag_of
 from outlast.errors import ConfigError, StorageError
 from outlast.events import last_commit
+from outlast.log import STDERR, logger
 from outlast.storage import checkpoint_files
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import move, staging_dir, write_atomic
 from outlast.utils.batch_multiplier import batch_multiplier
 
+HASH_SEED = "PYTHONHASHSEED"
 _FIXED = ("batch_multiplier", "default_seed")
 """The options that can't change once a run has trained."""
 
@@ -81,6 +85,30 @@ def fix_options(run_dir: Path, given: ScriptOptions, new_seed: int, *, is_only_u
         start = dataclasses.replace(start, **asked)
         write_atomic(run_dir / "start" / "values.json", json.dumps(dataclasses.asdict(start)))
     return dataclasses.replace(given, batch_multiplier=start.batch_multiplier, default_seed=start.default_seed)
+
+
+def fix_hash_seed(run_dir: Path) -> dict[str, str]:
+    """Return the environment that gives sets the same order in all of a run's processes, and store it if it is new.
+
+    The default is a constant, so that hosts without a shared directory agree, as do two launches of one program.
+
+    Raises:
+        UserError: The directory can't be used.
+    """
+    given = os.environ.get(HASH_SEED)
+    stored = str(first_value(run_dir, "hash_seed", given or "0"))
+    if given and given != stored:
+        logger.warning(
+            f"warning: {HASH_SEED} is {given}, but the run began with {stored}, so sets of strings have another order: "
+            f"unset it, or remove {run_dir / 'hash_seed'} to store the new value",
+            extra=STDERR,
+        )
+    return {HASH_SEED: given or stored}
+
+
+def stored_hash_seed(run_dir: Path) -> dict[str, str]:
+    """Return the result of `fix_hash_seed` without writing anything. It is empty if no launcher has stored a value."""
+    return fix_hash_seed(run_dir) if (run_dir / "hash_seed").exists() else {}
 
 
 def _parse(run_dir: Path, values: object) -> ScriptStart:

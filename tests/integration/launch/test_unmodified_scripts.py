@@ -237,3 +237,21 @@ def test_operation_without_a_deterministic_kernel_names_the_flag_without_restart
     code, out = launch(tmp_path, LOOP, "--groups=1", "--", "--nondeterministic")
     assert code == EXIT_REFUSED and "put_ has no deterministic kernel" in out, out
     assert "--training.deterministic=false" in out and "0 restarts" in out
+
+
+@pytest.mark.full
+def test_sets_have_the_same_order_in_a_resume_a_replay_and_a_branch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = f"layers[1].bias.data += hash('a') % 997 / 997{LOOP}"
+    monkeypatch.setenv("PYTHONHASHSEED", "7")
+    assert launch(tmp_path, script, "--groups=1", "--", "--stop")[0] == EXIT_STOPPED
+    monkeypatch.delenv("PYTHONHASHSEED")
+    for command in (
+        "launch --run-dir=run",
+        "replay run --step=5",
+        "branch run new --step=5",
+        "launch train.py --groups=1 --run-dir=new",
+    ):
+        done = outlast(*command.split(), cwd=tmp_path)
+        assert done.returncode == EXIT_OK, done.stdout + done.stderr

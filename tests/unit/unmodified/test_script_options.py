@@ -7,7 +7,7 @@ import pytest
 from outlast.config.script_options import ScriptOptions, take_script_options
 from outlast.errors import ConfigError
 from outlast.launch.script import launch_command
-from outlast.storage.script_start import fix_options
+from outlast.storage.script_start import fix_hash_seed, fix_options, stored_hash_seed
 
 
 def test_options_are_taken_from_among_the_settings() -> None:
@@ -40,3 +40,13 @@ def test_later_starts_reuse_the_values_and_may_change_them_only_before_training(
     (tmp_path / "start/values.json").write_text("{}")
     with pytest.raises(ConfigError, match="is damaged"):
         fix_options(tmp_path, ScriptOptions(), 22, is_only_user=True)
+
+
+def test_first_hash_seed_applies_unless_the_user_sets_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert stored_hash_seed(tmp_path) == {}
+    for given, expected in (("7", "7"), ("8", "8"), ("", "7")):
+        monkeypatch.setenv("PYTHONHASHSEED", given)
+        assert fix_hash_seed(tmp_path) == stored_hash_seed(tmp_path) == {"PYTHONHASHSEED": expected}
+        assert ("began with 7" in capsys.readouterr().err) == (given == "8")
