@@ -16,18 +16,12 @@ from outlast.errors import ConfigError
 if TYPE_CHECKING:
     from outlast.trainer import Trainer
 
-_DEPENDENT_HOOKS = {
-    "open_data": ("data_facts", "batch", "build_model"),
-    "data_facts": ("batch",),
-}
-"""Maps a `Trainer` method to those that must also be overridden if it is replaced without calling `super()`."""
-
 
 def load_trainer(spec: str) -> "type[Trainer]":
     """Import and validate the trainer class given as `module:Class`.
 
     Raises:
-        ConfigError: The class doesn't exist, lacks a required method, or shadows one of `Trainer`'s.
+        ConfigError: The class doesn't exist, or lacks an abstract method.
     """
     from outlast.trainer import Trainer
 
@@ -37,16 +31,6 @@ def load_trainer(spec: str) -> "type[Trainer]":
     if inspect.isabstract(cls):
         missing = ", ".join(sorted(getattr(cls, "__abstractmethods__", ())))
         raise ConfigError(f"job.trainer = {spec!r}: {cls.__name__} is missing {missing}: define these abstract methods")
-    for hook, dependents in _DEPENDENT_HOOKS.items():
-        if not replaces_hook(cls, hook):
-            continue
-        missing = [name for name in dependents if getattr(cls, name) is getattr(Trainer, name)]
-        if missing:
-            raise ConfigError(
-                f"job.trainer = {spec!r}: {cls.__name__} replaces {hook} and is missing {', '.join(missing)}: the "
-                f"default versions of these methods rely on Trainer.{hook}(), so override them too, or call "
-                f"super().{hook}()"
-            )
     reject_shadowed_methods(cls)
     return cls
 
@@ -73,8 +57,7 @@ def load_run_config(file: str | Path) -> Config:
 
 
 def replaces_hook(cls: "type[Trainer]", hook: str) -> bool:
-    """Return whether a trainer overrides a hook without calling `super()`."""
+    """Return whether a trainer overrides a hook."""
     from outlast.trainer import Trainer
 
-    code = getattr(getattr(cls, hook), "__code__", None)
-    return getattr(cls, hook) is not getattr(Trainer, hook) and (code is None or "super" not in code.co_names)
+    return getattr(cls, hook) is not getattr(Trainer, hook)

@@ -33,8 +33,7 @@ def digest(run_dir: Path) -> str:
 # --- Loading a custom trainer ----------------------------------------------------------------------
 
 MODULES = {
-    "fine.py": "from outlast.trainer import Trainer\nclass Fine(Trainer): ...\nclass Half(Trainer):\n"
-    "    def open_data(self) -> None: ...\n",
+    "fine.py": "from outlast.trainer import Trainer\nclass Fine(Trainer): ...\n",
     "raises.py": "import os\n\n1/0\n",
     "quits.py": "raise SystemExit(3)\n",
     "dies.py": "import os\nos._exit(7)\n",
@@ -63,7 +62,6 @@ def project_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("quits:Mine", "quits.py:1: SystemExit"),
         ("words:Mine", "words.py:1: SyntaxError"),
         ("needs:Mine", "needs.py:1: No module named 'not_there'"),
-        ("fine:Half", "is missing data_facts, batch, build_model"),
         ("fine", "expected module:Class"),
     ],
 )
@@ -74,6 +72,16 @@ def test_an_unusable_trainer_is_rejected_in_one_line(
     with pytest.raises(ConfigError) as error:
         load_trainer(spec)
     assert message in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("hook", "missing"), [("open_data", "data_facts, batch, build_model"), ("data_facts", "batch")]
+)
+def test_a_hook_that_others_rely_on_must_call_the_default(tmp_path: Path, hook: str, missing: str) -> None:
+    config = tiny_config(tmp_path)
+    tiny_trainer(config, type("Extends", (Trainer,), {hook: lambda self: getattr(Trainer, hook)(self)})).trajectory()
+    with pytest.raises(ConfigError, match=f"is missing {missing}:"):
+        tiny_trainer(config, type("Replaces", (Trainer,), {hook: lambda self: {}})).trajectory()
 
 
 def test_train_rejects_an_unusable_trainer_before_creating_files(project_dir: Path) -> None:

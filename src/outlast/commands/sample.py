@@ -10,6 +10,7 @@ from outlast.callbacks import preserve_global_state
 from outlast.checkpoint import state_dict
 from outlast.checkpoint.download import SCRIPT_RUN_MESSAGE, download_checkpoint
 from outlast.config import Config, is_folder
+from outlast.config.reserved_names import mentions_super
 from outlast.data.chat_prompt import build_chat_prompt
 from outlast.data.corpus import Corpus, open_corpus
 from outlast.data.token_writer import log_note
@@ -54,11 +55,15 @@ class RunModel:
         checkpoint = self._find_checkpoint(run_dir, step) if trained else None
         file = checkpoint.path / CONFIG if checkpoint else trained_config_file(run_dir)
         self.config: Config = with_moved_inputs(load_run_config(file), run_dir)
-        if any(replaces_hook(load_trainer(self.config.job.trainer), hook) for hook in ("open_data", "build_model")):
+        trainer = load_trainer(self.config.job.trainer)
+        hooks = [hook for hook in ("open_data", "build_model") if replaces_hook(trainer, hook)]
+        if not all(mentions_super(getattr(trainer, hook)) for hook in hooks):
             raise UserError(
                 f"{run_dir}: can't load the model, because its trainer {self.config.job.trainer} has a custom model "
                 "or custom data; load the checkpoint in your own code"
             )
+        if "build_model" in hooks:
+            log_note(f"warning: using the config's model, without the changes of {trainer.__name__}.build_model")
         self.corpus: Corpus = open_corpus(self.config.data)
         lora, seq_len = self.config.adapter, self.config.training.seq_len
         model = from_seed(self.config.model) if trained and not lora.rank else self.config.model

@@ -1,14 +1,11 @@
-"""Detects a custom trainer that reuses a name of `Trainer`, as in `self.train = data`.
+"""Detects a custom trainer that reuses a name of `Trainer`, as in `self.train = data`. Imports no torch."""
 
-Its source is inspected before anything starts, because such a clash may show only hours into a run. Imports no torch.
-"""
-
-import ast
 import inspect
-import textwrap
-from collections.abc import Iterator
+import sys
+from typing import Any
 
 from outlast.errors import ConfigError
+from outlast.log import STDERR, logger
 
 HOOKS = frozenset(
     {
@@ -37,69 +34,45 @@ ATTRIBUTES = frozenset(
 )
 """The instance attributes of `Trainer`, except those that `open_data` sets."""
 _DATA_ATTRIBUTES = frozenset(("corpus", "samples", "validation_samples"))
+_REMEDY = "if that is an accident, choose another name"
 
 
-def reject_shadowed_methods(cls: type) -> None:
-    """Raise `ConfigError` if a trainer assigns a value to the name of a `Trainer` method."""
-    for owner, tree, first_line in _sources(cls):
-        for name, value, line in _assigned(tree):
-            if name in METHODS and not _is_function(value, owner):
-                raise ConfigError(
-                    f"{owner.__name__} sets self.{name} ({_file(owner)}:{first_line + line - 1}), and {name} is a "
-                    f"method of outlast's trainer: choose another name, like self.my_{name.lstrip('_')}"
-                )
+def reject_shadowed_methods(cls: Any) -> None:
+    """Make a trainer raise `ConfigError` when data or a module is assigned to the name of a `Trainer` method.
+
+    An assignment to one of `ATTRIBUTES` logs a warning.
+    """
+    assign, unreported = cls.__setattr__, set(ATTRIBUTES)
+
+    def checked(self: object, name: str, value: object) -> None:
+        caller = sys._getframe(1)
+        where = f"{type(self).__name__} sets self.{name} ({caller.f_code.co_filename}:{caller.f_lineno})"
+        if name in METHODS and (not callable(value) or hasattr(value, "state_dict")):
+            raise ConfigError(
+                f"{where}, and {name} is a method of outlast's trainer: choose another name, like "
+                f"self.my_{name.lstrip('_')}"
+            )
+        if name in unreported and not caller.f_globals.get("__name__", "").startswith("outlast."):
+            unreported.remove(name)
+            logger.warning(f"outlast: {where}, which outlast's trainer uses itself: {_REMEDY}", extra=STDERR)
+        assign(self, name, value)
+
+    if getattr(assign, "__module__", "") != __name__:
+        cls.__setattr__ = checked
 
 
 def shadowing_warnings(cls: type) -> list[str]:
     """Return a warning for each `Trainer` member that a subclass replaces although it isn't meant to be overridden."""
-    warnings = []
-    for owner, tree, _ in _sources(cls):
-        defined = {f.name for f in tree.body if isinstance(f, ast.FunctionDef) and not _calls_super(f)}
-        for name in sorted((defined & (METHODS | ATTRIBUTES | _DATA_ATTRIBUTES)) - HOOKS):
-            warnings.append(f"{owner.__name__}.{name} replaces Trainer.{name}, which isn't meant to be overridden")
-        for name in sorted({name for name, _, _ in _assigned(tree)} & ATTRIBUTES):
-            warnings.append(f"{owner.__name__} sets self.{name}, which outlast's trainer uses itself")
-    return [f"{line}: if that is an accident, choose another name" for line in warnings]
+    return [
+        f"{owner.__name__}.{name} replaces Trainer.{name}, which isn't meant to be overridden: {_REMEDY}"
+        for owner in cls.__mro__
+        if not owner.__module__.startswith("outlast.")
+        for name in sorted(vars(owner).keys() & (METHODS | ATTRIBUTES | _DATA_ATTRIBUTES) - HOOKS)
+        if not mentions_super(vars(owner)[name])
+    ]
 
 
-def _sources(cls: type) -> Iterator[tuple[type, ast.ClassDef, int]]:
-    """Yield each user-defined class in the MRO, with its syntax tree and its first line."""
-    for owner in cls.__mro__:
-        if owner is object or owner.__module__.partition(".")[0] == "outlast":
-            continue
-        try:
-            lines, first = inspect.getsourcelines(owner)
-            tree = ast.parse(textwrap.dedent("".join(lines))).body[0]
-        except (OSError, TypeError, SyntaxError):
-            continue  # created at run time
-        if isinstance(tree, ast.ClassDef):
-            yield owner, tree, first
-
-
-def _assigned(cls: ast.ClassDef) -> Iterator[tuple[str, ast.expr | None, int]]:
-    """Yield the name, value and line of each `self.name = value`."""
-    for statement in ast.walk(cls):
-        targets: list[ast.expr] = []
-        if isinstance(statement, ast.Assign):
-            targets = statement.targets
-        elif isinstance(statement, ast.AnnAssign | ast.AugAssign):
-            targets = [statement.target]
-        for target in targets:
-            for part in target.elts if isinstance(target, ast.Tuple | ast.List) else [target]:
-                if isinstance(part, ast.Attribute) and isinstance(part.value, ast.Name) and part.value.id == "self":
-                    yield part.attr, getattr(statement, "value", None), part.lineno
-
-
-def _is_function(value: ast.expr | None, owner: type) -> bool:
-    """Return whether an assigned expression is visibly callable: a lambda, or the name of a module-level function."""
-    if isinstance(value, ast.Name):
-        return callable(getattr(inspect.getmodule(owner), value.id, None))
-    return isinstance(value, ast.Lambda)
-
-
-def _calls_super(function: ast.FunctionDef) -> bool:
-    return any(isinstance(n, ast.Name) and n.id == "super" for n in ast.walk(function))
-
-
-def _file(owner: type) -> str:
-    return inspect.getsourcefile(owner) or owner.__module__
+def mentions_super(member: Any) -> bool:
+    """Return whether a method or property refers to `super`, which suggests that it extends the inherited one."""
+    code = getattr(inspect.unwrap(getattr(member, "fget", member)), "__code__", None)
+    return code is not None and "super" in code.co_names

@@ -104,7 +104,7 @@ class LaunchOptions:
         run_dir: The run directory, or empty to create a new one.
         config_file: The file that the config was read from, if any.
         schedule: The faults to inject.
-        reads_corpus: Whether the trainer reads the corpus at `data.path`.
+        reads_corpus: Whether the trainer is known to read the corpus at `data.path`.
         with_others: Whether other hosts take part through the shared run directory.
         lighthouse: URL of a standalone lighthouse through which other hosts take part, or empty.
         page: The dashboard's address, or empty to disable it.

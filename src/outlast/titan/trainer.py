@@ -15,6 +15,7 @@ from outlast.log import logger
 from outlast.titan import internals
 from outlast.titan.session import Session
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.patching import replaced
 
 T = TypeVar("T")
 
@@ -51,7 +52,7 @@ def survive(
     try:
         options = with_current_names(options)
         _check_options(options)
-        _check_loop(target)
+        _check_class(target)
         internals.check_version(target)
         _check_losses(target, data_shards or 1)
     except UserError as e:
@@ -62,7 +63,8 @@ def survive(
 
     def train() -> None:
         try:
-            Session(target, options, data_shards, restore_shard).train(original)
+            with _checking_train_step(target):
+                Session(target, options, data_shards, restore_shard).train(original)
         except UserError as e:
             raise exit_for_error(e) from None
 
@@ -105,8 +107,8 @@ def _check_options(options: dict[str, Any]) -> None:
         )
 
 
-def _check_loop(trainer: Any) -> None:
-    """Reject a class that has its own copy of torchtitan's loop, which may read batches or scale losses differently."""
+def _check_class(trainer: Any) -> None:
+    """Reject an object that isn't torchtitan's plain trainer or a subclass."""
     classes = type(trainer).__mro__
     if any(cls.__name__ == "FaultTolerantTrainer" for cls in classes):
         raise ConfigError(
@@ -115,13 +117,42 @@ def _check_loop(trainer: Any) -> None:
         )
     if not any(cls.__module__ == "torchtitan.trainer" for cls in classes):
         raise ConfigError(f"survive was given a {type(trainer).__name__}: expected torchtitan's Trainer, once built")
-    for cls in classes[: [cls.__module__ for cls in classes].index("torchtitan.trainer")]:
-        code = getattr(inspect.unwrap(vars(cls).get("train_step", len)), "__code__", None)
-        if code and "train_step" not in code.co_names:
+
+
+@contextmanager
+def _checking_train_step(trainer: Any) -> Iterator[None]:
+    """Context manager that rejects a `train_step` that doesn't call torchtitan's, before its first step is committed.
+
+    A copy of that method may read batches or scale losses differently.
+    """
+    base: Any = next(cls for cls in type(trainer).__mro__ if cls.__module__ == "torchtitan.trainer")
+    original = base.train_step
+    was_called = type(trainer).train_step is original  # there is no override to check
+
+    def record(*args: Any, **kwargs: Any) -> Any:
+        nonlocal was_called
+        was_called = True
+        return original(*args, **kwargs)
+
+    def train_step(batches: Any) -> None:
+        failure = ""
+        try:
+            own(batches)
+        except Exception as e:  # a copy is likely to fail on the placeholders that it gets for batches
+            if was_called:
+                raise
+            failure = f", and raised {e!r}"
+        if not was_called:
             raise ConfigError(
-                f"{cls.__name__} replaces train_step: expected a call of super().train_step(data_iterator); move the "
-                f"changes into {internals.FORWARD_BACKWARD}, the loss or an optimizer hook, or use outlast.run(mesh=)"
+                f"{type(trainer).__name__} replaces train_step{failure}: expected a call of "
+                f"super().train_step(data_iterator); move the changes into {internals.FORWARD_BACKWARD}, the loss or "
+                "an optimizer hook, or use outlast.run(mesh=)"
             )
+
+    with replaced(base, "train_step", record):
+        own = trainer.train_step
+        with replaced(trainer, "train_step", train_step):
+            yield
 
 
 def _check_losses(trainer: Any, data_shards: int) -> None:

@@ -59,6 +59,8 @@ class TrainerEngine(Engine):
     state: TrainerState  # pyright: ignore[reportIncompatibleVariableOverride]
     code_check: CodeCheck
     buffers: BufferSync
+    identifies_corpus = False
+    """Whether the default `data_facts` has been called."""
 
     def __init__(
         self,

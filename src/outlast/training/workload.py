@@ -14,6 +14,7 @@ from outlast.checkpoint.state_dict import StoredState, group_digest
 from outlast.config import trajectory_fields
 from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
+from outlast.errors import ConfigError
 from outlast.optim.accumulator import GradientAccumulator, Totals
 from outlast.training.code_check import CodeCheck
 from outlast.training.optimizer_wrapper import BuiltinOptimizer, CustomOptimizer, TrainerOptimizer
@@ -64,10 +65,12 @@ class TrainerState:
         self._code_check.adopt(metadata)
 
     def fingerprint(self) -> dict[str, Any]:
-        trainer = self._trainer
+        trainer, data = self._trainer, self._trainer.data_facts()
+        if type(trainer).batch.__module__ == "outlast.trainer" and not trainer._outlast_engine.identifies_corpus:
+            raise _missing_overrides(trainer, "data_facts", ["batch"])
         return {
             **trajectory_fields(trainer.config),
-            **trainer.data_facts(),
+            **data,
             **getattr(trainer.model, "facts", {}),
             # Semi-synchronous groups needn't compute the same bits, so they may have different versions of torch.
             **({"torch": str(torch.__version__)} if self._engine.sync.is_synchronous else {}),
@@ -144,3 +147,18 @@ class TrainerWorkload(Workload):
 
     def restart_clock(self) -> None:
         self._trainer.restart_clock()
+
+
+def check_opened_data(trainer: AnyTrainer, base: type) -> None:
+    """Raise `ConfigError` if `open_data` hasn't set an attribute that a method inherited from `base` reads."""
+    reads = {"data_facts": "_data_facts", "batch": "samples", "build_model": "corpus"}
+    inherited = [name for name in reads if getattr(getattr(trainer, name), "__func__", None) is getattr(base, name)]
+    if missing := [name for name in inherited if not hasattr(trainer, reads[name])]:
+        raise _missing_overrides(trainer, "open_data", missing)
+
+
+def _missing_overrides(trainer: AnyTrainer, hook: str, missing: list[str]) -> ConfigError:
+    return ConfigError(
+        f"{type(trainer).__name__} replaces {hook} and is missing {', '.join(missing)}: the default versions of these "
+        f"methods rely on Trainer.{hook}(), so override them too, or call super().{hook}()"
+    )

@@ -27,18 +27,21 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], typ
 
 @pytest.mark.parametrize("name", ["train", "batch", "norm", "last_samples"])
 def test_assigning_a_value_to_a_method_is_rejected(load: Callable[[str], type], name: str) -> None:
-    with pytest.raises(ConfigError, match=rf"sets self\.{name} \(.*\.py:6\).*choose another name"):
-        load(f"  def open_data(self):\n    super().open_data()\n    self.{name} = [1, 2, 3]\n")
+    with pytest.raises(ConfigError, match=rf"sets self\.{name} \(.*\.py:5\).*choose another name"):
+        load(f"  def __init__(self):\n    self.{name} = [1, 2, 3]\n")()
 
 
 def test_assigning_a_function_to_a_method_or_adding_attributes_is_accepted(load: Callable[[str], type]) -> None:
-    cls = load("  def open_data(self):\n    super().open_data()\n    self.learning_rate = rate\n    self.noise = 3\n")
-    assert shadowing_warnings(cls) == []
+    cls = load("  def __init__(self):\n    self.learning_rate = [rate][0]\n    self.noise = 3\n")
+    assert shadowing_warnings(cls) == [] and cls().learning_rate(1) == 0.1
 
 
-def test_overriding_a_member_that_is_not_a_hook_warns(load: Callable[[str], type]) -> None:
-    cls = load("  def norm(self, grad): return 1.0\n  def heal(self): ...\n  def after(self): self.step = 3\n")
-    warnings = " ".join(shadowing_warnings(cls))
+def test_overriding_a_member_that_is_not_a_hook_warns(
+    load: Callable[[str], type], capsys: pytest.CaptureFixture[str]
+) -> None:
+    cls = load("  def norm(self, grad): return 1.0\n  def heal(self): ...\n  def __init__(self): self.step = 3\n")
+    cls()
+    warnings = " ".join(shadowing_warnings(cls)) + capsys.readouterr().err
     assert "Mine.norm replaces" in warnings and "sets self.step" in warnings
 
 
