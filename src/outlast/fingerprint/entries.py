@@ -10,7 +10,19 @@ import numpy as np
 import xxhash
 from torch import Tensor, nn
 
-from outlast.fingerprint.hyperparameters import class_name, describe, is_volatile, settings_entries, short_hash
+from outlast.fingerprint.hyperparameters import (
+    NOT_SETTINGS,
+    class_name,
+    describe,
+    is_timestamp,
+    is_volatile,
+    may_be_volatile,
+    module_entries,
+    separate_entries,
+    settings_entries,
+    short_hash,
+)
+from outlast.fingerprint.initial_state import leaves
 from outlast.numerics.tensor_hash import tensor_bytes
 
 _RELEASED = ("the model", "the module", "the first batch")
@@ -34,8 +46,10 @@ class FingerprintEntries:
     ) -> None:
         self.is_integration = is_integration
         self.entries: dict[str, str] = {}
+        self.left_out: dict[str, Any] = {}
         for name, value in (settings or {}).items():
-            self.entries |= settings_entries(name, value)
+            self.entries |= settings_entries(name, value, left_out=self.left_out)
+        self.entries |= separate_entries(self.left_out)
         for name, value in hashed.items():
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
@@ -52,6 +66,22 @@ class FingerprintEntries:
 def has_integration(objects: Sequence[Any]) -> bool:
     """Return whether the objects passed to `outlast.run` come from a trainer's integration."""
     return any(isinstance(o, FingerprintEntries) and o.is_integration for o in objects)
+
+
+def omitted_settings(objects: Sequence[Any]) -> list[str]:
+    """Return the names of the settings of a run's objects that have a value, but no fingerprint entry."""
+    left_out: dict[str, Any] = {}
+    module_entries([o for o in objects if isinstance(o, nn.Module)], left_out)
+    for o in objects:
+        if isinstance(o, FingerprintEntries):
+            left_out |= o.left_out
+        elif not isinstance(o, nn.Module) and not type(o).__module__.startswith("outlast."):
+            state = leaves(o.state_dict(), class_name(o))
+            left_out |= {k: v for k, v in state if (isinstance(v, str) and is_volatile(k, v)) or is_timestamp(v)}
+    names = {name for name in left_out if name.rpartition(".")[2] not in NOT_SETTINGS} - separate_entries(
+        left_out
+    ).keys()
+    return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
 
 
 def _contents(value: Any, ancestors: set[int]) -> Iterator[str | bytes | memoryview]:
@@ -99,7 +129,7 @@ def _attributes(value: Any) -> dict[str, Any]:
     for cls in type(value).__mro__:
         names += [name for name, member in vars(cls).items() if inspect.ismemberdescriptor(member)]
     found = {name: getattr(value, name, None) for name in names if not name.startswith("__")}
-    return {name: v for name, v in found.items() if not is_volatile(name, "" if isinstance(v, str) else v)}
+    return {name: v for name, v in found.items() if not may_be_volatile(name, "" if isinstance(v, str) else v)}
 
 
 def _layers(module: Any) -> str:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import os
 import re
 import time
 from collections import Counter
@@ -38,6 +39,14 @@ _GENERATED = re.compile(
 )
 """Matches paths, addresses, dates, times and random identifiers, which fingerprints omit."""
 _CLOCK = re.compile(r"(^|_)(time|start|started|t0|tic|clock|now|created|last)(_|$)")
+_HYPERPARAMETER = re.compile(r"per_(device|gpu)$|_(id|version|date|root)$")
+_LAUNCH_LABEL = re.compile(
+    r"(^|_)((run|exp|experiment|job|trial|sweep|wandb|replica|device|gpu)_id|(peft|transformers|log|logger)_version"
+    r"|(data|dataset|log|out|output|project|save)_root)$"
+)
+"""Matches the exceptions to `_HYPERPARAMETER`, whose names, such as `model_id`, only resemble those of omitted ones."""
+NOT_SETTINGS = ("training", "inplace", "allow_zero_length_dataloader_with_multiple_devices")
+"""Attributes of PyTorch's and Lightning's modules that are neither compared nor listed as omitted."""
 _CONFIG_CLASS = re.compile(r"(Config|Args|Arguments|Params|Settings|Options|Namespace)$")
 
 
@@ -51,6 +60,16 @@ def is_timestamp(value: object) -> bool:
 
 def is_volatile(name: str, value: object) -> bool:
     """Return whether a setting looks specific to one launch, such as a path, port or time, by its name or value."""
+    name = name.rpartition(".")[2].lower()
+    if isinstance(value, float) and not is_timestamp(value):
+        now = time.monotonic()
+        return may_be_volatile(name, value) and max(10, now - 86400) < value <= now
+    is_hyperparameter = value is not None and _HYPERPARAMETER.search(name) and not _LAUNCH_LABEL.search(name)
+    return may_be_volatile("" if is_hyperparameter else name, value)
+
+
+def may_be_volatile(name: str, value: object) -> bool:
+    """Return whether a setting is left out of the entries that combine several values. This rule is a stored format."""
     name = name.rpartition(".")[2].lower()
     if isinstance(value, str):
         return bool(_ENVIRONMENT.search(name) or _LABEL.search(name) or _GENERATED.search(value))
@@ -96,7 +115,7 @@ def describe(value: Any, depth: int = 0) -> str | None:
         case None | int() | float() | complex() | str() | torch.dtype():
             return repr(value)
         case list() | tuple() | set() | frozenset() if depth < MAX_DEPTH:
-            items = [describe(item, depth + 1) for item in value if not is_volatile("", item)]
+            items = [describe(item, depth + 1) for item in value if not may_be_volatile("", item)]
             if None in items:
                 return None
             texts = [*filter(None, items)]
@@ -105,21 +124,34 @@ def describe(value: Any, depth: int = 0) -> str | None:
             return getattr(value, "__name__", None) if inspect.isroutine(value) or inspect.isclass(value) else None
 
 
-def settings_entries(name: str, value: Any, depth: int = 0) -> dict[str, str]:
-    """Flatten a possibly nested hyperparameter into fingerprint entries, such as `hparams.penalty` -> `3.0`."""
-    if is_volatile(name, value) or depth > MAX_DEPTH:
+def separate_entries(left_out: Mapping[str, Any]) -> dict[str, str]:
+    """Return entries for the settings that `may_be_volatile` has left out, but that are hyperparameters."""
+    texts = {name: describe(value) for name, value in left_out.items() if not is_volatile(name, value)}
+    return {name: abbreviate(text) for name, text in texts.items() if text}
+
+
+def settings_entries(name: str, value: Any, depth: int = 0, left_out: dict[str, Any] | None = None) -> dict[str, str]:
+    """Flatten a possibly nested hyperparameter into fingerprint entries, such as `hparams.penalty` -> `3.0`.
+
+    The values that get no entry are added to `left_out`.
+    """
+    left_out = {} if left_out is None else left_out
+    if may_be_volatile(name, value) or isinstance(value, os.PathLike) or depth > MAX_DEPTH:
+        left_out[name] = value
         return {}
     if (text := describe(value)) is not None:
+        if isinstance(value, list | tuple | set):
+            left_out |= {f"{name}[…]": item for item in value if may_be_volatile("", item)}
         return {name: abbreviate(text)}
     if isinstance(value, Tensor):
         return {name: f"#{short_hash([tensor_bytes(value)])}"}
     if isinstance(value, np.ndarray):
-        return settings_entries(name, value.tolist(), depth + 1)
+        return settings_entries(name, value.tolist(), depth + 1, left_out)
     if (children := _children(value)) is None:
-        return {} if hasattr(value, "__fspath__") else {name: class_name(value)}
+        return {name: class_name(value)}
     out: dict[str, str] = {}
     for key, child in children:
-        out |= settings_entries(f"{name}.{key}", child, depth + 1)
+        out |= settings_entries(f"{name}.{key}", child, depth + 1, left_out)
     return out if len(out) <= MAX_ITEMS else {name: f"#{short_hash(map(repr, sorted(out.items())))}"}
 
 
@@ -135,19 +167,25 @@ def _children(value: Any) -> Iterable[tuple[Any, Any]] | None:
     return None
 
 
-def module_entries(modules: Sequence[nn.Module]) -> dict[str, str]:
+def module_entries(modules: Sequence[nn.Module], left_out: dict[str, Any] | None = None) -> dict[str, str]:
     """Return fingerprint entries for a model's layer classes and their settings, such as `Dropout.p` -> `0.1`."""
+    left_out = {} if left_out is None else left_out
     layers = [layer for module in modules for layer in _layers(module)]
     values: dict[str, list[str]] = {}
-    for _, layer in layers:
+    for path, layer in layers:
         for name, value in vars(layer).items():
-            skipped = name.startswith("_") or name == "training" or hasattr(nn.Module, name)
-            if not skipped and not is_volatile(name, value) and (text := describe(value)) is not None:
+            skipped = name.startswith("_") or name in NOT_SETTINGS or hasattr(nn.Module, name)
+            if skipped:
+                continue
+            if may_be_volatile(name, value):
+                left_out[f"{class_name(layer) if is_volatile(name, value) or not path else path}.{name}"] = value
+            elif (text := describe(value)) is not None:
                 values.setdefault(f"{class_name(layer)}.{name}", []).append(text)
     counts = Counter(class_name(layer) for _, layer in layers)
     summary = ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
     order = short_hash(f"{path} {class_name(layer)}" for path, layer in layers)
     out = {key: abbreviate(texts[0] if len(set(texts)) == 1 else ", ".join(texts)) for key, texts in values.items()}
+    out = separate_entries(left_out) | out
     return {**dict(sorted(out.items())), "layers": f"{abbreviate(summary)} (order #{order[:8]})"}
 
 

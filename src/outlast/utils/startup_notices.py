@@ -4,9 +4,10 @@ SURVIVE_APPLIED = "outlast: calling survive"
 DEFAULT_SEED = "outlast: the script sets no seed other than the default"
 PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
 MULTIPLIED_BATCH = "--batch-multiplier"
+OMITTED_SETTINGS = "notice: a resume doesn't compare"
 IDLE_GROUPS = "warning: a step has"
 
 
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
-    return line.startswith((SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS))
+    return line.startswith((SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS))

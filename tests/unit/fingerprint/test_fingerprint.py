@@ -23,7 +23,7 @@ from outlast.audit import audit, compare
 from outlast.config import Config, FaultTolerance
 from outlast.events import read_events
 from outlast.fingerprint.custom_loop import experiment_fingerprint
-from outlast.fingerprint.entries import FingerprintEntries
+from outlast.fingerprint.entries import FingerprintEntries, omitted_settings
 from outlast.integrations.resume_check import Experiment
 from outlast.storage import checkpoint_files
 from outlast.storage.run_identity import FROZEN, INITIAL_STATE, differences
@@ -155,6 +155,21 @@ def test_values_that_vary_between_launches_are_omitted() -> None:
     first = launch(1)
     assert first == launch(2) and first["hparams.penalty"] == first["Sequential.penalty"] == repr(1e-4 / 3)
     assert json.loads(json.dumps(first)) == first
+
+
+def test_hyperparameters_count_whatever_their_names_and_omitted_settings_are_listed() -> None:
+    kept = {"beta_start": 1 / 3, "time_scale": 2**0.5, "batch_per_gpu": 8, "model_id": "gpt2", "loss_version": "v2"}
+    objects, hparams = build(), {**kept, "run_id": "x", "out": Path("out"), "log_dir": None}
+    vars(objects[0]).update(kept, began=time.time())
+    objects = [*objects, FingerprintEntries({}, {"hparams": hparams})]
+    entries = fingerprint(objects)
+    assert all(entries[f"hparams.{name}"] == entries[f"Sequential.{name}"] == repr(v) for name, v in kept.items())
+    assert omitted_settings(objects) == ["Sequential.began", "hparams.out", "hparams.run_id"]
+    large = dict.fromkeys(map(str, range(300)), 0)  # a stored run has one hash for these, which must stay the same
+    assert (
+        FingerprintEntries({}, {"h": large}).entries.items()
+        < FingerprintEntries({}, {"h": large | kept}).entries.items()
+    )
 
 
 @dataclasses.dataclass(slots=True)
