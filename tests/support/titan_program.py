@@ -15,7 +15,7 @@ It writes TensorBoard events and its last checkpoint to OUTPUT. Further words of
 - `trackers`: log to Weights & Biases too, and profile every second step.
 - `load4`: set `load_step`.
 - `overflow2`: step 2 has an infinite loss.
-- `copied`: a subclass replaces `train_step`.
+- `copied`: a subclass replaces `train_step`. With `extended`, it calls the original.
 - `lr2`: twice the learning rate.
 - `fold`: accumulate gradients during the backward pass.
 """
@@ -116,6 +116,9 @@ def main(case: str, output: str) -> None:
     if "overflow" in words:
         factor = lambda: math.inf if trainer.step == words["overflow"] else 1.0  # noqa: E731
         trainer.model_parts[0].norm.register_forward_hook(lambda _, __, output: output * factor())
+    if "extended" in words:
+        base = type(trainer)
+        trainer.__class__ = type("Extended", (base,), {"train_step": lambda *args: base.train_step(*args)})
     if "copied" in words:
         trainer.__class__ = type("CopiedTrainer", (type(trainer),), {"train_step": lambda self, batches: next(batches)})
     if "plain" not in words:

@@ -158,7 +158,7 @@ def test_hugging_face_weights_are_exported_and_start_a_run(titan: Servers, tmp_p
 
 
 def test_a_step_with_an_infinite_loss_is_skipped_but_counted(titan: Servers, tmp_path: Path) -> None:
-    text = train(titan("0.3"), tmp_path, "moe-steps3-overflow2", "run")
+    text = train(titan("0.3"), tmp_path, "moe-steps3-overflow2-extended", "run")
     logged = metrics(tmp_path / "run")
     assert logged["n_tokens_seen"] == {1: 64, 3: 192} and math.isfinite(logged[LOSS][3]), text
     assert logged["lr/AdamW"][3] > logged["lr/AdamW"][1], "the warm-up has advanced"
