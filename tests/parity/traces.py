@@ -74,6 +74,8 @@ def assert_same(found: Snapshot, expected: Snapshot, what: str) -> None:
 class Recorder:
     """Records the state and the gradient before each update of a run under outlast."""
 
+    _outlast_untracked = True
+
     def __init__(self) -> None:
         self.states: dict[float, Snapshot] = {}
         self.statistics: dict[float, dict[str, Tensor]] = {}
@@ -106,6 +108,8 @@ class Recorder:
 
 class Checker:
     """Compares the plain program with a record, step by step."""
+
+    _outlast_untracked = True
 
     def __init__(self, record: Recorder) -> None:
         self.record = record

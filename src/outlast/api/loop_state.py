@@ -23,6 +23,7 @@ from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
 from outlast.fingerprint.allowed_changes import apply_changes
 from outlast.fingerprint.custom_loop import script_fingerprint, stage_prefix
+from outlast.fingerprint.entries import omitted_settings
 from outlast.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix, differing_tensor
 from outlast.optim.mesh_gradients import check_replicas
 from outlast.optim.rank_accumulator import is_sharded
@@ -34,6 +35,7 @@ from outlast.state.tracking.stored import KEY
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
 from outlast.storage.run_identity import INITIAL_STATE
+from outlast.utils.startup_notices import OMITTED_SETTINGS
 
 MAX_VALUES = 50
 """How many non-tensor state values are sent to peers after an update, so that an error can name one that differs."""
@@ -72,6 +74,7 @@ class CustomLoopState:
         self.objects, objects.ranks = objects, engine.ranks
         config = engine.config
         self._fingerprint = script_fingerprint(config, objects, engine.ranks)
+        self._omitted = omitted_settings([objects.model, *objects.others])
         self._unseeded = UnseededResume(engine, objects, self._fingerprint)
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(engine, objects, folds)
@@ -106,6 +109,8 @@ class CustomLoopState:
             restore_flags(self.objects, self._captured.structure["frozen"], self._captured.in_eval_mode)
         else:
             self._unseeded.begin()
+            if self._omitted:
+                self._engine.log(f"{OMITTED_SETTINGS} {', '.join(self._omitted)}")
         self._captured = self.objects.capture()
         self.tracker.begin()
 

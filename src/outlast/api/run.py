@@ -584,7 +584,10 @@ def _process_config(run_dir: str) -> tuple[Config, str]:
     """Return the launcher's config and incarnation id, or set up a process that runs on its own."""
     if Run.launched:
         if Run.begun:
-            raise ConfigError("outlast.run was called twice: expected one run in a script that `outlast launch` starts")
+            raise ConfigError(
+                "outlast.run was called twice: expected one run in a script that `outlast launch` starts; if the first "
+                "was a trainer that only warms up, use --no-survive"
+            )
         config, incarnation = Run.launched
     else:
         torch.set_num_threads(standalone_thread_count())

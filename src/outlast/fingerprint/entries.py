@@ -16,9 +16,7 @@ from outlast.fingerprint.hyperparameters import (
     describe,
     is_timestamp,
     is_volatile,
-    may_be_volatile,
     module_entries,
-    separate_entries,
     settings_entries,
     short_hash,
 )
@@ -49,7 +47,6 @@ class FingerprintEntries:
         self.left_out: dict[str, Any] = {}
         for name, value in (settings or {}).items():
             self.entries |= settings_entries(name, value, left_out=self.left_out)
-        self.entries |= separate_entries(self.left_out)
         for name, value in hashed.items():
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
@@ -78,9 +75,7 @@ def omitted_settings(objects: Sequence[Any]) -> list[str]:
         elif not isinstance(o, nn.Module) and not type(o).__module__.startswith("outlast."):
             state = leaves(o.state_dict(), class_name(o))
             left_out |= {k: v for k, v in state if (isinstance(v, str) and is_volatile(k, v)) or is_timestamp(v)}
-    names = {name for name in left_out if name.rpartition(".")[2] not in NOT_SETTINGS} - separate_entries(
-        left_out
-    ).keys()
+    names = {name for name in left_out if name.rpartition(".")[2] not in NOT_SETTINGS}
     return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
 
 
@@ -129,7 +124,7 @@ def _attributes(value: Any) -> dict[str, Any]:
     for cls in type(value).__mro__:
         names += [name for name, member in vars(cls).items() if inspect.ismemberdescriptor(member)]
     found = {name: getattr(value, name, None) for name in names if not name.startswith("__")}
-    return {name: v for name, v in found.items() if not may_be_volatile(name, "" if isinstance(v, str) else v)}
+    return {name: v for name, v in found.items() if not is_volatile(name, "" if isinstance(v, str) else v)}
 
 
 def _layers(module: Any) -> str:

@@ -39,12 +39,6 @@ _GENERATED = re.compile(
 )
 """Matches paths, addresses, dates, times and random identifiers, which fingerprints omit."""
 _CLOCK = re.compile(r"(^|_)(time|start|started|t0|tic|clock|now|created|last)(_|$)")
-_HYPERPARAMETER = re.compile(r"per_(device|gpu)$|_(id|version|date|root)$")
-_LAUNCH_LABEL = re.compile(
-    r"(^|_)((run|exp|experiment|job|trial|sweep|wandb|replica|device|gpu)_id|(peft|transformers|log|logger)_version"
-    r"|(data|dataset|log|out|output|project|save)_root)$"
-)
-"""Matches the exceptions to `_HYPERPARAMETER`, whose names, such as `model_id`, only resemble those of omitted ones."""
 NOT_SETTINGS = ("training", "inplace", "allow_zero_length_dataloader_with_multiple_devices")
 """Attributes of PyTorch's and Lightning's modules that are neither compared nor listed as omitted."""
 _CONFIG_CLASS = re.compile(r"(Config|Args|Arguments|Params|Settings|Options|Namespace)$")
@@ -60,16 +54,6 @@ def is_timestamp(value: object) -> bool:
 
 def is_volatile(name: str, value: object) -> bool:
     """Return whether a setting looks specific to one launch, such as a path, port or time, by its name or value."""
-    name = name.rpartition(".")[2].lower()
-    if isinstance(value, float) and not is_timestamp(value):
-        now = time.monotonic()
-        return may_be_volatile(name, value) and max(10, now - 86400) < value <= now
-    is_hyperparameter = value is not None and _HYPERPARAMETER.search(name) and not _LAUNCH_LABEL.search(name)
-    return may_be_volatile("" if is_hyperparameter else name, value)
-
-
-def may_be_volatile(name: str, value: object) -> bool:
-    """Return whether a setting is left out of the entries that combine several values. This rule is a stored format."""
     name = name.rpartition(".")[2].lower()
     if isinstance(value, str):
         return bool(_ENVIRONMENT.search(name) or _LABEL.search(name) or _GENERATED.search(value))
@@ -115,7 +99,7 @@ def describe(value: Any, depth: int = 0) -> str | None:
         case None | int() | float() | complex() | str() | torch.dtype():
             return repr(value)
         case list() | tuple() | set() | frozenset() if depth < MAX_DEPTH:
-            items = [describe(item, depth + 1) for item in value if not may_be_volatile("", item)]
+            items = [describe(item, depth + 1) for item in value if not is_volatile("", item)]
             if None in items:
                 return None
             texts = [*filter(None, items)]
@@ -124,24 +108,18 @@ def describe(value: Any, depth: int = 0) -> str | None:
             return getattr(value, "__name__", None) if inspect.isroutine(value) or inspect.isclass(value) else None
 
 
-def separate_entries(left_out: Mapping[str, Any]) -> dict[str, str]:
-    """Return entries for the settings that `may_be_volatile` has left out, but that are hyperparameters."""
-    texts = {name: describe(value) for name, value in left_out.items() if not is_volatile(name, value)}
-    return {name: abbreviate(text) for name, text in texts.items() if text}
-
-
 def settings_entries(name: str, value: Any, depth: int = 0, left_out: dict[str, Any] | None = None) -> dict[str, str]:
     """Flatten a possibly nested hyperparameter into fingerprint entries, such as `hparams.penalty` -> `3.0`.
 
     The values that get no entry are added to `left_out`.
     """
     left_out = {} if left_out is None else left_out
-    if may_be_volatile(name, value) or isinstance(value, os.PathLike) or depth > MAX_DEPTH:
+    if is_volatile(name, value) or isinstance(value, os.PathLike) or depth > MAX_DEPTH:
         left_out[name] = value
         return {}
     if (text := describe(value)) is not None:
         if isinstance(value, list | tuple | set):
-            left_out |= {f"{name}[…]": item for item in value if may_be_volatile("", item)}
+            left_out |= {f"{name}[…]": item for item in value if is_volatile("", item)}
         return {name: abbreviate(text)}
     if isinstance(value, Tensor):
         return {name: f"#{short_hash([tensor_bytes(value)])}"}
@@ -172,20 +150,19 @@ def module_entries(modules: Sequence[nn.Module], left_out: dict[str, Any] | None
     left_out = {} if left_out is None else left_out
     layers = [layer for module in modules for layer in _layers(module)]
     values: dict[str, list[str]] = {}
-    for path, layer in layers:
+    for _, layer in layers:
         for name, value in vars(layer).items():
             skipped = name.startswith("_") or name in NOT_SETTINGS or hasattr(nn.Module, name)
             if skipped:
                 continue
-            if may_be_volatile(name, value):
-                left_out[f"{class_name(layer) if is_volatile(name, value) or not path else path}.{name}"] = value
+            if is_volatile(name, value):
+                left_out[f"{class_name(layer)}.{name}"] = value
             elif (text := describe(value)) is not None:
                 values.setdefault(f"{class_name(layer)}.{name}", []).append(text)
     counts = Counter(class_name(layer) for _, layer in layers)
     summary = ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
     order = short_hash(f"{path} {class_name(layer)}" for path, layer in layers)
     out = {key: abbreviate(texts[0] if len(set(texts)) == 1 else ", ".join(texts)) for key, texts in values.items()}
-    out = separate_entries(left_out) | out
     return {**dict(sorted(out.items())), "layers": f"{abbreviate(summary)} (order #{order[:8]})"}
 
 

@@ -21,7 +21,7 @@ def train(run_dir: Path, fold: int = 0, stop: int = 0, **options: Any) -> tuple[
     torch.manual_seed(0)
     model, seen = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.2), nn.Linear(4, 1)), []
     optimizer = torch.optim.AdamW(model.parameters(), 0.05)
-    with outlast.run(str(run_dir), model, optimizer, steps=5, microbatches=3, **options) as run:
+    with outlast.run(str(run_dir), model, optimizer, steps=5, microbatches=3, untracked=["seen"], **options) as run:
         run.state.setdefault("weight", 1.0)
         for step in run:
             for unit in step:

@@ -157,19 +157,11 @@ def test_values_that_vary_between_launches_are_omitted() -> None:
     assert json.loads(json.dumps(first)) == first
 
 
-def test_hyperparameters_count_whatever_their_names_and_omitted_settings_are_listed() -> None:
-    kept = {"beta_start": 1 / 3, "time_scale": 2**0.5, "batch_per_gpu": 8, "model_id": "gpt2", "loss_version": "v2"}
-    objects, hparams = build(), {**kept, "run_id": "x", "out": Path("out"), "log_dir": None}
-    vars(objects[0]).update(kept, began=time.time())
+def test_omitted_settings_are_listed() -> None:
+    objects, hparams = build(), {"penalty": 3.0, "run_id": "x", "out": Path("out"), "log_dir": None}
+    vars(objects[0]).update(began=time.time())
     objects = [*objects, FingerprintEntries({}, {"hparams": hparams})]
-    entries = fingerprint(objects)
-    assert all(entries[f"hparams.{name}"] == entries[f"Sequential.{name}"] == repr(v) for name, v in kept.items())
     assert omitted_settings(objects) == ["Sequential.began", "hparams.out", "hparams.run_id"]
-    large = dict.fromkeys(map(str, range(300)), 0)  # a stored run has one hash for these, which must stay the same
-    assert (
-        FingerprintEntries({}, {"h": large}).entries.items()
-        < FingerprintEntries({}, {"h": large | kept}).entries.items()
-    )
 
 
 @dataclasses.dataclass(slots=True)
