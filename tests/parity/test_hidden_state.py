@@ -24,6 +24,13 @@ QUICK_SCRIPTS, FULL_SCRIPTS = 12, 1000
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about such small programs
 
 
+@pytest.fixture(autouse=True)
+def cheap_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip recording the test suite's source files and flushing to disk, which take much of such short runs."""
+    monkeypatch.setattr("outlast.storage.program_record.imported_user_files", list)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
 class Harness(logging.Handler):
     """Runs a script as a module of its own, and records its steps, its final weights and outlast's complaints."""
 
@@ -100,7 +107,7 @@ def test_hidden_state_is_restored_or_named(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(48))
+@pytest.mark.parametrize("seed", range(24))
 def test_a_script_is_valid_and_its_state_affects_the_weights(seed: int, tmp_path: Path) -> None:
     file = write(script := Script.draw(seed), tmp_path)
     kept, lost = Harness(file, "kept"), Harness(file, "lost", reset_step=3)

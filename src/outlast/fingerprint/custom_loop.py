@@ -90,7 +90,7 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
     semi_sync = ("fault_tolerance.", "outer_optimizer.")
     state, required = _state_entries([*map(unwrap, others)])
     digests = initial_digests(unwrap(model), [*map(unwrap, others)], unwrapped_name)
-    previous: dict[str, Any] = {}
+    previous: dict[str, Any] = {key: value for each in integration_entries for key, value in each.previous.items()}
     if any(unwrap(layer) is not layer for module in modules for layer in module.modules()):
         previous |= initial_digests(model, others) | {"parameter groups": parameter_groups_digest(modules, optimizers)}
     released: dict[str, Collection[str]] = {key: {state[key]} for key in required}

@@ -22,6 +22,7 @@ from outlast.fingerprint.hyperparameters import (
 )
 from outlast.fingerprint.initial_state import leaves
 from outlast.numerics.tensor_hash import tensor_bytes
+from outlast.utils.module_wrappers import unwrapped_repr
 
 _RELEASED = ("the model", "the module", "the first batch")
 """The names of the fingerprint entries that runs with numerics version 0.1.0 stored as hashes."""
@@ -49,6 +50,8 @@ class FingerprintEntries:
             self.entries |= settings_entries(name, value, left_out=self.left_out)
         for name, value in hashed.items():
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
+        self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
+        """The hashes of modules before numerics version 0.3.0, which included their wrappers."""
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
         """The same hashes in the format of numerics version 0.1.0, so that runs of that version can resume."""
 
@@ -93,7 +96,7 @@ def _contents(value: Any, ancestors: set[int]) -> Iterator[str | bytes | memoryv
         case Tensor():
             yield from (f"{value.dtype} {[*value.shape]}", tensor_bytes(value.resolve_conj()))
         case nn.Module():
-            yield _layers(value)
+            yield _layers(unwrapped_repr(value))
         case PurePath():
             yield value.name
         case str():
@@ -127,8 +130,8 @@ def _attributes(value: Any) -> dict[str, Any]:
     return {name: v for name, v in found.items() if not is_volatile(name, "" if isinstance(v, str) else v)}
 
 
-def _layers(module: Any) -> str:
-    return re.sub(r"0x[0-9a-f]+|\bFSDP(?=[A-Z])", "", repr(module))  # fully_shard renames classes
+def _layers(text: str) -> str:
+    return re.sub(r"0x[0-9a-f]+|\bFSDP(?=[A-Z])", "", text)  # fully_shard renames classes
 
 
 def _released_hash(value: Any) -> str:
@@ -152,6 +155,6 @@ def _released_parts(value: Any) -> Iterator[bytes | memoryview]:
         case bool() | int() | float() | str():
             yield repr(value).encode()
         case _ if hasattr(value, "named_parameters"):
-            yield _layers(value).encode()
+            yield _layers(repr(value)).encode()
         case _:
             return

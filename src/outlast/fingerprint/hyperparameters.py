@@ -16,6 +16,7 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast.numerics.tensor_hash import tensor_bytes
+from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_CHARS = 80
 """The longest fingerprint value that is not abbreviated. Fingerprints are sent to the lighthouse, so must be small."""
@@ -168,9 +169,5 @@ def module_entries(modules: Sequence[nn.Module], left_out: dict[str, Any] | None
 
 def _layers(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     """Yield the submodules by sorted path, without the wrappers of compilation and activation checkpointing."""
-    found = [
-        (re.sub(r"\.?(_orig_mod|_checkpoint_wrapped_module)", "", path).lstrip("."), layer)
-        for path, layer in module.named_modules()
-        if not {"_orig_mod", "_checkpoint_wrapped_module"} & layer._modules.keys()
-    ]
+    found = [(unwrapped_name(path), layer) for path, layer in module.named_modules() if unwrap(layer) is layer]
     yield from sorted(found, key=lambda pair: pair[0])

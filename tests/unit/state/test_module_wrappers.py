@@ -14,6 +14,7 @@ from outlast.audit import audit
 from outlast.config import Config
 from outlast.events import read_events
 from outlast.fingerprint.custom_loop import experiment_fingerprint
+from outlast.fingerprint.entries import FingerprintEntries
 from outlast.fingerprint.initial_state import initial_digests, parameter_groups_digest
 from outlast.storage.run_identity import FROZEN, differences
 
@@ -52,6 +53,11 @@ def test_wrappers_may_change_at_a_resume(wrapped: str, tmp_path: Path) -> None:
     train(tmp_path / "run", "", 3)
     assert train(tmp_path / "run", wrapped, 4) == train(tmp_path / "reference", "", 4)
     assert not audit(read_events(tmp_path / "run")).broken
+
+
+def test_an_integrations_hash_of_the_model_omits_wrappers() -> None:
+    plain, wrapped = (FingerprintEntries({"the model": build(each)[0]}) for each in ("", "compiled layers and models"))
+    assert plain.previous == plain.entries == wrapped.entries != wrapped.previous
 
 
 def test_an_older_fingerprint_is_compared_by_its_wrapped_names() -> None:
