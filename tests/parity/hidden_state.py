@@ -223,7 +223,7 @@ class Script:
         choice = random.Random(seed + 144).choice  # with this offset, the first twelve are varied
         frontend = {10: "transformers", 11: "lightning"}.get(seed % 12, "loop")
         place = choice([*OWNERS, "global", "closure", *["local", "caller"] * 2 * (frontend == "loop")])
-        moment = choice(MOMENTS[place == "sampler" :])  # an order is computed from the sampler's state, once per epoch
+        moment = choice(MOMENTS)
         heal_step, stop_step = choice([(2, 3), (2, 4), (3, 4), (3, 5), (4, 5)])
         in_function, replays, moves = (choice([False, True]) for _ in range(3))
         return cls(

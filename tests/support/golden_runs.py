@@ -39,7 +39,7 @@ def semi_sync(run_dir):
 
 def custom_loop(run_dir):
     model = small_model()
-    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, fused=True)  # the last bit of torch.sqrt varies by CPU
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
     with outlast.run(run_dir, model, optimizer, scheduler, steps=4, units=3, digest_every=1) as run:
         for step in run:

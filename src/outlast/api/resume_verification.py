@@ -62,7 +62,8 @@ class ResumeVerifier:
     def __init__(self, engine: Engine) -> None:
         self._engine, self.is_enabled, self._file = engine, False, engine.run_dir / NEXT_LOSSES
         self.expected: Record | None = None
-        self._state_id, self._has_checkpoint, self._is_resumed = "", False, False
+        self._state_id = self._resumed_id = ""
+        self._has_checkpoint = self._is_resumed = False
 
     def on_commit(self, update_hash: str) -> None:
         """Note that a step was committed."""
@@ -84,8 +85,7 @@ class ResumeVerifier:
             self.expected = self._engine.ranks.first(self._read().get(self._state_id))
             self._resumed_id = self._state_id
         self._has_checkpoint = self._is_resumed = bool(self._state_id) and self._state_id == self._resumed_id
-
-    _resumed_id = ""
+        self._engine.holds_events = bool(self.expected)
 
     @property
     def needs_record(self) -> bool:
@@ -143,9 +143,9 @@ class ResumeVerifier:
             f"--checkpoint.allow_change={name}" if engine.config.fault_tolerance.enable else f"allow_change=[{name!r}]"
         )
         raise UserError(
-            f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. Look for "
-            "an edit, for state that a warning has named, and for an order that comes from a set (set PYTHONHASHSEED) "
-            f"or a directory listing; to continue on purpose, pass {flag}"
+            f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. "
+            "Look for an edit, for state that a warning has named, and for an order that comes from a set (see "
+            f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {flag}"
         )
 
     @cached_property

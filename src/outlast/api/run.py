@@ -325,11 +325,9 @@ class Run:
             error = e
         if error and (hint := self._hint(error)):
             error.add_note(f"outlast: {hint}")
-        if type(error) is SystemExit or (
-            error is None and self._loop.state.is_ending and self._leads_after_end is None
-        ):
-            if hint := self._loop.tracker.hint:
-                engine.log(f"notice: the script has stopped right after its restart, and {hint}")
+        is_early = self._loop.state.is_ending and self._leads_after_end is None and error is None
+        if (is_early or type(error) is SystemExit) and self._loop.tracker.hint:
+            engine.log(f"notice: the script has stopped right after its restart, and {self._loop.tracker.hint}")
         self._sequence.close()
         try:
             if error is None or isinstance(error, Ended):
@@ -476,8 +474,8 @@ def run(
         mesh: A `DeviceMesh` of all ranks of the group, which then compute each microbatch together: for tensor,
             pipeline, context and expert parallelism, and HSDP. Along dimensions named `dp`, `dp_replicate`, `dp_shard`,
             `ep` and `cp`, each rank reports its own targets; along `tp`, the same; along `pp`, one stage reports them.
-        untracked: Variables and attributes that belong to the process, such as `["started", "timer.used"]`, by the names
-            that the log shows. Everything else that training changes is saved and restored. `"*"` stands for all.
+        untracked: Variables and attributes that belong to the process, such as `["started", "timer.used"]`, by the
+            names that the log shows, or `"*"` for all. Everything else that training changes is saved and restored.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """

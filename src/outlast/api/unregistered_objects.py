@@ -22,8 +22,8 @@ def warning_of_unregistered(objects: StatefulObjects, log: Callable[[str], None]
             seen.append(self)
             if not holds_reference([objects.others], self):
                 log(
-                    f"warning: the script uses a {type(self).__name__} that wasn't passed to outlast.run, so it doesn't "
-                    "see overflows: pass it (with accelerate, `accelerator.scaler`) after the optimizer"
+                    f"warning: the script uses a {type(self).__name__} that wasn't passed to outlast.run, so it "
+                    "doesn't see overflows: pass it (with accelerate, `accelerator.scaler`) after the optimizer"
                 )
         return original(self, *args, **kwargs)
 

@@ -5,7 +5,6 @@ import functools
 import gc
 import operator
 import random
-import sys
 import threading
 import types
 import warnings
@@ -13,7 +12,6 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import islice
-from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 import numpy as np
@@ -31,7 +29,7 @@ from outlast.data.streams.hidden_state import (
     generator_states,
     load_generator_states,
 )
-from outlast.utils.user_sources import is_installed
+from outlast.utils.user_sources import is_user_module
 
 T = TypeVar("T")
 _DATA = (int, float, str, bytes, type(None), torch.Tensor, np.ndarray, np.generic)
@@ -173,7 +171,7 @@ class _Search:
             found = [(name, getattr(owner, name, None)) for name in ("__self__", "__func__", "fget")]
         elif isinstance(owner, type):
             found = [(name, vars(owner).get(name)) for name in ("__getitem__", "__call__", "__iter__")]
-            if not _is_library(owner.__module__):
+            if is_user_module(owner.__module__):
                 self._owners += gc.get_referents(vars(owner))
                 found = [*vars(owner).items(), ("bases", owner.__bases__)]
         else:
@@ -198,18 +196,18 @@ class _Search:
             found = [item for item in found if item[0] not in _MODULE_INTERNALS]
             self._owners.append(owner._modules)
             return found + [(name, m) for name, m in layers if m is not None and next(m.parameters(), None) is None]
-        if _is_library(kind.__module__) and not _may_load(owner):  # such as a trainer, which leads to everything
+        if not is_user_module(kind.__module__) and not _may_load(owner):  # such as a trainer, which leads to everything
             return [(name, v) for name, v in found if isinstance(v, GENERATORS) or callable(v)]
         return found
 
     def _used_globals(self, function: types.FunctionType) -> list[tuple[str, Any]]:
         """Return the global variables that a user's function reads, in its own module and in imported ones."""
-        if _is_library(function.__globals__.get("__name__")):
+        if not is_user_module(function.__globals__.get("__name__", "")):
             return []
         variables, attributes = _names(function.__code__)
         used = [(function.__globals__, name) for name in variables]
         for module in [function.__globals__.get(name) for name in variables]:
-            if isinstance(module, types.ModuleType) and not _is_library(module.__name__):
+            if isinstance(module, types.ModuleType) and is_user_module(module.__name__):
                 used += [(vars(module), name) for name in attributes]
         self._globals += used
         return [(f"{namespace.get('__name__')}.{name}", namespace.get(name)) for namespace, name in used]
@@ -233,9 +231,3 @@ def _names(code: types.CodeType) -> tuple[list[str], list[str]]:
     variables = {each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL"}
     nested = [_names(constant) for constant in code.co_consts if isinstance(constant, types.CodeType)]
     return sorted(variables.union(*(n[0] for n in nested))), sorted({*code.co_names}.union(*(n[1] for n in nested)))
-
-
-@functools.cache
-def _is_library(module: str) -> bool:
-    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
-    return module != "__main__" and (is_installed(Path(file)) if file else module in sys.builtin_module_names)

@@ -66,6 +66,7 @@ class Engine:
         digests: The last digest that was computed, by its step.
         plan: The current step.
         pinned_fingerprint: If set, it replaces the fingerprint of the state. A replay uses the recorded one.
+        holds_events: Whether microbatch events wait, because the step may yet be rejected as another program's.
     """
 
     state: TrainState
@@ -84,6 +85,7 @@ class Engine:
         self.digests: dict[int, str] = {}
         self.plan: StepPlan | None = None
         self.pinned_fingerprint: dict[str, Any] | None = None
+        self.holds_events = False
         self._microbatch_events: list[dict[str, Any]] = []
         self._committed_at = time.perf_counter()
         self.coordinator = make_coordinator(self)
@@ -228,6 +230,8 @@ class Engine:
 
     def flush_microbatch_events(self) -> None:
         """Emit the pending microbatch events of all ranks. Only rank 0 has an event log."""
+        if self.holds_events:
+            return
         pending, self._microbatch_events = self._microbatch_events, []
         for events in [pending] if self._ranks_share_microbatches else self.ranks.all(pending):
             for fields in events:

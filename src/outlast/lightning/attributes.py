@@ -1,4 +1,4 @@
-"""The attributes of the module, the data module and the callbacks: as training state, and as side effects of batches."""
+"""The attributes of the module, the data module and the callbacks, as training state and as side effects of batches."""
 
 import dataclasses
 from collections import deque

@@ -4,6 +4,7 @@ import sys
 import traceback
 from types import FunctionType, ModuleType
 
+import outlast
 from outlast.api.run import Run
 from outlast.config.torchtitan_args import is_running_torchtitan_train
 
@@ -15,12 +16,13 @@ def imports_outlast() -> bool:
     """Return whether a run has begun, or a module or running function has imported `outlast`, `run` or `survive`."""
     if Run.begun or is_running_torchtitan_train():  # the search would slow that program's restart
         return Run.begun
+    packages = _PACKAGES["shards" in outlast._used :]  # `import outlast` may be for `outlast.shards`
     scopes = [(name, getattr(module, "__dict__", {})) for name, module in [*sys.modules.items()]]
     for frame, _ in traceback.walk_stack(sys._getframe(1)):
         scopes += [(frame.f_globals.get("__name__", ""), scope) for scope in (frame.f_globals, frame.f_locals)]
     return any(
         (type(value) is FunctionType and (value.__module__, value.__name__) in _ENTRY_POINTS)
-        or (type(value) is ModuleType and vars(value).get("__name__") in _PACKAGES)
+        or (type(value) is ModuleType and vars(value).get("__name__") in packages)
         for name, scope in scopes
         if name.partition(".")[0] != "outlast"
         for value in [*scope.values()]

@@ -312,7 +312,7 @@ def test_data_that_a_restart_cannot_reproduce_is_rejected(tmp_path: Path, capfd:
     def trainer(*callbacks: Any) -> Any:
         data = Shifting()
         shift = on("on_epoch_end", lambda **_: data.shifts.insert(0, 1))
-        return survive(make(tmp_path, data=data, callbacks=[shift, *callbacks]))
+        return survive(make(tmp_path, data=data, callbacks=[shift, *callbacks]), untracked=["dataset.shifts"])
 
     assert exit_code(trainer(terminate(4))) == EXIT_STOPPED
     assert exit_code(trainer()) == EXIT_REFUSED

@@ -175,9 +175,9 @@ def test_a_list_that_cannot_be_restored_is_named(tmp_path: Path, capsys: pytest.
 
     with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
         fit(Keeps, tmp_path, 1, extra=[Interrupts(2)])
-    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
-        fit(Keeps, tmp_path, 1)
-    assert "module.handles" in capsys.readouterr().err
+    assert "warning: module.handles has changed" in capsys.readouterr().out
+    fit(Keeps, tmp_path, 1)
+    assert "warning: module.handles had changed before the restart" in capsys.readouterr().out
 
 
 def test_a_run_with_model_pruning_is_not_resumed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -191,7 +191,14 @@ def train_with_changing_scale(run_dir: Path, stop: int = 0) -> tuple[list[Any], 
         return (inputs(number) @ model.weight.T).square().mean() * SCALES[number // 3] + model.bias.square().sum()
 
     with outlast.run(
-        str(run_dir), model, optimizer, steps=len(SCALES), microbatches=3, check=False, check_data=False
+        str(run_dir),
+        model,
+        optimizer,
+        steps=len(SCALES),
+        microbatches=3,
+        check=False,
+        check_data=False,
+        untracked=["found", "repeats"],
     ) as run:
         for step in run:
             for unit in step:

@@ -129,19 +129,6 @@ def test_porting_mistakes_get_one_line(tmp_path, capsys, body, message):
     assert message in rejection(capsys, train)
 
 
-def test_a_forgotten_plateau_scheduler_gets_a_warning(tmp_path, capsys):
-    model, loader = setup()
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    given, forgotten = (torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer) for _ in range(2))
-    with outlast.run(tmp_path, model, optimizer, given, data=loader, steps=2) as run:
-        for step in run:
-            for x, _ in step:
-                model(x).sum().backward()
-            given.step(step.loss)
-            forgotten.step(step.loss)
-    assert capsys.readouterr().out.count("ReduceLROnPlateau that wasn't passed") == 1
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -229,10 +229,10 @@ def test_remaining_differences_from_plain_pytorch_cause_warnings(tmp_path: Path,
                 self.optimizer.zero_grad()
 
         def tail(self, step: int) -> None:
-            self.others[0].started = True
+            self.others[0].started |= step == 1
 
     with pytest.raises(SystemExit):
         Careless().train(tmp_path, STOP)
     assert "zero_grad is called after some optimizer steps but not after all" in capsys.readouterr().out
-    Careless().train(tmp_path)
-    assert "Average.started was True when the state was stored" in capsys.readouterr().out
+    (resumed := Careless()).train(tmp_path)
+    assert resumed.others[0].started, "what a state_dict() omits is restored too"

@@ -13,12 +13,14 @@ from outlast.unmodified import detection
     ("line", "expected"),
     [
         ("import outlast as o", True),
+        ("import outlast; outlast.shards", False),
         ("from outlast import run", True),
         ("from outlast.errors import UserError", False),
         ("if False: import outlast; outlast.run()", False),
     ],
 )
 def test_only_an_import_that_has_run_counts(monkeypatch: pytest.MonkeyPatch, line: str, expected: bool) -> None:
+    monkeypatch.setattr("outlast._used", set())
     monkeypatch.setattr(Run, "begun", False)
     monkeypatch.setattr(detection, "sys", SimpleNamespace(modules={}, _getframe=sys._getframe))  # without other tests
     for source in (f"{line}\nfound = check()", f"def main():\n  {line}\n  return check()\nfound = main()"):

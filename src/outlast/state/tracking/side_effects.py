@@ -52,8 +52,8 @@ class SideEffects:
                 changes = tracker.changes(first)
                 tracker.report(
                     [change.name for change in again],
-                    "warning: each microbatch changes {}, which so counts only its own group's batches, and may count a "
-                    "retried one twice. For a total, use step.loss or microbatch.values, or the framework's logging",
+                    "warning: each microbatch changes {}, so each group counts only its own batches, and a retried one "
+                    "may count twice. For totals, use step.loss or microbatch.values, or the framework's logging",
                 )
         undone = {prefix for name in self.accumulated for prefix in prefixes(name)} if is_repeat and count else ()
         for change in changes:

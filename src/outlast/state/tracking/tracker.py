@@ -97,7 +97,7 @@ class StateTracker:
         self.initial = self.snapshot(self._before_load)
 
     def snapshot(self, earlier: Mapping[int, Entry] | None = None) -> Snapshot:
-        """Return a snapshot of everything that is tracked. `earlier` has entries to use instead of the present state."""
+        """Return a snapshot of everything that is tracked, using the entries in `earlier` where it has some."""
         self.frames.read(self.ignored)
         saved = (*self._tensors().values(), *self._objects.parameters().values())
         storages = {memory_of(t)[0] for t in saved if t.layout is torch.strided}
@@ -130,7 +130,7 @@ class StateTracker:
     def ignore_variables(self, function: Any) -> None:
         """Leave the variables that a lambda names to `variables=`, which saves them."""
         if code := getattr(function, "__code__", None):
-            owner, module = function.__qualname__.split(".")[-3:][0], function.__module__.removeprefix("__main__")
+            owner, module = function.__qualname__.split(".")[-3:][0], str(function.__module__).removeprefix("__main__")
             names = [f"{owner}().{name}" for name in code.co_freevars] + [
                 f"{module}.{name}".lstrip(".") for name in code.co_names
             ]
@@ -247,8 +247,8 @@ class StateTracker:
             ):
                 self.report(
                     [record.name],
-                    f"warning: {{}} has changed, but {record.problem}, which a restart can't restore. If training depends "
-                    "on it, derive it from the step or epoch number, or use plain values and tensors",
+                    f"warning: {{}} has changed, but {record.problem}, which a restart can't restore. If training "
+                    "depends on it, derive it from the step or epoch number, or use plain values and tensors",
                 )
             if record.name not in earlier and _may_be_guarded(change, self.scope):
                 is_layer = isinstance(change.value, nn.Module)
@@ -306,7 +306,7 @@ class StateTracker:
 
     @contextmanager
     def recreating(self) -> Iterator[list[Change]]:
-        """Context manager for code that a restart runs again. It yields the unrestorable values that the code assigns."""
+        """Context manager for code that a restart runs again. It yields the code's unrestorable changes."""
         before, found = {c.name: _parts(c) for c in self.changes()}, list[Change]()
         yield found
         new = [c for c in self.changes() if not is_same(before.get(c.name), _parts(c))]
@@ -366,7 +366,8 @@ class StateTracker:
             if (guarded := state.guards.get(record.name)) in names and guarded not in made:
                 self.report(
                     [record.name],
-                    f"not restoring {{}}: it was set together with {summarize([guarded])}, which this process has yet to create",
+                    f"not restoring {{}}: it was set together with {summarize([guarded])}, "
+                    "which this process has yet to create",
                 )
             elif not (record.text and reader.apply(record)) and not record.is_optional:
                 failed.append(record.name)
@@ -379,7 +380,7 @@ def _parts(change: Change) -> tuple[Any, ...]:
 
 
 def _may_be_guarded(change: Change, scope: Scope) -> bool:
-    """Return whether a flag could mean that a value has been set up, as it can for a log file but not for a temporary."""
+    """Return whether a flag could mean that a value has been set up: a log file, but not a temporary."""
     if isinstance(change.value, io.IOBase) and change.value.closed:
         return False
     is_resource = scope.kind_of(change.value) is Kind.RESOURCE and not type(change.value).__module__.startswith(

@@ -1,0 +1,217 @@
+"""Whatever training changes is saved and restored, or named, and what belongs to the process stays with it."""
+
+import pickle
+import random
+import re
+import signal
+import time
+from collections import deque
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from tracked_scripts import train, train_until
+
+from outlast.state.tracking.objects import Scope
+from outlast.state.tracking.ownership import ClockReadings, Comparison
+from outlast.state.tracking.records import RecordReader, RecordWriter
+from outlast.state.tracking.snapshot import Snapshot
+
+RESTORED = {
+    "variables that the loop creates": {
+        "tail": "if epoch == 0:\n    best_epoch, best, weights = epoch, copy.deepcopy(model), model.state_dict()",
+        "result": "best_epoch + 0, best(dataset.x).tolist(), weights['0.bias'].tolist()",
+    },
+    "totals of microbatches": {
+        "setup": "by_epoch, history = collections.defaultdict(list), []",
+        "head": "seen, meter = 0, Meter()",
+        "microbatch": "seen += len(x); meter.total += loss.item(); by_epoch[int(epoch)].append(loss.detach())",
+        "tail": "history.append((seen, meter.total, len(by_epoch[epoch]))); assert history[-1][::2] == (8, 4)",
+        "result": "history, by_epoch",
+    },
+    "opening code that consumes a list": {
+        "setup": "stages, rng = [0.1, 0.2, 0.3], np.random.default_rng(0)",
+        "head": "shift = stages.pop(0) + rng.random(); model.shift = lambda shift=shift: shift",
+        "microbatch": "loss = loss * model.shift()",
+    },
+    "a sampler's weights, changed in mid-epoch": {
+        "setup": "sampler = WeightedRandomSampler(torch.ones(8), 8); loader = DataLoader(dataset, 2, sampler=sampler)",
+        "update": "sampler.weights[step % 8] *= 9",
+    },
+    "objects that weren't passed": {
+        "setup": "plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=2, threshold=0.9)\n"
+        "ema, shadow, by_id = torch.optim.swa_utils.AveragedModel(model), {}, {}",
+        "update": "plateau.step(step.loss); ema.update_parameters(model)\n"
+        "for p in model.parameters():\n    shadow[p] = by_id[id(p)] = by_id.get(id(p), 0) / 2 + p.detach()",
+        "result": "ema(dataset.x).tolist(), [shadow[p].tolist() for p in model.parameters()]",
+    },
+    "an object whose state_dict saves only a part": {
+        "setup": "log = Meter(); log.losses = []; others = [log]\nMeter.state_dict = lambda o: {'losses': o.losses[:]}\n"
+        "Meter.load_state_dict = lambda o, state: vars(o).update(state)",
+        "update": "log.losses.append(step.loss); log.total += step.loss",
+        "result": "vars(log)",
+    },
+    "long collections and large arrays": {
+        "setup": "rows, big, counts = [{'n': n} for n in range(2000)], torch.zeros(5_000_000), np.zeros(100_000)",
+        "head": "random.shuffle(rows)",
+        "update": "big[step] += 1; counts[step] += 1",
+        "tail": "for row in rows:\n    row['n'] += 1",
+        "result": "rows, big.sum(), counts.sum()",
+    },
+    "a cache with its length": {
+        "setup": "model.cached = 0",
+        "microbatch": "if model.cached < 2:\n    model.cached = 2; model.register_buffer('table', torch.ones(2), False)\n"
+        "loss = loss * model.get_buffer('table').sum()",
+    },
+    "a replaced loader": {
+        "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
+        "tail": "sums.append(sum(b.sum() for b in held_out)); held_out = DataLoader(Subset(dataset, [epoch + 1, 7]), 2)",
+        "result": "sums",
+    },
+}
+
+
+@pytest.mark.parametrize("name", RESTORED)
+def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, capsys, name):
+    expected = train(tmp_path / "undisturbed", RESTORED[name])
+    for stop in (4, 6, 11):
+        train_until(tmp_path / "resumed", RESTORED[name], stop)
+    assert train(tmp_path / "resumed", RESTORED[name]) == expected
+    assert not re.findall(r"warning: .* ha[sd] changed.*|notice: .*verified", capsys.readouterr().out)
+    assert train(tmp_path / "resumed", RESTORED[name]) == expected, "a finished run restores its last values"
+
+
+def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_value(tmp_path, capsys):
+    lines = {"setup": "seen, token, extra = 0, '', itertools.cycle('abc')", "microbatch": "seen += len(x)"}
+    train_until(tmp_path, lines | {"update": "token = 'hunter2'; next(extra)"}, 1)
+    out = capsys.readouterr().out
+    assert "changed: seen, token (" in out and "hunter2" not in out
+    assert (
+        "warning: each microbatch changes seen," in out and "warning: extra has changed, but holds an iterator" in out
+    )
+
+
+def test_shuffled_samples_and_a_cache_of_samples_are_not_stored(tmp_path):
+    lines = {
+        "setup": "rows, dataset.cache = [torch.zeros(2000) for _ in range(500)], {}\n"
+        "Rows.__getitem__ = lambda self, i: self.cache.setdefault(i, self.x[i].repeat(50_000))[:3]",
+        "head": "random.shuffle(rows)",
+        "microbatch": "activations = x.repeat(50_000, 1)",
+    }
+    train(tmp_path, lines)
+    assert sum(file.stat().st_size for file in tmp_path.glob("checkpoints/*/*")) < 100_000
+
+
+def test_a_flag_that_guards_a_file_is_not_restored(tmp_path, capsys):
+    lines = {
+        "setup": "is_initialized, log = False, None",
+        "update": "if not is_initialized:\n    is_initialized, log = True, open(FOLDER / 'log', 'a')\n"
+        "print(step, file=log, flush=True)",
+    }
+    train_until(tmp_path, lines, 6)
+    train(tmp_path, lines)
+    assert (tmp_path / "log").read_text().split() == [*map(str, range(1, 13))]
+    assert "not restoring is_initialized" in capsys.readouterr().out
+
+
+def test_a_flag_that_a_signal_handler_sets_is_not_restored(tmp_path, capsys, request):
+    request.addfinalizer(lambda: signal.signal(signal.SIGURG, signal.SIG_DFL))
+    lines = {
+        "setup": "stop = False\ndef handle(*_):\n    nonlocal stop\n    stop = True\nsignal.signal(signal.SIGURG, handle)",
+        "update": "if step == 5:\n    signal.raise_signal(signal.SIGURG)\nif stop:\n    run.end()",
+        "result": "run.step, signal.getsignal(signal.SIGURG) is handle",
+    }
+    assert train(tmp_path, lines).endswith(" 5, True]")
+    assert "not saving stop: a signal handler set it" in capsys.readouterr().out
+    assert train(tmp_path, lines, resume=True).endswith(" 12, True]")
+
+
+@pytest.mark.parametrize("clock", ["time", "perf_counter"])
+def test_a_time_budget_starts_again(tmp_path, clock):
+    lines = {"setup": "began = None", "top": f"began = began or round(time.{clock}() - 2e-5, 5) + 1e-9"}
+    lines["top"] += "\nbegan = round(began, 9)"  # a reading with a coarser value could be any number
+    train_until(tmp_path, lines, 6)
+    assert train(tmp_path, lines | {"result": f"began > {getattr(time, clock)()}"}).endswith("True]")
+
+
+def test_an_exception_after_a_restore_says_how_to_exclude_a_name(tmp_path):
+    lines = {"setup": "used = 0", "update": "used += 1; assert used <= 6"}
+    train_until(tmp_path, lines, 6)
+    with pytest.raises(AssertionError, match=r"restored: used\. .* untracked="):
+        train(tmp_path, lines)
+    assert train(tmp_path, lines | {"result": "used"}, untracked=["used"]).endswith(" 6]")
+
+
+def test_of_the_values_that_differ_between_groups_only_flags_and_their_own_totals_are_dropped():
+    leader = {"best": ("a", "float", True, False), "opened": ("a", "bool", True, False)}
+    own = [{"used": (digest, "float", True, False), "step": ("a", "int", True, False)} for digest in "ab"]
+    comparison = Comparison()
+    found = [{name: is_own for name, is_own, _ in comparison.differing([own[0] | leader, own[1]])} for _ in range(2)]
+    assert found == [{"best": False, "opened": True}, {"best": False, "opened": True, "used": True}]
+
+
+def mutate(objects: list, rng: random.Random, count: int) -> None:
+    """Create, move, share and edit objects. An object holds only later ones, so that containers form no cycle."""
+    makers = [list, dict, deque, SimpleNamespace, set, lambda: np.zeros(rng.choice((2, 300))), lambda: random.Random(1)]
+    for _ in range(count):
+        objects.append(rng.choice(makers)())
+        owner = objects[index := rng.randrange(min(len(objects) - 1, rng.choice((3, 99))))]
+        value = rng.choice([rng.random(), None, objects[-1], *objects[index + 1 :][:4]])
+        match vars(owner) if isinstance(owner, SimpleNamespace) else owner:
+            case dict() as items:
+                items.pop(rng.choice("abcdefgh"), None)
+                items[rng.choice("abcd")] = value
+            case list() | deque():
+                owner.insert(rng.choice((0, 99)), value)
+            case set():
+                owner ^= {rng.randrange(4)}
+            case np.ndarray():
+                owner[rng.randrange(len(owner))] += 1
+            case _:
+                owner.random()
+
+
+def structure(value, seen: dict):
+    """Return an object graph's values, and which of its objects are the same."""
+    if value is None or isinstance(value, float):
+        return value
+    if id(value) in seen:
+        return "same", seen[id(value)]
+    seen[id(value)] = len(seen)
+    if isinstance(value, dict | SimpleNamespace):
+        items = value.items() if isinstance(value, dict) else sorted(vars(value).items())
+        return type(value), [(key, structure(item, seen)) for key, item in items]
+    if isinstance(value, list | deque):
+        return type(value), [structure(item, seen) for item in value]
+    return value.getstate() if isinstance(value, random.Random) else sorted(value) if type(value) is set else [*value]
+
+
+def test_records_rebuild_an_object_graph_as_pickle_does_and_undoing_resets_it():
+    for seed in range(200):
+        objects, rng = [[], {}, SimpleNamespace()], random.Random(seed)
+        roots = dict(zip("abc", objects, strict=True))
+        mutate(objects, rng, 20)
+        initial, snapshot = pickle.dumps(roots), Snapshot(roots, Scope())
+        mutate(objects, rng, 20)
+        changed, committed = pickle.dumps(roots), Snapshot(roots, Scope())
+        mutate(objects, rng, 5)  # the next step has begun
+        writer, restarted = RecordWriter(snapshot, {}, ClockReadings(), committed), pickle.loads(initial)
+        records, fresh = [*map(writer.write, snapshot.changes(committed))], Snapshot(restarted, Scope())
+        for _ in range(2):  # before and after an epoch's opening code
+            reader = RecordReader(fresh, {}, torch.device("cpu"))
+            assert all(map(reader.apply, records)), seed
+            assert structure(restarted, {}) == structure(pickle.loads(changed), {}), seed
+        assert all(change.undo() for change in snapshot.changes())
+        assert structure(roots, {}) == structure(pickle.loads(initial), {}), seed
+
+
+def test_a_snapshot_runs_no_user_code():
+    def fail(*_):
+        raise AssertionError
+
+    hooks = dict.fromkeys(("__getattr__", "__iter__", "__len__", "__eq__", "__repr__", "items"), fail)
+    classes = [type("Guarded", (base,), hooks | {"value": property(fail)}) for base in (object, list, dict)]
+    snapshot = Snapshot({"root": (root := [cls() for cls in classes])}, Scope())
+    root[0].count = 1
+    assert [change.name for change in snapshot.changes()] == ["root[0].count"]
