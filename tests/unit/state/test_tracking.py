@@ -1,6 +1,6 @@
 """Whatever training changes is saved and restored, or named, and what belongs to the process stays with it."""
 
-import pickle
+import copy
 import random
 import re
 import signal
@@ -47,7 +47,8 @@ RESTORED = {
         "result": "ema(dataset.x).tolist(), [shadow[p].tolist() for p in model.parameters()]",
     },
     "an object whose state_dict saves only a part": {
-        "setup": "log = Meter(); log.losses = []; others = [log]\nMeter.state_dict = lambda o: {'losses': o.losses[:]}\n"
+        "setup": "log = Meter(); log.losses = []; others = [log]\n"
+        "Meter.state_dict = lambda o: {'losses': o.losses[:]}\n"
         "Meter.load_state_dict = lambda o, state: vars(o).update(state)",
         "update": "log.losses.append(step.loss); log.total += step.loss",
         "result": "vars(log)",
@@ -61,12 +62,14 @@ RESTORED = {
     },
     "a cache with its length": {
         "setup": "model.cached = 0",
-        "microbatch": "if model.cached < 2:\n    model.cached = 2; model.register_buffer('table', torch.ones(2), False)\n"
+        "microbatch": "if model.cached < 2:\n    model.cached = 2\n"
+        "    model.register_buffer('table', torch.ones(2), False)\n"
         "loss = loss * model.get_buffer('table').sum()",
     },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
-        "tail": "sums.append(sum(b.sum() for b in held_out)); held_out = DataLoader(Subset(dataset, [epoch + 1, 7]), 2)",
+        "tail": "sums.append(sum(b.sum() for b in held_out))\n"
+        "held_out = DataLoader(Subset(dataset, [epoch + 1, 7]), 2)",
         "result": "sums",
     },
 }
@@ -118,7 +121,8 @@ def test_a_flag_that_guards_a_file_is_not_restored(tmp_path, capsys):
 def test_a_flag_that_a_signal_handler_sets_is_not_restored(tmp_path, capsys, request):
     request.addfinalizer(lambda: signal.signal(signal.SIGURG, signal.SIG_DFL))
     lines = {
-        "setup": "stop = False\ndef handle(*_):\n    nonlocal stop\n    stop = True\nsignal.signal(signal.SIGURG, handle)",
+        "setup": "stop = False\ndef handle(*_):\n    nonlocal stop\n    stop = True\n"
+        "signal.signal(signal.SIGURG, handle)",
         "update": "if step == 5:\n    signal.raise_signal(signal.SIGURG)\nif stop:\n    run.end()",
         "result": "run.step, signal.getsignal(signal.SIGURG) is handle",
     }
@@ -187,23 +191,23 @@ def structure(value, seen: dict):
     return value.getstate() if isinstance(value, random.Random) else sorted(value) if type(value) is set else [*value]
 
 
-def test_records_rebuild_an_object_graph_as_pickle_does_and_undoing_resets_it():
+def test_records_rebuild_an_object_graph_as_deepcopy_does_and_undoing_resets_it():
     for seed in range(200):
         objects, rng = [[], {}, SimpleNamespace()], random.Random(seed)
         roots = dict(zip("abc", objects, strict=True))
         mutate(objects, rng, 20)
-        initial, snapshot = pickle.dumps(roots), Snapshot(roots, Scope())
+        initial, snapshot = copy.deepcopy(roots), Snapshot(roots, Scope())
         mutate(objects, rng, 20)
-        changed, committed = pickle.dumps(roots), Snapshot(roots, Scope())
+        changed, committed = copy.deepcopy(roots), Snapshot(roots, Scope())
         mutate(objects, rng, 5)  # the next step has begun
-        writer, restarted = RecordWriter(snapshot, {}, ClockReadings(), committed), pickle.loads(initial)
+        writer, restarted = RecordWriter(snapshot, {}, ClockReadings(), committed), copy.deepcopy(initial)
         records, fresh = [*map(writer.write, snapshot.changes(committed))], Snapshot(restarted, Scope())
         for _ in range(2):  # before and after an epoch's opening code
             reader = RecordReader(fresh, {}, torch.device("cpu"))
             assert all(map(reader.apply, records)), seed
-            assert structure(restarted, {}) == structure(pickle.loads(changed), {}), seed
+            assert structure(restarted, {}) == structure(changed, {}), seed
         assert all(change.undo() for change in snapshot.changes())
-        assert structure(roots, {}) == structure(pickle.loads(initial), {}), seed
+        assert structure(roots, {}) == structure(initial, {}), seed
 
 
 def test_a_snapshot_runs_no_user_code():

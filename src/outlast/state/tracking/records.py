@@ -12,13 +12,13 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 import xxhash
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.checkpoint.encoding_cache import SCALARS
@@ -207,7 +207,10 @@ class RecordWriter(_References, Encoder):
         if isinstance(value, np.ndarray):
             if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
                 return Encoder.encode(self, value)
-            return ["array", self._array(torch.from_numpy(np.require(value, value.dtype.newbyteorder("="), "CW")))]
+            return [
+                "array",
+                self._array(torch.from_numpy(np.require(value, value.dtype.newbyteorder("="), ["C", "W"]))),
+            ]
         flatten(value := value.detach(), "", {})  # raises for what a checkpoint can't hold
         if isinstance(value, DTensor) or value.layout is not torch.strided:
             self.tensors.append(value)
@@ -260,7 +263,7 @@ class RecordReader(_References):
             new = iter(items)
             fill(target, [next(new) if i < 0 else initial[i] for i in positions.tolist()])
         elif action == "fill":
-            fill(target, self._decode(plain, dict(target) if entry.kind is Kind.DICT else MISSING))
+            fill(target, self._decode(plain, dict(target) if entry.kind is Kind.DICT else target))
         else:
             present = member(self._snapshot.view(target, kind=entry.kind), key)
             if (value := MISSING if action == "delete" else self._decode(plain, present)) is not present:
@@ -272,7 +275,7 @@ class RecordReader(_References):
         """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
         if type(plain) is not list:
             return plain
-        is_own = present is not MISSING and present is not None and id(present) not in self._snapshot.entries
+        is_own = id(present) not in (id(MISSING), id(None)) and id(present) not in self._snapshot.entries
         is_free = is_own and id(present) not in self._used and id(present) not in self._saved_names
         match plain:
             case ["new", number, inner]:
@@ -293,7 +296,7 @@ class RecordReader(_References):
             case ["clock", clock, offset_s]:
                 return present if type(present) is float and 0 < present < math.inf else CLOCKS[clock]() + offset_s
             case ["int", number] if type(present).__module__.startswith("outlast.api."):
-                vars(value := present if present == number else type(present)(number)).update(vars(present))
+                vars(value := present if present == number else cast(Any, type(present))(number)).update(vars(present))
                 return value
             case ["int", number]:
                 return number
@@ -334,6 +337,8 @@ class RecordReader(_References):
                 return present if is_free and is_ordered and is_equal and type(value) is type(present) else value
             case _:
                 value = self._decoder.decode(plain)
+                if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
+                    value = distribute_tensor(value, present.device_mesh, present.placements, src_data_rank=None)
         return present if is_free and is_equal_array(present, value) else value
 
     def _place(self, device: str) -> torch.device:
@@ -356,7 +361,7 @@ def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.
     order = old.argsort(kind="stable")
     positions = order[old[order].searchsorted(new).clip(max=len(old) - 1)]
     positions[old[positions] != new] = -1
-    return positions, [items[i] for i in np.flatnonzero(positions < 0)]
+    return positions, [items[i] for i in np.flatnonzero(positions < 0).tolist()]
 
 
 def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:

@@ -249,7 +249,7 @@ class Snapshot:
                 entry.contents = self.scope.members(value, kind)
             else:
                 is_usable = type(value) is tuple or (type(value) is list and not copies)
-                entry.contents = value if is_usable else (set if base is set else list)(base.__iter__(value))
+                entry.contents = value if is_usable else (set if kind is Kind.SET else list)(base.__iter__(value))
         elif kind in KEYED:
             entry.contents = self.scope.members(value, kind)
         return entry
