@@ -18,6 +18,7 @@ nav:
       - lightning.md
       - torchtitan.md
       - torchft.md
+      - state.md
       - buffers.md
       - extending.md
       - data.md

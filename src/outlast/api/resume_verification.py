@@ -139,9 +139,7 @@ class ResumeVerifier:
         if reason := next((reason for reason, applies in reasons.items() if applies), ""):
             engine.log(f"notice: in step {engine.step + 1}, {text}. Continuing, because {reason}")
             return
-        flag = (
-            f"--checkpoint.allow_change={name}" if engine.config.fault_tolerance.enable else f"allow_change=[{name!r}]"
-        )
+        flag = f"--allow-change {name}" if engine.config.fault_tolerance.enable else f"allow_change=[{name!r}]"
         raise UserError(
             f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. "
             "Look for an edit, for state that a warning has named, and for an order that comes from a set (see "

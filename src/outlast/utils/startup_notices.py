@@ -1,4 +1,4 @@
-"""The beginnings of the lines that every start of every group prints alike, and that the launcher shows only once."""
+"""The lines that every start of every group prints alike, and that the launcher shows only once."""
 
 SURVIVE_APPLIED = "outlast: calling survive"
 DEFAULT_SEED = "outlast: the script sets no seed other than the default"
@@ -6,8 +6,12 @@ PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
 MULTIPLIED_BATCH = "--batch-multiplier"
 OMITTED_SETTINGS = "notice: a resume doesn't compare"
 IDLE_GROUPS = "warning: a step has"
+SEE_STATE = "; see `outlast docs state`"
+"""The end of each line about tracked values."""
 
 
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
-    return line.startswith((SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS))
+    return line.endswith(SEE_STATE) or line.startswith(
+        (SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS)
+    )

@@ -89,7 +89,7 @@ def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_v
     lines = {"setup": "seen, token, extra = 0, '', itertools.cycle('abc')", "microbatch": "seen += len(x)"}
     train_until(tmp_path, lines | {"update": "token = 'hunter2'; next(extra)"}, 1)
     out = capsys.readouterr().out
-    assert "changed: seen, token (" in out and "hunter2" not in out
+    assert "changed: seen, token." in out and "hunter2" not in out
     assert (
         "warning: each microbatch changes seen," in out and "warning: extra has changed, but holds an iterator" in out
     )

@@ -24,6 +24,7 @@ from outlast.state.tracking.records import Record, RecordReader, RecordWriter
 from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_same
 from outlast.state.tracking.stored import EarlierFormat, TrackedState
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
+from outlast.utils.startup_notices import SEE_STATE
 
 MAX_DATASET_BYTES = 256 << 20
 """The most bytes of tensors and arrays that are stored for one dataset. More is probably a cache of its samples."""
@@ -143,7 +144,7 @@ class StateTracker:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
         if new := [name for name in names if (text, summarize([name])) not in self._reported]:
             self._reported |= {(text, summarize([name])) for name in new}
-            self._log(text.replace("{}", summarize(new)))
+            self._log(text.replace("{}", summarize(new)) + SEE_STATE)
 
     # Saving ----------------------------------------------------------------------------------------
 
@@ -192,7 +193,7 @@ class StateTracker:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
         saved = [r for r in self.state().records if not r.problem and r.name not in self.clocks.names]
         names = [r.name for r in saved if r.tensors or not r.is_optional]
-        self.report(names, "also saving what training has changed: {} (exclude a name with untracked=)")
+        self.report(names, "also saving what training has changed: {}. To exclude a name, use untracked=")
         self.report(
             self.clocks.names & {r.name for r in self.state().records if not r.is_optional},
             "not saving {}: a reading of this process's clock",
