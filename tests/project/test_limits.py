@@ -41,7 +41,7 @@ CONSTANTS = {
     "Items of a collection whose insides are examined": "state/tracking/snapshot.py:MAX_INSPECTED_ITEMS",
     "Size of an array or CPU tensor that is compared completely": "state/tracking/snapshot.py:MAX_HASHED_BYTES",
     "New values in one tracked variable or attribute; a tensor counts as 20": "state/tracking/records.py:MAX_VALUES",
-    "Changed tensors and arrays of one dataset": "state/tracking/tracker.py:MAX_DATASET_BYTES",
+    "Changed tensors and arrays of one dataset": "state/tracking/program.py:MAX_DATASET_BYTES",
     "Recorded side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",
     "Outputs of a script that a replay copies in advance": "replay/mirror_tree.py:MAX_COPIED_BYTES",
     "Files that a replay searches for those outputs": "replay/mirror_tree.py:MAX_SEARCHED_FILES",

@@ -91,9 +91,7 @@ class EpochLoop:
                 self._variables.forget()
             tracker.restore(self._number)
             if feed.epoch_steps != 1 and not sequence.is_stopping:
-                tracker.begin_epoch(self._number)
-                tracker.recreated.clear()
-                self._until_steps.enter_context(tracker.recreating())
+                self._until_steps.enter_context(tracker.opening_code(self._number))
             self._driver.seed(EPOCH, self._number)
             epoch = Epoch(self._number + start)
             epoch._loop, self._has_jumped, self._has_steps = self, False, True
@@ -113,7 +111,7 @@ class EpochLoop:
         if not self._has_steps:
             raise UserError("epoch.steps() was called twice in one epoch: expected one loop over its steps")
         self._has_steps, step, tracker = False, sequence.current, self._loop.tracker
-        tracker.ignore_variables(variables)
+        tracker.program.skip_variables(variables)
         self._until_steps.close()
         if self._saved is not None:
             self.restore()

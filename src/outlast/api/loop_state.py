@@ -112,7 +112,7 @@ class CustomLoopState:
             if self._omitted:
                 self._engine.log(f"{OMITTED_SETTINGS} {', '.join(self._omitted)}")
         self._captured = self.objects.capture()
-        self.tracker.begin()
+        self.tracker.program.begin()
 
     def capture_update(self) -> None:
         """Capture the state after the script has applied an update."""
@@ -191,8 +191,9 @@ class CustomLoopState:
 
     def load(self, stored: StoredState) -> None:
         """Load a checkpoint or a peer's state. The tracked values are assigned later, in the loop."""
-        with self.tracker.loading(stored):
+        with self.tracker.program.loading():
             self.load_objects(stored)
+        self.tracker.load(stored)
 
     def load_objects(self, stored: StoredState) -> None:
         """Load a checkpoint, a peer's state or a snapshot into the stateful objects, and verify the result."""

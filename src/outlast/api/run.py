@@ -556,10 +556,10 @@ def run(
             recheck_rate=recheck,
             recheck_after_heal=check is True,
         )
-        loop.tracker.untracked = check_names("untracked", untracked)
-        loop.tracker.ignore_variables(variables)
+        loop.tracker.program.untracked = check_names("untracked", untracked)
+        loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
-            loop.tracker.scope.package = caller
+            loop.tracker.program.scope.package = caller
         return Run(loop, changes, check, check_data, epochs)
     except UserError as e:
         raise exit_for_error(e) from None

@@ -84,7 +84,7 @@ class StepSequence:
                 self._commit_tracked(step)
             elif plan.totals:  # otherwise a peer's state is loaded now
                 self._commit(plan)
-        tracker.freeze()
+        tracker.state()  # for the last checkpoint, before the code after the loop runs
         if engine.step < engine.total_steps:
             yield from self._record_next_step()
             raise Ended(self._exit_code())
@@ -139,7 +139,7 @@ class StepSequence:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         yield from self._driver.microbatches(step, plan)
         if not plan.totals and not plan.skipped:
-            self._loop.tracker.freeze()
+            self._loop.tracker.state()  # for the last checkpoint, before the code after the loop runs
             raise Ended(self._exit_code())
         self._loop.tracker.begin_update()
         step.skipped = plan.skipped or None

@@ -35,9 +35,13 @@ class TrainerAttributes(EarlierFormat):
 
     def attach(self, tracker: StateTracker) -> None:
         """Have a run's tracker cover the trainer. Values are restored after the hooks that create their objects."""
-        self.tracker, scope, callbacks = tracker, tracker.scope, self._roots["trainer"].callback_handler.callbacks
-        tracker.roots, tracker.restores_itself = tracker.roots | self.callbacks | self._roots, False
-        scope.saved |= set(map(id, callbacks)) - set(map(id, self.callbacks.values()))
+        self.tracker, scope, callbacks = (
+            tracker,
+            tracker.program.scope,
+            self._roots["trainer"].callback_handler.callbacks,
+        )
+        tracker.program.roots, tracker.restores_itself = tracker.program.roots | self.callbacks | self._roots, False
+        scope.skip(c for c in callbacks if all(c is not tracked for tracked in self.callbacks.values()))
         scope.opaque_types = (TrainerState, TrainerControl)
         reporters = tuple(
             b for c in callbacks for b in type(c).__mro__ if b.__module__.startswith("transformers.integrations")

@@ -89,7 +89,6 @@ class EpochHooks:
             "state": [t.state.global_step, t.state.epoch],
         }
         start["parameter groups"] = len(t.optimizer.param_groups)
-        self._attributes.tracker.begin_epoch(epoch)
         self.position.epoch_start = start | {"first batch": self._call(epoch)}
 
     def repeating(self, event: str, num_groups: int) -> AbstractContextManager[None]:
@@ -130,8 +129,9 @@ class EpochHooks:
         t, steps, self._epoch = self._trainer, self._steps, epoch
         rng = RngState(t.args.device)
         seed_all(xxhash.xxh3_64_intdigest(f"epoch {epoch}".encode(), seed=t.args.seed % 2**64), t.args.device)
-        self._notify("on_epoch_begin")
-        steps.start_epoch(epoch)
+        with self._attributes.tracker.opening_code(epoch):
+            self._notify("on_epoch_begin")
+            steps.start_epoch(epoch)
         rng.restore()
         if steps.source.is_indexed:  # fixes the sample order before later values of the sampler are restored
             steps.available(epoch, range(1))

@@ -283,7 +283,7 @@ class Session:
             if not t.args.restore_callback_states_from_checkpoint:
                 self._counters.load_callbacks(self._fresh_callbacks)
         with self._epochs.repeating("on_train_begin", num_groups) if is_resumed else nullcontext():
-            with self._attributes.tracker.recreating():
+            with self._attributes.tracker.opening_code():
                 self._notify("on_train_begin")
         self._has_begun = True
         if is_resumed:

@@ -85,10 +85,10 @@ class UserAttributes(DeferredState):
 
     def attach(self, tracker: StateTracker, root: str) -> None:
         """Have a run's tracker cover the `fit`. `root` is the name of Lightning's package."""
-        self.tracker, scope, lightning = tracker, tracker.scope, import_module(root)
-        tracker.roots = self.roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.roots
+        self.tracker, scope, lightning = tracker, tracker.program.scope, import_module(root)
+        tracker.program.roots = self.roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.program.roots
         tracker.restores_itself, scope.tracks_modes, scope.inspected = False, True, set(map(id, self.roots.values()))
-        scope.saved |= set(map(id, self._trainer.callbacks)) - scope.inspected
+        scope.skip(callback for callback in self._trainer.callbacks if id(callback) not in scope.inspected)
         scope.opaque_types = (lightning.Trainer, lightning.loggers.Logger)
         owners = (lightning.LightningModule, lightning.LightningDataModule, lightning.Callback)
         scope.filters = {
@@ -96,8 +96,8 @@ class UserAttributes(DeferredState):
             METRICS: lambda _, name: name not in _METRIC_INTERNALS,
         }
         opaque_types = (*scope.opaque_types, DataLoader, Dataset, Sampler)
-        saved = scope.saved | {id(getattr(self._loader, "dataset", self._loader)), *map(id, self._trainer.optimizers)}
-        self._batch_scope = dataclasses.replace(scope, saved=saved, opaque_types=opaque_types, follows_code=False)
+        self._batch_scope = dataclasses.replace(scope, opaque_types=opaque_types, follows_code=False)
+        self._batch_scope.skip([getattr(self._loader, "dataset", self._loader), *self._trainer.optimizers])
 
     def snapshot(self) -> Snapshot:
         """Return a snapshot of what a batch may change, which shares unchanged tensors' copies with the last one."""
@@ -123,9 +123,9 @@ class UserAttributes(DeferredState):
     @contextmanager
     def starting_epoch(self, epoch: int) -> Iterator[None]:
         """Context manager for an epoch's start hooks, which records what a later process needs to repeat them."""
-        self.tracker.begin_epoch(epoch, kept=self._created_in.values())
-        with self.tracker.recreating() as changes:
+        with self.tracker.opening_code(epoch, kept=self._created_in.values()) as changes:
             yield
+        self.tracker.recreated |= {change.name for change in changes}
         # A change in place builds on those of earlier epochs.
         self._created_in |= {c.name if c.action == "set" else (c.name, epoch): epoch for c in changes}
 
@@ -155,12 +155,11 @@ class UserAttributes(DeferredState):
             for path in self._decode(values["unencoded"])
             if any(resolve(roots, path) is v for v in (None, MISSING))
         }
-        assert self.tracker.initial
         for path, action, value in changes:
             if action == "append" and isinstance(present := resolve(roots, path), list | deque):
                 action, value = (
                     "fill",
-                    [*getattr(self.tracker.initial.entries.get(id(present)), "contents", ()), *value],
+                    [*getattr(self.tracker.program.initial.entries.get(id(present)), "contents", ()), *value],
                 )
             if not (isinstance(value, bool) and path[:-1] in incomplete):  # it may mean that the missing object exists
                 apply_change(roots, path, action, value)

@@ -109,7 +109,7 @@ class FitLoop:
             self._has_started = True
             reseed(cast(Any, self).trainer, Phase.TRAIN_START)
             assert self.session
-            with self.session.attributes.tracker.recreating():
+            with self.session.attributes.tracker.opening_code():
                 cast(Any, self).on_run_start()
 
     def _restore(self, session: Session) -> None:

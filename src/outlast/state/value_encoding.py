@@ -8,6 +8,7 @@ import dataclasses
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
 from enum import Enum
 from pathlib import PosixPath
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ COLLECTIONS: dict[str, Any] = {
     kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size, dict, OrderedDict, Counter)
 }
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float)}
+_PARSERS = {"path": PosixPath, "complex": complex, "dtype": dtype_named, "datetime": datetime.fromisoformat}
 
 
 class UnsupportedValue(Exception):
@@ -101,9 +103,11 @@ def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
         return ["defaultdict", value.default_factory.__name__], parts
     if kind is bytes:
         return ["bytes", base64.b64encode(value).decode()], ()
+    if kind is timedelta:
+        return ["timedelta"], (value.days, value.seconds, value.microseconds)
     if kind is range:
         return ["range"], (value.start, value.stop, value.step)
-    if kind in (PosixPath, complex, torch.dtype):
+    if kind in (PosixPath, complex, torch.dtype, datetime):
         return ["path" if kind is PosixPath else kind.__name__, str(value)], ()
     if _is_record(kind) and not issubclass(kind, dict):
         head = ["class", kind.__module__, kind.__qualname__]
@@ -153,10 +157,10 @@ def assemble(head: Sequence[Any], items: list[Any]) -> Any:
             return defaultdict(_FACTORIES[factory], pairs)
         case ["bytes", text]:
             return base64.b64decode(text)
-        case ["range"]:
-            return range(*items)
-        case ["path" | "complex" | "dtype" as name, text]:
-            return {"path": PosixPath, "complex": complex, "dtype": dtype_named}[name](text)
+        case ["range" | "timedelta" as name]:
+            return (range if name == "range" else timedelta)(*items)
+        case ["path" | "complex" | "dtype" | "datetime" as name, text]:
+            return _PARSERS[name](text)
         case ["class", module, name]:
             kind = find_class(f"{module}:{name}", object, _is_record)
             if issubclass(kind, Enum):

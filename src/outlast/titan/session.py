@@ -128,7 +128,7 @@ class Session:
         folding.attach(self._run)
         self._data.attach(self._run)
         tracker = self._run._loop.tracker
-        tracker.roots["trainer"], tracker.scope.filters = (
+        tracker.program.roots["trainer"], tracker.program.scope.filters = (
             t,
             {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])},
         )

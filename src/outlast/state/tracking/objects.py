@@ -12,7 +12,7 @@ import sys
 import threading
 import types
 from collections import OrderedDict, UserDict, UserList, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import PurePath
@@ -25,17 +25,18 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from outlast.data.indexed_loader import Batches
 from outlast.data.streams.hidden_state import GENERATORS, load_generator_states
 from outlast.utils.module_wrappers import unwrap
 from outlast.utils.user_sources import is_user_module
 
 MISSING: Any = object()
 
-_VALUES = (type(None), int, float, complex, str, bytes, range, frozenset, Enum, PurePath, np.generic, torch.dtype)
-_RESOURCES = (
-    *(io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()), logging.Filterer),
-    *(datetime.date, random.SystemRandom, np.memmap, torch.device, torch.Stream, torch.Event),
-)
+_SCALARS = (type(None), int, float, complex, str, bytes, np.generic, Enum)
+_VALUES = (*_SCALARS, range, frozenset, PurePath, torch.dtype, torch.device, datetime.datetime, datetime.timedelta)
+_HANDLES = (io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()))
+_RESOURCES = (*_HANDLES, logging.Filterer, random.SystemRandom, np.memmap, torch.Stream, torch.Event)
+_OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Batches, types.CellType)
 _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
 _OPAQUE_PACKAGES = ("accelerate.", "datasets.", "torchtitan.", "torch.distributed.", "transformers.tokenization")
@@ -67,7 +68,7 @@ class Scope:
     """Limits on what is inspected.
 
     Attributes:
-        saved: The ids of objects whose state is saved elsewhere, or must not be.
+        skipped: The objects whose state is saved elsewhere, or must not be, by id.
         registered: The ids of the modules and optimizers whose tensors are saved elsewhere.
         inspected: The ids of libraries' objects that are inspected whatever they hold.
         opaque_types: Classes whose instances aren't inspected.
@@ -77,7 +78,7 @@ class Scope:
         tracks_modes: Whether the `training` flags of registered modules count.
     """
 
-    saved: set[int] = dataclasses.field(default_factory=set)
+    skipped: Mapping[int, Any] = dataclasses.field(default_factory=dict)
     registered: Collection[int] = ()
     inspected: Collection[int] = ()
     opaque_types: tuple[type, ...] = ()
@@ -85,6 +86,10 @@ class Scope:
     package: str = ""
     follows_code: bool = True
     tracks_modes: bool = False
+
+    def skip(self, objects: Iterable[Any]) -> None:
+        """Stop at these objects."""
+        self.skipped = {**self.skipped, **{id(o): o for o in objects}}
 
     def is_users(self, module: Any) -> bool:
         """Return whether the Python module with this name is part of the user's program."""
@@ -95,7 +100,7 @@ class Scope:
         cls = type(value)
         if (kind := kind_of_class(cls)) is Kind.VALUE:
             return kind
-        if id(value) in self.saved or issubclass(cls, self.opaque_types):
+        if id(value) in self.skipped or issubclass(cls, self.opaque_types):
             return Kind.OPAQUE
         if kind:
             return Kind.VARIABLES if cls is dict and "__builtins__" in value else kind
@@ -115,6 +120,8 @@ class Scope:
             found = dict(vars(value) if kind is Kind.OBJECT else value)
             found = {name: v for name, v in found.items() if not str(name).endswith("__") or callable(v)}
             return found | {"__bases__": value.__bases__} if kind is Kind.OBJECT else found
+        if cls is Batches:
+            return {"_loader": value._loader}
         if issubclass(cls, types.ModuleType):
             return {"__dict__": attributes(value)}
         found = dict(attributes(value))
@@ -155,7 +162,7 @@ class Scope:
 def kind_of_class(cls: type) -> Kind | None:
     """Return how the instances of a class are tracked, or None if that depends on the instance."""
     is_own = cls.__module__.startswith("outlast.") and not is_user_module(cls.__module__)
-    is_resource = (is_own and cls.__name__ != "Batches") or hasattr(cls, "_outlast_untracked")
+    is_resource = (is_own and cls is not Batches) or hasattr(cls, "_outlast_untracked")
     bases = {
         Kind.VALUE: _VALUES,
         Kind.RESOURCE: object if is_resource else _RESOURCES,
@@ -165,9 +172,7 @@ def kind_of_class(cls: type) -> Kind | None:
         Kind.SEQUENCE: (list, tuple, deque),
         Kind.SET: set,
         Kind.DICT: dict,
-        Kind.OBJECT: object
-        if is_own
-        else (*_RECORDS, types.CellType, nn.Module, Optimizer, Dataset, Sampler, DataLoader),
+        Kind.OBJECT: (*_RECORDS, *_OWNERS),
     }
     return next((kind for kind, base in bases.items() if issubclass(cls, base)), None)
 
@@ -175,7 +180,7 @@ def kind_of_class(cls: type) -> Kind | None:
 def _kind_in_library(value: Any) -> Kind:
     """Inspect a library's transforms, configs and meters, but not its clients, tables or figures."""
     cls, held = type(value), attributes(value).values()
-    if _holds_resource(value, 3):
+    if holds_resource(value):
         return Kind.RESOURCE
     if cls.__module__.partition(".")[0] in sys.stdlib_module_names or cls.__module__.startswith(_OPAQUE_PACKAGES):
         return Kind.OPAQUE
@@ -184,10 +189,11 @@ def _kind_in_library(value: Any) -> Kind:
     return Kind.OBJECT if held and (is_helper or is_plain or dataclasses.is_dataclass(cls)) else Kind.OPAQUE
 
 
-def _holds_resource(value: Any, depth: int) -> bool:
+def holds_resource(value: Any, depth: int = 3) -> bool:
+    """Return whether an object is a file, a socket, a thread or a lock, or has one among its attributes."""
     if kind_of_class(type(value)) or issubclass(type(value), _CODE):
-        return issubclass(type(value), _RESOURCES[:5])
-    return depth > 0 and any(_holds_resource(member, depth - 1) for member in [*attributes(value).values()])
+        return issubclass(type(value), _HANDLES)
+    return depth > 0 and any(holds_resource(member, depth - 1) for member in [*attributes(value).values()])
 
 
 def attributes(value: Any) -> dict[str, Any]:

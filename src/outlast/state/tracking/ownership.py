@@ -4,6 +4,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Any
 
 CLOCKS = {"wall": time.time, "monotonic": time.monotonic}
@@ -46,6 +47,7 @@ class ClockReadings:
 
     def describe(self, name: str, value: Any, initial: Any = None) -> list[Any] | None:
         """Return a reading's clock, and for a deadline, its seconds after the loop began. None for other values."""
+        value = value.timestamp() if type(value) is datetime and 2000 < value.year < 3000 else value
         if type(value) is not float:
             return None
         began, now = self._began["wall"], time.time()

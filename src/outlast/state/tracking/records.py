@@ -10,6 +10,7 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, NamedTuple, cast
@@ -40,6 +41,7 @@ from outlast.state.value_encoding import MAX_INLINE_ELEMENTS, Decoder, Encoder, 
 
 MAX_VALUES = 1_000_000
 """The most values that are stored for one variable or attribute. A tensor counts as 20."""
+ITERATOR = "holds an iterator"
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 
@@ -125,23 +127,26 @@ class RecordWriter(_References, Encoder):
             self._earlier |= self._seen
         except (TooLarge, RecursionError):
             self.tensors, self._problems = [], {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
-        problems = [text for kind, text in self._problems.items() if kind is not Kind.RESOURCE]
-        is_optional = (change.is_new_variable and bool(text) and Kind.ITERATOR not in self._problems) or bool(
-            self._problems
-        ) > bool(problems)
-        return Record(self._name, text, self.tensors, [*problems, *self._problems.values(), ""][0], is_optional)
+        problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
+        is_resource = [*self._problems] == [Kind.RESOURCE] and text.endswith(', ["keep"]]')
+        is_optional = is_resource or (change.is_new_variable and bool(text) and problem != ITERATOR)
+        return Record(self._name, text, self.tensors, problem, is_optional)
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
-        return ["clock", *reading] if (reading := self._clocks.describe(name, value, initial)) else self.encode(value)
+        return (
+            ["clock", *reading, Encoder.encode(self, value) if type(value) is datetime else 0.0]
+            if (reading := self._clocks.describe(name, value, initial))
+            else self.encode(value)
+        )
 
     def encode(self, value: Any) -> Any:
         """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
         if type(value) in SCALARS:
             return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
-        if (known := self._snapshot.entries.get(id(value))) and type(value) is not tuple:
-            return ["initial", [self.encode(owner.key) for owner in known.owners]]
         if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
             return ["saved", name]
+        if (known := self._snapshot.entries.get(id(value))) and type(value) is not tuple:
+            return ["initial", [self.encode(owner.key) for owner in known.owners]]
         if seen := self._seen.get(id(value)) or self._earlier.get(id(value)):
             return seen[1]
         kind = self._snapshot.scope.kind_of(value)
@@ -151,20 +156,21 @@ class RecordWriter(_References, Encoder):
             number = len(self._seen)
             self._seen[id(value)] = value, ["same", self._name, number]
             return ["new", number, self._mutable(value, kind)]
-        except (UnsupportedValue, UserError):
+        except (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError):
             self._seen[id(value)] = value, self._unsupported(value, kind)
             return ["keep"]
 
     def _unsupported(self, value: Any, kind: Kind) -> list[str]:
         kind = Kind.RESOURCE if is_own_iterator(value) else kind
-        what = "an iterator" if kind is Kind.ITERATOR else f"an object of type {type(value).__name__}"
-        self._problems.setdefault(kind, f"holds {what}")
+        self._problems[kind] = ITERATOR if kind is Kind.ITERATOR else f"holds an object of type {type(value).__name__}"
         return ["keep"]
 
     def _immutable(self, value: Any) -> Any:
         try:
             return Encoder.encode(self, value)
         except UnsupportedValue:
+            if isinstance(value, torch.device):
+                return ["device", value.type]
             if not isinstance(value, int):
                 raise
             return ["int", int(value)]  # such as a `Step`
@@ -293,8 +299,13 @@ class RecordReader(_References):
                 return present
             case ["keep"] | ["initial", _]:
                 raise UnsupportedValue
-            case ["clock", clock, offset_s]:
-                return present if type(present) is float and 0 < present < math.inf else CLOCKS[clock]() + offset_s
+            case ["clock", clock, offset_s, example]:
+                if type(present) is datetime or (type(present) is float and 0 < present < math.inf):
+                    return present
+                now = CLOCKS[clock]() + offset_s
+                return datetime.fromtimestamp(now, self._decode(example).tzinfo) if example else now
+            case ["device", kind]:
+                return present if isinstance(present, torch.device) and present.type == kind else self._place(kind)
             case ["int", number] if type(present).__module__.startswith("outlast.api."):
                 vars(value := present if present == number else cast(Any, type(present))(number)).update(vars(present))
                 return value

@@ -27,10 +27,11 @@ class SideEffects:
     """
 
     def __init__(self, tracker: StateTracker) -> None:
-        self._tracker, self.accumulated = tracker, set[str]()
+        self._tracker, self._program, self.accumulated = tracker, tracker.program, set[str]()
         self.cleanup = ExitStack()
         self._counts, self._reads = dict[int, int](), 0
-        self._before_trial: Snapshot | None = None
+        self._before_trial: dict[int, Snapshot] = {}
+        """The snapshot from before a first microbatch that didn't count, by the number of commits until then."""
 
     @contextmanager
     def computing(self, is_repeat: bool, phase: int = 0) -> Iterator[None]:
@@ -39,17 +40,21 @@ class SideEffects:
         if count >= 2 and not (is_repeat and self.accumulated):
             yield
             return
-        self._counts[phase], before, first = count + 1, tracker.snapshot(), self._before_trial
-        self._before_trial = before if is_repeat and not count else None
+        self._counts[phase], before, first = (
+            count + 1,
+            self._program.snapshot(),
+            self._before_trial.get(tracker.num_commits),
+        )
+        self._before_trial = {tracker.num_commits: before} if is_repeat and not count else {}
         yield
-        changes = tracker.changes(before)
-        tracker.ignored |= {change.name: "" for change in changes if change.is_new_variable}
+        changes = self._program.changes(before)
+        self._program.ignored |= {change.name: "" for change in changes if change.is_new_variable}
         tracker.uncompared |= {_container(change) for change in changes}
         if count == 1:
-            again = [c for c in changes if not c.is_equal and not tracker.clocks.describe(c.name, c.value)]
+            again = [c for c in changes if not c.is_equal and not self._program.clocks.describe(c.name, c.value)]
             self.accumulated |= set(map(_container, again))
             if is_repeat and first:
-                changes = tracker.changes(first)
+                changes = self._program.changes(first)
                 tracker.report(
                     [change.name for change in again],
                     "warning: each microbatch changes {}, so each group counts only its own batches, and a retried one "
@@ -60,54 +65,55 @@ class SideEffects:
             if change.name in undone or (undone and _container(change) in self.accumulated):
                 change.undo()
             elif change.dataset and _container(change) not in self.accumulated and count:
-                tracker.ignored[_container(change)] = _LOADING
-        tracker.frames.write()
+                self._program.ignored[_container(change)] = _LOADING
+        self._program.frames.write()
 
     def watch_data(self, source: BatchSource, loaders: Iterable[Any]) -> None:
         """Track what the script changes in its loaders, but not what reading them does, which the source restores."""
-        tracker, roots = self._tracker, dict[str, Any]()
+        roots = dict[str, Any]()
         for i, loader in enumerate(loaders):
             parts = {
                 name: getattr(loader, name, None) for name in ("dataset", "collate_fn", "sampler", "batch_sampler")
             }
             roots |= {f"{name}{i or ''}": part for name, part in (parts | {"loader": loader}).items()}
-        tracker.roots |= roots
+        self._program.roots |= roots
         if not source.is_indexed:
-            tracker.scope.saved |= set(map(id, find_generators(*roots.values()).values()))
+            self._program.scope.skip(find_generators(*roots.values()).values())
         for name in ("read",) if source.is_indexed else ("available", "commit"):
             setattr(source, name, functools.partial(self._read, getattr(source, name), roots, source.is_indexed))
 
     def _read(
         self, read: Callable[..., Any], roots: dict[str, Any], is_indexed: bool, epoch: int, index: int, *args: Any
     ) -> Any:
-        tracker = self._tracker
-        if not tracker.initial or (is_indexed and self._reads >= 8):
+        if not self._program.initial.roots or (is_indexed and self._reads >= 8):
             return read(epoch, index, *args)
         self._reads, is_thorough = self._reads + 1, self._reads < 8 or not index
-        scope = dataclasses.replace(tracker.scope, follows_code=False)
+        scope = dataclasses.replace(self._program.scope, follows_code=False)
         before = Snapshot(roots, scope, Limits(length=1_000_000) if is_thorough else PER_STEP._replace(objects=32))
         result = read(epoch, index, *args)
         for change in before.changes():
-            if (entry := tracker.initial.entries.get(id(change.entry.value))) and (change.dataset or not is_indexed):
-                tracker.ignored[_container(change._replace(entry=entry))] = _LOADING * is_indexed
+            if (entry := self._program.initial.entries.get(id(change.entry.value))) and (
+                change.dataset or not is_indexed
+            ):
+                self._program.ignored[_container(change._replace(entry=entry))] = _LOADING * is_indexed
         return result
 
     def watch_signals(self) -> None:
         """Wrap the script's signal handlers, so that a flag which one of them sets doesn't stop every resumed run."""
         for number in signal.valid_signals() if in_main_thread() else ():
             handler: Any = signal.getsignal(number)
-            if self._tracker.scope.is_users(getattr(handler, "__module__", None)):
+            if self._program.scope.is_users(getattr(handler, "__module__", None)):
                 signal.signal(number, wrapper := functools.partial(self._handle, handler))
                 self.cleanup.callback(
                     lambda n=number, h=handler, w=wrapper: signal.getsignal(n) is w and signal.signal(n, h)
                 )
 
     def _handle(self, handler: Callable[..., Any], *args: Any) -> None:
-        before = self._tracker.initial and self._tracker.snapshot()
+        before = self._program.snapshot()
         handler(*args)
-        if before:
-            self._tracker.ignored |= {
-                change.name: "a signal handler set it" for change in self._tracker.changes(before)
+        if self._program.initial.roots:
+            self._program.ignored |= {
+                change.name: "a signal handler set it" for change in self._program.changes(before)
             }
 
 

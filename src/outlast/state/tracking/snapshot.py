@@ -225,7 +225,7 @@ class Snapshot:
         """Return the present state of one object. Unless `copies` is set, a list or tensor is its own contents."""
         entry, limits = Entry(value, kind := kind or self.scope.kind_of(value)), self._limits
         if kind is Kind.ARRAY:
-            if not _is_readable(value):
+            if not is_readable(value):
                 return entry
             entry.signature = array_hash(value, limits.hashed_bytes)
             if not copies:
@@ -354,7 +354,8 @@ def _compare(old: Entry, new: Entry) -> list[Change]:
     return [*deleted, *(Change(old, "set", key, after[key]) for key in keys)]
 
 
-def _is_readable(array: Any) -> bool:
+def is_readable(array: Any) -> bool:
+    """Return whether a tensor or array has ordinary memory that training could change."""
     if isinstance(array, np.ndarray):
         return array.flags.writeable and not isinstance(array.base, np.memmap)
     t = local(array)
@@ -364,7 +365,7 @@ def _is_readable(array: Any) -> bool:
 
 def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
     """Return a hash of a tensor or array. For one that is large or on a GPU, it covers evenly spaced elements."""
-    if max_bytes is None or not _is_readable(array):
+    if max_bytes is None or not is_readable(array):
         return False
     if isinstance(array, np.ndarray):
         sample = array if array.nbytes <= max_bytes else array.flat[:: array.size // _SAMPLED_ELEMENTS | 1]

@@ -1,0 +1,168 @@
+"""The tracked objects of a program: where the search for them starts, what has changed, and how to change it back."""
+
+import dataclasses
+import types
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from outlast.checkpoint.serialization import memory_of
+from outlast.state.object_keys import object_label
+from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.tensor_inventory import buffers, submodules
+from outlast.state.tracking.frames import Frames
+from outlast.state.tracking.objects import MISSING, Kind, Scope
+from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
+from outlast.state.tracking.records import Record, RecordReader, RecordWriter
+from outlast.state.tracking.snapshot import Change, Entry, Snapshot, is_readable
+from outlast.utils.module_wrappers import unwrap, unwrapped_name
+
+MAX_DATASET_BYTES = 256 << 20
+"""The most bytes of tensors and arrays that are stored for one dataset. More is probably a cache of its samples."""
+
+
+class TrackedProgram:
+    """The script's variables and the objects that they lead to, compared with their state when the loop began.
+
+    Args:
+        objects: The objects that were passed to `outlast.run`, whose `state_dict()` is saved elsewhere.
+        tensors: Returns their tensors.
+
+    Attributes:
+        roots: The objects to start from, besides the frames. A front end adds its own, and adjusts `scope`.
+        untracked: The names that the user has excluded.
+        ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
+        initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
+    """
+
+    def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
+        self._objects, self._tensors = objects, tensors
+        self.scope = Scope(
+            registered={id(o) for o in (*submodules(objects.named_modules).values(), *objects.optimizers)}
+        )
+        self.roots: dict[str, Any] = {"model": unwrap(objects.model)}
+        for key, o in objects.named.items():
+            if _may_omit_state(o):
+                self.roots[key if (name := object_label(unwrap(o))) in self.roots else name] = unwrap(o)
+            else:
+                self.scope.skip([o])
+        self._passed, self.clocks = dict(self.roots), ClockReadings()
+        self.untracked: Collection[str] = ()
+        self.ignored, self._listed, self._unstored = dict[str, str](), set[str](), dict[str, Record]()
+        self.release()
+
+    def release(self) -> None:
+        """Drop the references to the program's frames and earlier values."""
+        self.frames, self.initial = Frames(self.scope), Snapshot({}, self.scope)
+        self._before_load: dict[int, Entry] = {}
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Context manager for the calls of `load_state_dict`, whose changes belong to training too."""
+        before = Snapshot(self._passed, dataclasses.replace(self.scope, follows_code=False, tracks_modes=False))
+        yield
+        self._before_load = {id(c.entry.value): c.entry for c in before.changes(exact=True)} | self._before_load
+
+    def begin(self) -> None:
+        """Take the initial snapshot."""
+        scope = self.scope
+        scope.skip(part for o in self._objects.optimizers for part in (o.state, o.param_groups, *o.param_groups))
+        scope.inspected = {*scope.inspected, *map(id, self.roots.values())}
+        scope.filters = {**scope.filters, types.FunctionType: lambda f, name: not self.frames.has_cell(f, name)}
+        self.initial = self.snapshot(self._before_load)
+
+    def snapshot(self, earlier: Mapping[int, Entry] | None = None) -> Snapshot:
+        """Return a snapshot of everything that is tracked, using the entries in `earlier` where it has some."""
+        self.frames.read(self.ignored)
+        saved = (*self._tensors().values(), *self._objects.parameters().values())
+        storages = {memory_of(t)[0] for t in saved if is_readable(t)}
+
+        def reuse(value: Any) -> Entry | None:
+            is_saved = issubclass(type(value), Tensor) and is_readable(value) and memory_of(value)[0] in storages
+            return Entry(value, Kind.OPAQUE) if is_saved else (earlier or {}).get(id(value))
+
+        return Snapshot(self.roots | self.frames.mirrors | self.frames.globals, self.scope, reuse=reuse)
+
+    def changes(self, since: Snapshot | None = None, at: Snapshot | None = None) -> list[Change]:
+        """Return the changes since a snapshot, by default the initial one. New variables come last."""
+        self.frames.read(self.ignored)
+        for name in self.frames.mirrors.keys() - self.initial.roots.keys():  # a function that each epoch calls
+            mirror = self.initial.roots[name] = self.frames.mirrors[name]
+            self.initial.entries[id(mirror)] = Entry(mirror, Kind.VARIABLES, {}, key=name)
+        found = [
+            change
+            for change in (since or self.initial).changes(at, exact=bool(since))
+            if self.is_tracked(change.name) and (since or not change.is_activation)
+            if not (change.action == "delete" and change.entry.kind is Kind.VARIABLES)
+            if not (isinstance(change.old, DTensor) and isinstance(change.value, nn.Parameter))  # FSDP2's all-gather
+        ]
+        return sorted(found, key=lambda change: change.is_new_variable)
+
+    def is_tracked(self, name: str) -> bool:
+        """Return whether neither the user nor an observation has excluded a name."""
+        is_ignored = any(prefix in self.ignored or prefix in self._listed for prefix in prefixes(name))
+        return not (is_ignored or is_listed(name, self.untracked))
+
+    def skip_variables(self, function: Any) -> None:
+        """Leave the variables that a lambda names to `variables=`, which saves them."""
+        if code := getattr(function, "__code__", None):
+            owner, module = function.__qualname__.split(".")[-3:][0], str(function.__module__).removeprefix("__main__")
+            self._listed |= {f"{owner}().{name}" for name in code.co_freevars}
+            self._listed |= {f"{module}.{name}".lstrip(".") for name in code.co_names}
+
+    def has_state_dict(self, change: Change) -> bool:
+        """Return whether a change is in an object that was passed to `outlast.run`, and has its own `state_dict`."""
+        root = change.entry.owners[0]
+        return root.key in self._passed and not isinstance(root.value, nn.Module | Optimizer)
+
+    def write(self, changes: Sequence[Change], at: Snapshot | None = None) -> list[Record]:
+        """Return the records of some changes. A value that has been too large once isn't encoded again."""
+        writer, sizes = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at), Counter[str]()
+        pairs = [(change, self._unstored.get(change.name) or writer.write(change)) for change in changes]
+        for change, record in pairs:
+            sizes[change.dataset] += sum(t.numel() * t.itemsize for t in record.tensors)
+            if not record.text and change.entry.kind is not Kind.ITERATOR:
+                self._unstored[record.name], sizes[change.dataset] = record, MAX_DATASET_BYTES + 1
+        for change, record in pairs:  # a part of a cache would mark samples as present that aren't
+            if change.dataset and sizes[change.dataset] > MAX_DATASET_BYTES and type(change.value) not in (int, float):
+                self._unstored[record.name] = Record(record.name, "", (), "is part of very large changes to a dataset")
+        return [self._unstored.get(record.name, record) for _, record in pairs]
+
+    def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
+        """Make the recorded changes, and undo all others under `roots`. Return the records that couldn't be applied.
+
+        New variables and attributes stay, and so does what couldn't have been recorded.
+        """
+        names = {record.name for record in records} | self.clocks.names
+        others = [
+            change
+            for change in self.changes()
+            if change.name not in names and change.entry.owners[0].key in roots
+            if change.key is MISSING or change.old is not MISSING or change.entry.kind is Kind.DICT
+            if id(change.entry.value) not in self._before_load
+        ]
+        for change, record in zip(others, self.write(others), strict=True):
+            if not record.problem:
+                change.undo()
+        reader = RecordReader(self.initial, self._saved(), self._objects.ranks.device)
+        failed = [r for r in records if self.is_tracked(r.name) and not (r.text and reader.apply(r))]
+        self.frames.write()
+        return failed
+
+    def _saved(self) -> dict[str, Any]:
+        objects, modules = self._objects, submodules(self._objects.named_modules)
+        saved = {**self._tensors(), **objects.parameters(), **buffers(modules)[0], **objects.named, **modules}
+        for key, optimizer in objects.named_optimizers.items():
+            saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}
+        return {unwrapped_name(name): value for name, value in saved.items()}
+
+
+def _may_omit_state(o: Any) -> bool:
+    """Return whether to look for state that a stateful object's `state_dict()` lacks."""
+    is_complete = type(o).__module__.startswith(("torch.", "outlast.")) and not isinstance(o, nn.Module | Optimizer)
+    return not is_complete and getattr(o, "compared", True) and getattr(o, "verified", True)
