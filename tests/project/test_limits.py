@@ -39,6 +39,7 @@ CONSTANTS = {
     "Size of the manifest that a peer sends in a heal": "replication/transfer/client.py:_MAX_MANIFEST",
     "Objects that are examined for changes": "state/tracking/snapshot.py:MAX_OBJECTS",
     "Items of a collection whose insides are examined": "state/tracking/snapshot.py:MAX_INSPECTED_ITEMS",
+    "Fields of a long collection's records that are all compared": "state/tracking/snapshot.py:MAX_FIELDS",
     "Size of an array or CPU tensor that is compared completely": "state/tracking/snapshot.py:MAX_HASHED_BYTES",
     "New values in one tracked variable or attribute; a tensor counts as 20": "state/tracking/records.py:MAX_VALUES",
     "Changed tensors and arrays of one dataset": "state/tracking/program.py:MAX_DATASET_BYTES",

@@ -126,6 +126,7 @@ class ResumeVerifier:
     def _verify(self, recorded: Record, found: Record) -> None:
         engine = self._engine
         if not (mismatch := find_mismatch(recorded, found)):
+            engine.log(f"verified the resume: step {engine.step + 1} has the loss that was recorded")
             return
         (name, text), allowed = mismatch, engine.config.checkpoint.allow_change
         is_unknown = " or " in text.partition(":")[0]

@@ -42,6 +42,7 @@ class TrainerAttributes(EarlierFormat):
         )
         tracker.program.roots, tracker.restores_itself = tracker.program.roots | self.callbacks | self._roots, False
         scope.skip(c for c in callbacks if all(c is not tracked for tracked in self.callbacks.values()))
+        tracker.program.ignored |= {"loader.iteration": "", "batch_sampler.sampler.epoch": ""}  # set by `set_epoch`
         scope.opaque_types = (TrainerState, TrainerControl)
         reporters = tuple(
             b for c in callbacks for b in type(c).__mro__ if b.__module__.startswith("transformers.integrations")

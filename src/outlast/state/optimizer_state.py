@@ -27,7 +27,7 @@ def exact_loading(stateful: Any) -> Iterator[None]:
     dictionaries, to which scripts and wrappers hold references. Overrides and hooks of the optimizer still run.
     """
     with ExitStack() as hooks:
-        for optimizer in _optimizers_in(stateful, set()):
+        for optimizer in optimizers_in(stateful, set()):
             load = _ExactLoad()
             hooks.enter_context(optimizer.register_load_state_dict_pre_hook(load.withhold_state))
             hooks.enter_context(optimizer.register_load_state_dict_post_hook(load.install_state, prepend=True))
@@ -55,7 +55,8 @@ class _ExactLoad:
         optimizer.param_groups, optimizer.state = self._groups, self._state
 
 
-def _optimizers_in(stateful: Any, seen: set[int]) -> Iterator[Optimizer]:
+def optimizers_in(stateful: Any, seen: set[int]) -> Iterator[Optimizer]:
+    """Yield an object if it is an optimizer, and the optimizers that it wraps, except those whose ids are `seen`."""
     if id(stateful) in seen:
         return
     seen.add(id(stateful))
@@ -65,4 +66,4 @@ def _optimizers_in(stateful: Any, seen: set[int]) -> Iterator[Optimizer]:
     for value in attributes.values():
         for inner in value[:64] if isinstance(value, list | tuple) else [value]:
             if isinstance(inner, Optimizer):
-                yield from _optimizers_in(inner, seen)
+                yield from optimizers_in(inner, seen)

@@ -36,7 +36,7 @@ def is_user_module(name: str) -> bool:
     if _is_library(name) or (package in sys.stdlib_module_names and not _file_of(sys.modules.get(name))):
         return False
     file = _file_of(sys.modules.get(name)) or _file_of(sys.modules.get(package))
-    return not (file and is_installed(Path(file).absolute()))
+    return "/site-packages/" not in file and not (file and is_installed(Path(file).absolute()))
 
 
 def _is_library(module: str) -> bool:

@@ -60,6 +60,12 @@ RESTORED = {
         "tail": "for row in rows:\n    row['n'] += 1",
         "result": "rows, big.sum(), counts.sum()",
     },
+    "a few records of many, dates and a dictionary's subclass": {
+        "setup": "import datetime; rows, log = [{'n': n} for n in range(2000)], []\nclass Entry(dict): pass",
+        "tail": "rows[2 * epoch + 1]['n'] = -1; log.append(entry := Entry(at=datetime.datetime.now()))\n"
+        "entry.__dict__ = entry",
+        "result": "rows, [type(each.at).__name__ for each in log]",
+    },
     "a cache with its length": {
         "setup": "model.cached = 0",
         "microbatch": "if model.cached < 2:\n    model.cached = 2\n"
@@ -93,6 +99,17 @@ def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_v
     assert (
         "warning: each microbatch changes seen," in out and "warning: extra has changed, but holds an iterator" in out
     )
+
+
+def test_a_data_frame_and_a_module_that_the_loop_imports_are_named(tmp_path, capsys, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in ("early_norms", "late_norms"):
+        (tmp_path / f"{name}.py").write_text("history = []")
+    lines = {"setup": "import pandas; table = pandas.DataFrame({'sum': [0.0]}); __import__('early_norms')"}
+    lines["update"] = "table.loc[0, 'sum'] += 1; __import__('late_norms'); __import__('early_norms').history.append(1)"
+    train_until(tmp_path, lines, 1)
+    out = capsys.readouterr().out
+    assert "warning: table has changed" in out and "module late_norms was" in out and ": early_norms.history" in out
 
 
 def test_shuffled_samples_and_a_cache_of_samples_are_not_stored(tmp_path):

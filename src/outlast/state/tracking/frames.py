@@ -3,10 +3,11 @@
 import ctypes
 import sys
 from collections.abc import Collection
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from outlast.state.tracking.objects import MISSING, Scope
+from outlast.state.tracking.objects import MISSING, Scope, attributes
 
 
 class Frames:
@@ -19,7 +20,7 @@ class Frames:
     """
 
     def __init__(self, scope: Scope) -> None:
-        self._scope = scope
+        self._scope, self._imported = scope, set[str]()
         self.mirrors: dict[str, dict[str, Any]] = {}
         self.frames: dict[str, FrameType] = {}
         self.globals: dict[str, dict[str, Any]] = {}
@@ -56,6 +57,15 @@ class Frames:
                     variables[key] = mirror[key]
             if sys.version_info < (3, 13):  # later versions write through (PEP 667)
                 ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+    def new_modules(self) -> dict[str, dict[str, Any]]:
+        """Return the variables of the modules in the program's directories that are new since the last call."""
+        names, self._imported = sorted(sys.modules.keys() - self._imported), set(sys.modules)
+        files = [file for each in self.globals.values() if type(file := each.get("__file__")) is str]
+        directories = tuple({f"{Path(file).absolute().parent}/" for file in files}) if names else ()
+        found = {name: attributes(sys.modules.get(name)) for name in names if f"module {name}" not in self.globals}
+        local = [name for name, each in found.items() if str(each.get("__file__")).startswith(directories)]
+        return {name: found[name] for name in local if self._scope.is_users(name)}
 
     def has_cell(self, function: Any, name: str) -> bool:
         """Return whether a function's free variable is a variable of one of the frames, and so is tracked there."""

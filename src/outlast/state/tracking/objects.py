@@ -4,6 +4,7 @@ import argparse
 import dataclasses
 import datetime
 import functools
+import gc
 import io
 import logging
 import random
@@ -58,7 +59,7 @@ class Kind(Enum):
     ITERATOR = auto()
     """It can be seen to advance, but not stored."""
     OPAQUE = auto()
-    """Only its replacement is seen."""
+    """It can't be stored. Except for a table, only its replacement is seen."""
     RESOURCE = auto()
     """It belongs to the process, as a file, a progress bar or an experiment tracker does."""
 
@@ -180,6 +181,8 @@ def kind_of_class(cls: type) -> Kind | None:
 def _kind_in_library(value: Any) -> Kind:
     """Inspect a library's transforms, configs and meters, but not its clients, tables or figures."""
     cls, held = type(value), attributes(value).values()
+    if is_table(value):
+        return Kind.OPAQUE
     if holds_resource(value):
         return Kind.RESOURCE
     if cls.__module__.partition(".")[0] in sys.stdlib_module_names or cls.__module__.startswith(_OPAQUE_PACKAGES):
@@ -189,11 +192,18 @@ def _kind_in_library(value: Any) -> Kind:
     return Kind.OBJECT if held and (is_helper or is_plain or dataclasses.is_dataclass(cls)) else Kind.OPAQUE
 
 
+def is_table(value: Any) -> bool:
+    """Return whether an object is a data frame or a series of pandas."""
+    return issubclass(type(value), getattr(sys.modules.get("pandas.core.generic"), "NDFrame", ()))
+
+
 def holds_resource(value: Any, depth: int = 3) -> bool:
     """Return whether an object is a file, a socket, a thread or a lock, or has one among its attributes."""
     if kind_of_class(type(value)) or issubclass(type(value), _CODE):
         return issubclass(type(value), _HANDLES)
-    return depth > 0 and any(holds_resource(member, depth - 1) for member in [*attributes(value).values()])
+    return depth > 0 and any(
+        holds_resource(member, depth - 1) for member in [*attributes(value).values()] or gc.get_referents(value)[:8]
+    )
 
 
 def attributes(value: Any) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from outlast.checkpoint.serialization import memory_of
 from outlast.state.object_keys import object_label
+from outlast.state.optimizer_state import optimizers_in
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tensor_inventory import buffers, submodules
 from outlast.state.tracking.frames import Frames
@@ -42,9 +43,10 @@ class TrackedProgram:
 
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
         self._objects, self._tensors = objects, tensors
-        self.scope = Scope(
-            registered={id(o) for o in (*submodules(objects.named_modules).values(), *objects.optimizers)}
-        )
+        wrapped = (inner for o in objects.optimizers for inner in optimizers_in(o, set()))
+        self._optimizers = [*objects.optimizers, *wrapped]
+        self.scope = Scope(registered={id(o) for o in (*submodules(objects.named_modules).values(), *self._optimizers)})
+        self.scope.skip(scheduler for scheduler in objects.schedulers() if not _may_omit_state(scheduler))
         self.roots: dict[str, Any] = {"model": unwrap(objects.model)}
         for key, o in objects.named.items():
             if _may_omit_state(o):
@@ -71,9 +73,11 @@ class TrackedProgram:
     def begin(self) -> None:
         """Take the initial snapshot."""
         scope = self.scope
-        scope.skip(part for o in self._objects.optimizers for part in (o.state, o.param_groups, *o.param_groups))
+        scope.skip(part for o in self._optimizers for part in (getattr(o, "state", o), o.param_groups, *o.param_groups))
         scope.inspected = {*scope.inspected, *map(id, self.roots.values())}
         scope.filters = {**scope.filters, types.FunctionType: lambda f, name: not self.frames.has_cell(f, name)}
+        self.frames.read(self.ignored)
+        self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
 
     def snapshot(self, earlier: Mapping[int, Entry] | None = None) -> Snapshot:
@@ -126,7 +130,7 @@ class TrackedProgram:
         pairs = [(change, self._unstored.get(change.name) or writer.write(change)) for change in changes]
         for change, record in pairs:
             sizes[change.dataset] += sum(t.numel() * t.itemsize for t in record.tensors)
-            if not record.text and change.entry.kind is not Kind.ITERATOR:
+            if not record.text and change.entry.kind not in (Kind.ITERATOR, Kind.OPAQUE):
                 self._unstored[record.name], sizes[change.dataset] = record, MAX_DATASET_BYTES + 1
         for change, record in pairs:  # a part of a cache would mark samples as present that aren't
             if change.dataset and sizes[change.dataset] > MAX_DATASET_BYTES and type(change.value) not in (int, float):

@@ -83,6 +83,9 @@ class _References:
     def _classes(self) -> set[type]:
         return {type(entry.value) for entry in self._snapshot.entries.values() if entry.kind is Kind.OBJECT}
 
+    def _is_own_collection(self, cls: type) -> bool:
+        return cls.__base__ in (dict, list, set) and self._snapshot.scope.is_users(cls.__module__)
+
     def _can_create(self, cls: type) -> bool:
         is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
         is_allowed = is_known or self._snapshot.scope.is_users(cls.__module__) or cls in self._classes
@@ -193,6 +196,9 @@ class RecordWriter(_References, Encoder):
             factory = value.default_factory
             known = self.encode(factory) if id(factory) in self._snapshot.entries else ["keep"]
             return ["with factory", known, self.encode(contents)]
+        if kind is not Kind.OBJECT and self._is_own_collection(cls):
+            own = attributes(value)  # a dictionary may be its own `__dict__`
+            return ["subclass", f"{cls.__module__}:{cls.__qualname__}", self.encode(contents), self.encode(own)]
         if kind is not Kind.OBJECT:
             head, parts = split(value, contents)
             return [*head, [*map(self.encode, parts)]]
@@ -334,6 +340,12 @@ class RecordReader(_References):
                 for key, each in {key: self._decode(v, own.get(key, MISSING)) for key, v in members.items()}.items():
                     if each is not own.get(key, MISSING):
                         assign(value, key, each)
+                return value
+            case ["subclass", name, items, own]:
+                cls = find_class(name, object, self._is_own_collection)
+                created(value := cls.__base__.__new__(cls))
+                cls.__base__.__init__(value, self._decode(items))
+                object.__setattr__(value, "__dict__", self._decode(own))
                 return value
             case ["array", data]:
                 value = self._decode(data).numpy()

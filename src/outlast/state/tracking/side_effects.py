@@ -57,8 +57,8 @@ class SideEffects:
                 changes = self._program.changes(first)
                 tracker.report(
                     [change.name for change in again],
-                    "warning: each microbatch changes {}, so each group counts only its own batches, and a retried one "
-                    "may count twice. For totals, use step.loss or microbatch.values, or the framework's logging",
+                    "warning: each microbatch changes {}, which with several groups will count only one group's "
+                    "batches, and retried ones twice. For totals, use step.loss, microbatch.values or self.log",
                 )
         undone = {prefix for name in self.accumulated for prefix in prefixes(name)} if is_repeat and count else ()
         for change in changes:

@@ -1,6 +1,7 @@
 """Snapshots of the objects that are reachable from some roots, to find what has changed since, or to undo it."""
 
 import dataclasses
+import functools
 import gc
 import itertools
 import operator
@@ -8,7 +9,6 @@ import types
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,12 +21,14 @@ from outlast.checkpoint.encoding_cache import SCALARS
 from outlast.data.batch_contents import hash_batch
 from outlast.data.streams.hidden_state import generator_states
 from outlast.parallel.parallelize import local
-from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, kind_of_class
+from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, is_table, kind_of_class
 
 MAX_OBJECTS = 100_000
 """How many objects a snapshot has. Those closest to the roots come first."""
 MAX_INSPECTED_ITEMS = 256
 """How many items of a collection are inspected. Of a longer one, a sample is."""
+MAX_FIELDS = 2_000_000
+"""How many fields of a long collection's items are compared besides that sample."""
 MAX_HASHED_BYTES = 16 << 20
 """The size of the largest array or CPU tensor that is compared completely. Of others, a sample is."""
 _SAMPLED_ELEMENTS = 4096
@@ -76,12 +78,12 @@ class Entry:
     key: Any = None
     sample_of: "Entry | None" = None
 
-    @cached_property
+    @functools.cached_property
     def owners(self) -> list["Entry"]:
         """The objects on the way from a root to this one, including both."""
         return [*(self.parent.owners if self.parent else ()), self]
 
-    @cached_property
+    @functools.cached_property
     def name(self) -> str:
         """The expression by which the program knows the object, such as `ema.shadow['bias']`."""
         if self.kind is Kind.VARIABLES:
@@ -94,7 +96,7 @@ class Entry:
             return self.name if key == "cell_contents" else f"{self.name}.{key}".lstrip(".")
         return f"{self.name}[{repr(key) if type(key) in SCALARS else f'#{self._positions[id(key)]}'}]"
 
-    @cached_property
+    @functools.cached_property
     def _positions(self) -> dict[int, int]:
         return {id(key): i for i, key in enumerate(self.contents or self.value)}
 
@@ -193,6 +195,8 @@ class Snapshot:
         skipped: Collection[int] = (),
     ) -> None:
         self.roots, self.scope, self._limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
+        self._fields: dict[Entry, list[Any]] = {}
+        """The fields of all items of each long collection."""
         pending: deque[Any] = deque((None, name, value, None) for name, value in roots.items())
         while pending and len(self.entries) < limits.objects:
             parent, key, value, sample_of = pending.popleft()
@@ -203,6 +207,8 @@ class Snapshot:
                 value, read.kind, read.contents, read.signature, parent, key, sample_of
             )
             children, is_sample = self._children(entry)
+            if is_sample and not sample_of and limits.hashed_bytes and (fields := _fields_of_items(entry)):
+                self._fields[entry] = fields
             sample_of = sample_of or (entry if is_sample else None)
             pending += [
                 (entry, key, child, sample_of)
@@ -239,6 +245,8 @@ class Snapshot:
         elif kind is Kind.GENERATOR:
             entry.contents = generator_states({"": value})[""]
             entry.signature = limits.hashed_bytes is not None and hash_batch(entry.contents)
+        elif kind is Kind.OPAQUE and limits.hashed_bytes and is_table(value):
+            entry.signature = value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
         elif kind is Kind.ITERATOR:
             entry.signature = _position(value, 4)
         elif kind in (Kind.SEQUENCE, Kind.SET, Kind.DICT):
@@ -285,8 +293,10 @@ class Snapshot:
                 continue
             if changes := _compare(entry, self.view(entry.value, at, entry.kind)):
                 found[entry] = changes
-                if (whole := entry.sample_of) and not exact and not isinstance(whole.value, tuple):
-                    found[whole] = [Change(whole, "replace", MISSING, whole.value)]
+        edited = [entry.sample_of for entry in found if entry.sample_of]
+        edited += [entry for entry, fields in self._fields.items() if not _starts_with(_fields_of_items(entry), fields)]
+        for whole in () if exact else edited:
+            found[whole] = [Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)]
         return [change for changes in found.values() for change in changes]
 
     def resolve(self, path: Sequence[Any]) -> Any:
@@ -308,6 +318,8 @@ def is_same(a: Any, b: Any) -> bool:
     """Return whether two values are the same object, or equal and immutable."""
     if a is b or type(a) is not type(b):
         return a is b
+    if type(a) is functools.partial:
+        return is_same(*((each.func, each.args, *each.keywords.items()) for each in (a, b)))
     if type(a) is tuple:
         return len(a) == len(b) and all(map(is_same, a, b))
     return (kind_of_class(type(a)) is Kind.VALUE or type(a) is types.MethodType) and bool(a == b or (a != a and b != b))
@@ -332,6 +344,22 @@ def is_equal_array(a: Any, b: Any) -> bool:
     return is_comparable and bool(((a == b) | ((a != a) & (b != b))).all())
 
 
+def _starts_with(items: Collection[Any], first: Collection[Any]) -> bool:
+    return len(first) <= len(items) and (all(map(operator.is_, first, items)) or all(map(is_same, first, items)))
+
+
+def _fields_of_items(entry: Entry) -> list[Any]:
+    """Return the values in all of a collection's records, and their number, unless there are too many."""
+    items = entry.contents.values() if entry.kind is Kind.DICT else entry.contents
+    first = next(iter(items))
+    is_container = type(first) in (dict, list)
+    is_record = is_container or not kind_of_class(type(first)) or type(first) is types.SimpleNamespace
+    if not is_record or len(items) * (len(first if is_container else attributes(first)) or 1) > MAX_FIELDS:
+        return []
+    fields = gc.get_referents(*(items if is_container else map(attributes, items)))
+    return [len(fields), *fields]
+
+
 def _compare(old: Entry, new: Entry) -> list[Change]:
     before, after = old.contents, new.contents
     filled = [Change(old, "fill", MISSING, MISSING if after is None else after)]
@@ -340,10 +368,10 @@ def _compare(old: Entry, new: Entry) -> list[Change]:
     if old.kind is Kind.SET:
         return [] if before == after else filled
     if old.kind is Kind.SEQUENCE:
-        if len(before) > len(after) or not (all(map(operator.is_, before, after)) or all(map(is_same, before, after))):
+        if not _starts_with(after, before):
             return filled
         return [Change(old, "append", MISSING, after[len(before) :])] if len(before) < len(after) else []
-    has_keys = len(before) <= len(after) and (all(map(operator.is_, before, after)) or all(map(is_same, before, after)))
+    has_keys = _starts_with(after, before)
     if has_keys and len(before) == len(after) and all(map(operator.is_, before.values(), after.values())):
         return []
     keys = [key for key, value in after.items() if not is_same(before.get(key, MISSING), value)]

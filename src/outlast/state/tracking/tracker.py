@@ -176,6 +176,11 @@ class StateTracker:
                 may_differ = name in program.clocks.names or not self.uncompared.isdisjoint(prefixes(name))
                 digest, is_new = "" if may_differ else digests[name], earlier.get(name) != digests[name]
                 summary[name] = [digest, type(change.value).__name__, is_new, record.is_optional]
+        self.report(
+            program.frames.new_modules(),
+            "warning: the module {} was imported during training, so its variables aren't saved. If training changes "
+            "them, import it before the loop",
+        )
         return summary
 
     def _report_problem(self, change: Change, record: Record) -> None:
@@ -196,7 +201,7 @@ class StateTracker:
         self.report(
             [name for name, is_own, is_optional in found if not (is_own or is_optional)],
             f"warning: {{}} differs between {between}, so a restart or a new leader may see another process's value. "
-            "If that matters, update it in every process, not only in the leader",
+            "That is harmless for timings and logs; update anything else alike in every process",
         )
 
     # Restoring -------------------------------------------------------------------------------------
