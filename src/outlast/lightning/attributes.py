@@ -140,7 +140,8 @@ class UserAttributes(DeferredState):
     def write(self, values: Mapping[str, Any], epoch: int | None = None) -> None:
         """Assign the loaded attributes, or those with which an epoch began."""
         self._created_in = self._decode(values["created in"])
-        self.tracker.recreated |= {name if isinstance(name, str) else name[0] for name in self._created_in}
+        for key in self._created_in:  # a name, a name and an epoch, or an earlier release's path
+            self.tracker.recreated |= {key} if isinstance(key, str) else {key[0], describe(key)}
         self.tracker.restore(epoch)
         if "changes" in values:
             self._write_earlier_format(values, epoch)
