@@ -19,9 +19,9 @@ from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spa
 from outlast.errors import EXIT_OK, StorageError, UserError
 from outlast.events import VERSION
 from outlast.plain_text import single_line
-from outlast.replay import save_checkpoint
+from outlast.replay.command import add_sandbox_arguments, save_checkpoint
 from outlast.replay.record import RunRecord
-from outlast.replay.segment_setup import STARTING_POINTS
+from outlast.replay.segment_setup import STARTING_POINTS, ReplayOptions
 from outlast.storage import checkpoint_files, rollback
 from outlast.storage.new_run import check_new_run_dir
 from outlast.storage.run_config import CONFIG
@@ -40,18 +40,18 @@ def branch_command(args: Sequence[str]) -> int:
     Raises:
         UserError: The arguments are invalid, the run can't be branched, or NEW can't be written.
     """
-    run_dir, new, skip, step = _parse_arguments(args)
+    run_dir, new, skip, step, options = _parse_arguments(args)
     check_new_run_dir(new, run_dir)
     rollbacks = rollback_log.read_all(run_dir)
     with open_run(str(run_dir)) as recorded:
         plan = plan_branch(str(run_dir), recorded, skip, step)
     config = None if plan.is_script else branch_config(run_dir, plan)
-    command = _train_command(new, plan, config) if config else _script_command(run_dir, new, plan)
     hosts = rollback.host_metadata(run_dir, step)
     try:
         with staging_dir(new.resolve()) as staged:
+            command = _train_command(new, plan, config) if config else _record_script(run_dir, staged, new, plan)
             if step:
-                _write_checkpoint(run_dir, staged, plan, config, hosts)
+                _write_checkpoint(run_dir, staged, plan, config, hosts, options)
             _write_events(run_dir, staged, plan)
             for name in (name for name in _SHARED_DIRS if (run_dir / name).is_dir()):
                 shutil.copytree(run_dir / name, staged / name, ignore=shutil.ignore_patterns("output-*"))
@@ -72,8 +72,8 @@ def branch_command(args: Sequence[str]) -> int:
     return EXIT_OK
 
 
-def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...], int]:
-    """Return the parent's directory, the branch's, the steps to skip, and the last shared step."""
+def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...], int, ReplayOptions]:
+    """Return the parent's directory, the branch's, the steps to skip, the last shared step, and how to replay it."""
     description = "Start a new run from a step of another, without the data of some steps. RUN is not modified."
     parser = Parser("outlast branch", description=description, allow_abbrev=False)
     parser.add_argument("run", metavar="RUN", type=Path, help="run directory; may be live")
@@ -82,6 +82,7 @@ def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...]
     parser.add_argument("--skip", metavar="STEPS", action="append", default=[], help=text)
     text = "last step that the branch shares with RUN (default: the one before the first skipped step)"
     parser.add_argument("--step", metavar="N", type=int, help=text)
+    add_sandbox_arguments(parser)
     options = parser.parse_args(args)
     skip = parse_spans(",".join(options.skip), "--skip")
     if not skip and options.step is None:
@@ -94,17 +95,23 @@ def _parse_arguments(args: Sequence[str]) -> tuple[Path, Path, tuple[range, ...]
             f"--step {step} would keep step {skip[0].start}, which --skip leaves out: expected at most --step "
             f"{skip[0].start - 1}"
         )
-    return options.run.expanduser(), options.new.expanduser(), skip, step
+    replay = ReplayOptions(writable=options.allow_write, allows_network=options.allow_network)
+    return options.run.expanduser(), options.new.expanduser(), skip, step, replay
 
 
 def _write_checkpoint(
-    run_dir: Path, staged: Path, plan: BranchPlan, config: Config | None, hosts: Mapping[str, Any]
+    run_dir: Path,
+    staged: Path,
+    plan: BranchPlan,
+    config: Config | None,
+    hosts: Mapping[str, Any],
+    options: ReplayOptions,
 ) -> None:
     """Write the state after the last shared step as a checkpoint of the branch, so that resuming it changes nothing."""
     scratch = staged / "scratch"
     if not _copy_checkpoint(run_dir, plan.step, scratch):
         handle_stop_signals(signal.default_int_handler)  # unwinding stops the replay and removes its files
-        save_checkpoint(run_dir, plan.step, scratch)
+        save_checkpoint(run_dir, plan.step, scratch, options)
     directory = checkpoint_files.checkpoint_path(scratch, plan.step)
     metadata, files = checkpoint_files.read_metadata_in(directory), checkpoint_files.read_manifest(directory)["files"]
     # The skipped batches count as set from the start, which tells the branch from its parent to a checkpoint store.
@@ -175,18 +182,21 @@ def _launch_options(new: Path, groups: int, ranks: int) -> list[str]:
     return ["--run-dir", str(new), "--groups", str(groups), *(["--ranks-per-group", str(ranks)] if ranks > 1 else [])]
 
 
-def _script_command(run_dir: Path, new: Path, plan: BranchPlan) -> str:
-    """Return the command that launches a run's script as it was started, but in the branch's directory."""
+def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> str:
+    """Store how the parent's script was started, for `outlast launch --run-dir`, and return the branch's command."""
     record = RunRecord(run_dir, range(0))
     process = record.committers(min(plan.step + 1, record.last_step))[0]
     if not (recorded := process.program) or not (program := recorded.program) or recorded.earlier_runs:
         return f"run the script with {new.absolute()} as its run directory"
     words = ["outlast", "launch", *["-m"] * bool(program.module_root), program.target]
     words += _launch_options(new.absolute(), process.groups or 1, plan.ranks)
-    words += [f"--survive={recorded.options.survive}"] * (recorded.options.survive is not None)
+    flags = [f"--survive={recorded.options.survive}"] * (recorded.options.survive is not None)
     threads = plan.fingerprint.get("threads", 1)
-    words += [f"--training.threads={threads}"] * (threads != 1)
-    command = shlex.join([*words, *(["--", *program.args] if program.args else [])])
+    flags += [f"--training.threads={threads}"] * (threads != 1)
+    flags += ["--training.deterministic=false"] * (process.platform.get("deterministic") is False)
+    layout = {"groups": process.groups or 1, "ranks": plan.ranks, "flags": flags}
+    write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout))
+    command = shlex.join([*words, *flags, *(["--", *program.args] if program.args else [])])
     return (
         f"cd {shlex.quote(recorded.directory)} && {command}"
         if recorded.directory not in ("", str(Path.cwd()))

@@ -135,6 +135,8 @@ class SegmentChecker:
         with suppress(FileNotFoundError):
             inputs = dict.fromkeys(map(json.loads, self._request.modified_inputs_file.read_text().splitlines()))
             found.append(f"the program reads {_describe_files([*inputs])}, modified after the run began")
+        if (file := self._request.connection_file).exists():
+            found.append(f"the program tried to connect to {file.read_text()}, which needs --allow-network")
         if settings := changed_settings(processes[0].start.trajectory, self._replayed["trajectory"]):
             found.append(f"the run was trained with {describe_differences(settings).replace('this run', 'the replay')}")
         return found

@@ -43,8 +43,9 @@ def replay_command(args: Sequence[str]) -> int:
     program, args, program_args = split_program(args)
     overrides, args = _take_settings(args)
     given = _parse(args)
+    ranks, tokenizer = given.ranks_per_group or 0, _absolute(given.tokenizer)
     options = ReplayOptions(
-        program, program_args, overrides, given.ranks_per_group or 0, _absolute(given.tokenizer), given.verbose
+        program, program_args, overrides, ranks, tokenizer, given.verbose, given.allow_write, given.allow_network
     )
     handle_stop_signals(_interrupt)
     if given.save:
@@ -60,13 +61,13 @@ def replay_command(args: Sequence[str]) -> int:
     return EXIT_OK if outcome.verdict == "match" else EXIT_CORRUPTION
 
 
-def save_checkpoint(run_dir: Path, step: int, destination: Path) -> None:
+def save_checkpoint(run_dir: Path, step: int, destination: Path, options: ReplayOptions) -> None:
     """Recompute the state after a step, and write it as a checkpoint of the run directory `destination`.
 
     Raises:
         UserError: The replay fails, or doesn't match the record.
     """
-    replay = Replay(run_dir, step, step, ReplayOptions())
+    replay = Replay(run_dir, step, step, options)
     outcome = _run(replay, False, destination, sys.stdout.write)
     if outcome.verdict == "inconclusive":
         raise UserError(report.describe_inconclusive(outcome))
@@ -137,6 +138,7 @@ def _parse(args: Sequence[str]) -> argparse.Namespace:
     p.add_argument("--ranks-per-group", type=int, metavar="N", help="number of ranks (default: the run's)")
     p.add_argument("--json", action="store_true", help="print the report as JSON, with all samples and layers")
     p.add_argument("--verbose", action="store_true", help="show the program's own output, on stderr")
+    add_sandbox_arguments(p)
     given = p.parse_args(args)
     if given.steps is not None and not given.verify:
         p.error("--steps needs --verify; to explain one step, use --step alone")
@@ -151,6 +153,19 @@ def _parse(args: Sequence[str]) -> argparse.Namespace:
             expected = f"at least {low}" if value < low else f"at most {high}"
             raise ConfigError(f"--{name.replace('_', '-')} {value}: expected {expected}")
     return given
+
+
+def add_sandbox_arguments(parser: Parser) -> None:
+    """Add the flags that let a replayed program out of its sandbox."""
+    text = "let the replayed program change the files below DIR; may be repeated"
+    parser.add_argument("--allow-write", type=_directory, action="append", default=[], metavar="DIR", help=text)
+    parser.add_argument("--allow-network", action="store_true", help="let the replayed program download, and upload")
+
+
+def _directory(text: str) -> str:
+    if not text or not (path := Path(text).expanduser()).is_dir():
+        raise ConfigError(f"--allow-write {text}: expected an existing directory")
+    return str(path.resolve())
 
 
 def _take_settings(args: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:

@@ -1,6 +1,6 @@
 """Runs a replayed program in a copy-on-write view of the file system, so that it reads its files but changes none.
 
-Python's audit hooks report the writes. Those of native code are not seen, except for `torch.save` and safetensors.
+Python's audit hooks report the writes. Those of native code are not seen, and are left for `sandbox` to deny.
 """
 
 import builtins
@@ -8,27 +8,42 @@ import fcntl
 import functools
 import io
 import os
-import re
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from outlast.replay.mirror_tree import MirrorTree
+from outlast.replay.sandbox import SYSTEM_DIRS
 from outlast.utils.import_hooks import when_imported
 
-_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT
 _CHANGES_CONTENTS = ("os.truncate", "os.chmod", "os.utime", "sqlite3.connect")
 _ENTERS = ("os.mkdir", "os.chdir", "os.rmdir", "shutil.rmtree")
 _CHANGES_ENTRIES = {"os.remove": slice(1), "os.rename": slice(2), "os.link": slice(1, 2), "os.symlink": slice(1, 2)}
 """Audit events -> their arguments that name a directory entry."""
-_DESTROYS = ("open", "os.truncate", "os.remove", "os.rename", "shutil.rmtree")
-_SHARED = re.compile(r"^/(dev|proc|sys)/|/(\.cache|\.triton|__pycache__|torchinductor_[^/]*)/")
-"""Matches the paths of devices and caches, which are written in place."""
+_DESTROYS = ("open", "os.truncate", "os.chmod", "os.utime", "os.remove", "os.rename", "shutil.rmtree")
+_DIVERTED: dict[str, dict[str, dict[str, str]]] = {
+    "io": {"open": {"file": "r", "mode": ""}},
+    "os": {
+        "open": {"path": "r", "flags": ""},
+        **{name: {"path": "a"} for name in ("mkdir", "chmod", "utime")},
+        **{name: {"src": "r", "dst": "a"} for name in ("rename", "replace", "link")},
+        "symlink": {"src": "", "dst": "a"},
+        **{name: {"path": "r"} for name in ("stat", "lstat", "access", "listdir", "scandir", "listxattr", "chdir")},
+        **{name: {"path": "r"} for name in ("remove", "unlink", "rmdir")},  # only the view's own can be removed
+    },
+    "shutil": {"rmtree": {"path": "r"}},
+    "tempfile": {"_mkstemp_inner": {"dir": "a/"}},
+    "torch": {"save": {"obj": "", "f": "w"}},
+    "torch.jit": {"save": {"m": "", "f": "w"}},
+    "safetensors.torch": {"save_file": {"tensors": "", "filename": "w"}},
+}
+"""Module -> function -> its first parameters -> the mode of that file, with "/" for a directory, or "" if it is none.
+"""
 
 
 class Mirror:
@@ -37,12 +52,12 @@ class Mirror:
     Args:
         root: Where the view is kept. Its parent directory belongs to the replay.
         protected: A directory in which not even a new file may be created.
+        writable: The directories that are written in place, except for `protected`.
     """
 
-    def __init__(self, root: Path, protected: Path) -> None:
-        self._root, self._protected, self._started = root, protected.resolve(), time.time()
+    def __init__(self, root: Path, protected: Path, writable: Sequence[str] = ()) -> None:
+        self._root, self._protected, self._writable = root, protected.resolve(), writable
         self._inside = threading.local()
-        self._redirected = set[Path]()
         self._tree = MirrorTree(root)
         self.written = set[Path]()
         """The files that the program has opened for writing, by their paths outside the view."""
@@ -52,9 +67,9 @@ class Mirror:
     def enter(self, directory: str) -> None:
         """Make the view of a directory the working directory, and divert this process's writes from now on."""
         sys.addaudithook(self._on_event)
-        builtins.open = io.open = self._diverting(io.open, 0, "file", mode_at=1)
-        when_imported("torch", functools.partial(self._divert, "save", "f"))
-        when_imported("safetensors.torch", functools.partial(self._divert, "save_file", "filename"))
+        for module in _DIVERTED:
+            when_imported(module, self._divert)
+        builtins.open = io.open
         os.chdir(self._tree.view_of(directory))
 
     def _on_event(self, event: str, args: tuple[Any, ...]) -> None:
@@ -79,39 +94,44 @@ class Mirror:
         self.written.add(self._outside(path))
         destroys = event in _DESTROYS and not (event == "open" and path.is_dir())  # which makes a temporary file
         if path.is_relative_to(self._root):
-            with self._exclusively():
+            with self._unobserved(), self._root.with_suffix(".lock").open("w") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
                 self._tree.detach(path.parent if is_entry else path, keeps_contents)
-        elif destroys and self._is_precious(path):
+        elif destroys and self._is_read_only(path) and path.exists():
             raise PermissionError(f"the program changes {path} although it isn't the leader: check run.is_leader first")
 
-    def _divert(self, name: str, parameter: str, module: ModuleType) -> None:
-        setattr(module, name, self._diverting(getattr(module, name), 1, parameter))
+    def _divert(self, module: ModuleType) -> None:
+        for name, parameters in _DIVERTED[module.__name__].items():
+            setattr(module, name, wrapper := self._diverting(original := getattr(module, name), parameters))
+            for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
+                functions.update([wrapper] * (original in functions))
 
-    def _diverting(self, function: Callable[..., Any], at: int, parameter: str, mode_at: int | None = None) -> Any:
-        """Wrap a function whose argument number `at` names a file, so that it writes to the view of that file."""
+    def _diverting(self, function: Callable[..., Any], parameters: dict[str, str]) -> Any:
+        """Wrap a function so that it writes to the view of a file, and finds what was written there."""
 
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            mode = "w" if mode_at is None else str(args[mode_at] if len(args) > mode_at else kwargs.get("mode", "r"))
-            if len(args) > at:
-                args = (*args[:at], self._target(args[at], mode), *args[at + 1 :])
-            elif parameter in kwargs:
-                kwargs[parameter] = self._target(kwargs[parameter], mode)
-            return function(*args, **kwargs)
+            given = dict(zip(parameters, args, strict=False)) | kwargs
+            mode = given.get("mode") if "mode" in parameters else "a" * bool(given.get("flags", 0) & _WRITE_FLAGS)
+            if all(value is None for key, value in kwargs.items() if key.endswith("dir_fd")):
+                given |= {k: self._target(v, mode or parameters[k]) for k, v in given.items() if parameters.get(k)}
+            first = [given.pop(key) for key in [*parameters][: len(args)]]
+            return function(*first, *args[len(first) :], **given)
 
         return call
 
     def _target(self, name: Any, mode: str) -> Any:
-        """Return the file to open in place of the one that the program has named."""
-        writes = bool(set(mode) & set("wax+"))
-        if not (writes or self._redirected) or not (path := self._path(name)):
+        """Return the file to use in place of the one that the program has named."""
+        if not (path := self._path(name)):
             return name
-        if writes and not path.is_relative_to(self._root) and not path.is_dir() and self._is_precious(path):
-            self._redirected.add(path)
-        if path in self._redirected:
-            name = str(path := self._tree.view_of(path))
-        if writes:
-            self._before_write("open", path, keeps_contents="w" not in mode)
+        writes = bool(set(mode) & set("wax+"))
+        with self._unobserved():
+            view = self._tree.view_of(path)
+            is_written = writes or (os.path.lexists(view) and view.resolve().is_relative_to(self._root))
+            if is_written and self._is_read_only(path) and ("/" in mode or not path.is_dir()):
+                name = str(path := view)
+        if mode == "w":  # native code raises no audit event
+            self._before_write("open", path, keeps_contents=False)
         return name
 
     def _path(self, name: Any) -> Path | None:
@@ -123,24 +143,18 @@ class Mirror:
     def _outside(self, path: Path) -> Path:
         return "/" / path.relative_to(self._root) if path.is_relative_to(self._root) else path
 
-    def _is_precious(self, path: Path) -> bool:
-        """Return whether a path outside the view is in the recorded run, or holds data from before the replay."""
-        if path.is_relative_to(self._root.parent):
+    def _is_read_only(self, path: Path) -> bool:
+        """Return whether a path must not be written in place."""
+        is_device = any(map(path.is_relative_to, SYSTEM_DIRS)) and not path.is_relative_to("/dev/shm")
+        if is_device or path.is_relative_to(self._root.parent):
             return False
-        if path.resolve().is_relative_to(self._protected):
-            return True
-        try:
-            status = path.stat()
-        except OSError:
-            return False
-        return status.st_size > 0 and status.st_mtime < self._started and not _SHARED.search(f"{path}/")
+        real = path.resolve()
+        return real.is_relative_to(self._protected) or not any(map(real.is_relative_to, self._writable))
 
     @contextmanager
-    def _exclusively(self) -> Iterator[None]:
+    def _unobserved(self) -> Iterator[None]:
         self._inside.is_set = True
         try:
-            with self._root.with_suffix(".lock").open("w") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
-                yield
+            yield
         finally:
             self._inside.is_set = False

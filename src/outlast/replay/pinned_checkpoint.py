@@ -34,9 +34,10 @@ class PinnedCheckpoint:
                     return cls(run_dir, earlier)
         return None
 
-    def link_into(self, run_dir: Path) -> None:
-        """Make the checkpoint appear in another run directory, from which removing it can't remove the original."""
+    def link_into(self, run_dir: Path) -> list[int]:
+        """Make the checkpoint appear in another run directory, for processes that inherit the returned descriptors."""
         directory = checkpoint_files.checkpoint_path(run_dir, self.step)
         directory.mkdir(parents=True)
         for name, descriptor in self._descriptors.items():
-            (directory / name).symlink_to(f"/proc/{os.getpid()}/fd/{descriptor}")
+            (directory / name).symlink_to(f"/proc/self/fd/{descriptor}")
+        return [*self._descriptors.values()]

@@ -1,6 +1,7 @@
 """The main function of a replay's rank process: `python -m outlast.replay.rank REQUEST PARENT_PID`."""
 
 import json
+import multiprocessing
 import os
 import re
 import sys
@@ -8,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -41,10 +43,22 @@ def main(args: list[str]) -> int:
     """Recompute the requested steps. On success the coordinator ends the process, so this returns only an error."""
     die_with_parent(int(args[1]))
     request = ReplayRequest.read(args[0])
-    mirror = Mirror(request.mirror_dir, Path(request.run_dir))
+    # Loader workers create sockets there, and the view of TMPDIR may exceed the 107 bytes of a socket's path.
+    short_path = f"/proc/{os.getpid()}/fd/{os.open(request.scratch, os.O_PATH)}"
+    vars(multiprocessing.current_process())["_config"]["tempdir"] = short_path
+    if not request.allows_network:
+        sys.addaudithook(partial(_note_connection, request))
+    mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)
     mirror.on_read = partial(_note_if_modified, request, mirror, set())
     mirror.enter(request.directory)
     return _run_script(request) if request.program else _run_trainer(request)
+
+
+def _note_connection(request: ReplayRequest, event: str, args: tuple[Any, ...]) -> None:
+    """Report the address of a connection, because its error omits it, and the program may ignore that error."""
+    address = args[1] if event == "socket.connect" else args if event == "socket.getaddrinfo" else None
+    if isinstance(address, tuple) and all(address[:2]):
+        request.connection_file.write_text(f"{address[0]}:{address[1]}")
 
 
 def _note_if_modified(request: ReplayRequest, mirror: Mirror, noted: set[Path], path: Path) -> None:

@@ -30,6 +30,10 @@ class ReplayRequest:
         config_text: A `Trainer`'s config, as TOML.
         overrides: Settings that the user has passed, as arguments.
         tokenizer: A tokenizer for the samples, if the user has named one.
+        shows_output: Whether the ranks' output goes to stderr, instead of a file in the scratch directory.
+        writable: The directories that the program may change.
+        allows_network: Whether it may connect to anything but its own processes.
+        descriptors: The open files of the checkpoint that is loaded.
         allow_change: The entries in which the fingerprint differs from that of the checkpoint that is loaded.
         checks_start: Whether the loaded state must have its recorded digest, which other settings or ranks change.
         inspects: Whether to examine the last step.
@@ -52,6 +56,10 @@ class ReplayRequest:
     config_text: str
     overrides: list[str]
     tokenizer: str
+    shows_output: bool
+    writable: list[str]
+    allows_network: bool
+    descriptors: list[int] = field(default_factory=list)
     allow_change: list[str] = field(default_factory=list)
     checks_start: bool = False
     inspects: bool = False
@@ -77,6 +85,11 @@ class ReplayRequest:
     def modified_inputs_file(self) -> Path:
         """Lists the files that the program has read and that are newer than the run, as one JSON string per line."""
         return Path(self.scratch, "modified-inputs.jsonl")
+
+    @property
+    def connection_file(self) -> Path:
+        """Holds the last address that the program has tried to reach without `allows_network`."""
+        return Path(self.scratch, "connection.txt")
 
     def write(self) -> Path:
         """Store the request in its scratch directory, and return the file."""

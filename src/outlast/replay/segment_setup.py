@@ -2,7 +2,9 @@
 
 import json
 import os
+import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -23,6 +25,8 @@ from outlast.utils.user_program import Program
 
 STARTING_POINTS = ("trainer", "torchtitan")
 """Where the integrations record, in the run directory, the framework checkpoint from which a run began."""
+_DOWNLOAD_CACHES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME", "OUTLAST_CACHE")
+_COMPILER_CACHES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR")
 _STARTUP_S = 3600.0
 """How long before its first step a program may have written its first outputs."""
 
@@ -38,6 +42,8 @@ class ReplayOptions:
         ranks: The number of ranks, or 0 for the run's.
         tokenizer: A tokenizer for the samples.
         shows_output: Whether the program's output goes to stderr.
+        writable: Further directories that the program may change.
+        allows_network: Whether it may use the network.
     """
 
     program: Program | None = None
@@ -46,6 +52,8 @@ class ReplayOptions:
     ranks: int = 0
     tokenizer: str = ""
     shows_output: bool = False
+    writable: Sequence[str] = ()
+    allows_network: bool = False
 
 
 def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratch: Path) -> ReplayRequest:
@@ -64,6 +72,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
     program = _script(run_dir, segment, options) if process.is_script else None
     threads = process.platform.get("threads") or trajectory.get("threads")
     has_own_threads = any(arg.startswith("--training.threads") for arg in options.overrides)
+    is_built_in = not program and trajectory.get("job.trainer") == DEFAULT_TRAINER  # it only downloads into caches
     return ReplayRequest(
         scratch=str(scratch),
         run_dir=str(run_dir.absolute()),
@@ -80,6 +89,9 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         config_text="" if program else _config_text(run_dir, segment, options),
         overrides=[*options.overrides],
         tokenizer=options.tokenizer,
+        shows_output=options.shows_output,
+        writable=["/"] if is_built_in else [str(scratch.parent), *options.writable],
+        allows_network=is_built_in or options.allows_network,
     )
 
 
@@ -128,6 +140,20 @@ def script_environment(segment: Segment) -> dict[str, str]:
     return {SCRIPT_OPTIONS: json.dumps(options.to_dict()), BATCH_MULTIPLIER: str(options.batch_multiplier or 1)}
 
 
+def cache_environment(request: ReplayRequest) -> dict[str, str]:
+    """Return the variables that move temporary files and read-only caches into the scratch directory."""
+    tree, paths = MirrorTree(request.mirror_dir), {"TMPDIR": tempfile.gettempdir(), "XDG_CACHE_HOME": "~/.cache"}
+    paths |= {name: value for name in _DOWNLOAD_CACHES if (value := os.environ.get(name))}
+    # These start empty, because compilers run in subprocesses, whose writes the view doesn't see.
+    env = {name: str(Path(request.scratch).with_name(name)) for name in _COMPILER_CACHES if "/" not in request.writable}
+    for name, value in paths.items():
+        path = Path(request.directory, Path(value).expanduser()).resolve()
+        if not any(map(path.is_relative_to, request.writable)):
+            tree.detach(view := tree.view_of(path))
+            env[name] = str(view)
+    return env
+
+
 def with_mirror(request: ReplayRequest, run_started_at: float) -> ReplayRequest:
     """Prepare the program's view of the file system, and return the request that runs the script from within it."""
     tree, program = MirrorTree(request.mirror_dir), Program.from_dict(request.program) if request.program else None
@@ -149,18 +175,19 @@ def with_checkpoint(request: ReplayRequest, checkpoint: PinnedCheckpoint | None)
         _link_tree(Path(request.run_dir, name), scratch / name)
     if not checkpoint:
         return request
-    checkpoint.link_into(scratch)
     step, metadata = checkpoint.step, checkpoint.metadata
     if metadata.get("ends"):  # the run has later steps, so it was reopened
         (scratch / "reopened.json").write_text(json.dumps({"step": step, "ended_at": metadata.get("ended_at", 0.0)}))
     changed = [*differences(metadata["trajectory"], request.trajectory)]
     is_unchanged = not changed and not metadata.get("ends") and metadata.get("ranks") == request.ranks
-    return replace(request, allow_change=changed, checks_start=is_unchanged)
+    return replace(request, allow_change=changed, checks_start=is_unchanged, descriptors=checkpoint.link_into(scratch))
 
 
 def with_output(request: ReplayRequest, output: Path) -> ReplayRequest:
     """Return the request that also writes its last step's checkpoint into a run directory."""
-    return replace(request, output=str(output.absolute()), metadata=host_metadata(Path(request.run_dir), request.end))
+    output.mkdir(exist_ok=True)
+    request = replace(request, output=str(output.resolve()), writable=[*request.writable, str(output.resolve())])
+    return replace(request, metadata=host_metadata(Path(request.run_dir), request.end))
 
 
 def _link_tree(source: Path, destination: Path) -> None:

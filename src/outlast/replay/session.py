@@ -15,20 +15,14 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from outlast.audit.records import Commit
 from outlast.config import is_folder
 from outlast.errors import ConfigError, UserError
+from outlast.replay import segment_setup
 from outlast.replay.checker import SegmentChecker, contributors
 from outlast.replay.outcome import Outcome
 from outlast.replay.pinned_checkpoint import PinnedCheckpoint
 from outlast.replay.processes import ReplayFailedError, run_ranks
 from outlast.replay.record import RunRecord, Segment
 from outlast.replay.request import ReplayRequest
-from outlast.replay.segment_setup import (
-    ReplayOptions,
-    make_request,
-    script_environment,
-    with_checkpoint,
-    with_mirror,
-    with_output,
-)
+from outlast.replay.segment_setup import ReplayOptions, make_request, with_checkpoint, with_mirror, with_output
 from outlast.storage import checkpoint_files
 from outlast.storage.script_start import stored_hash_seed
 
@@ -156,8 +150,8 @@ class Replay:
         is_other_program = bool(options.program) or options.program_args is not None
         checker = SegmentChecker(self.record, segment, request, outcome, is_other_program)
         try:
-            env = script_environment(segment) | stored_hash_seed(Path(request.run_dir))
-            with closing(run_ranks(request, env, stall_s, options.shows_output)) as events:
+            env = segment_setup.script_environment(segment) | stored_hash_seed(Path(request.run_dir))
+            with closing(run_ranks(request, env | segment_setup.cache_environment(request), stall_s)) as events:
                 for event in events:
                     checker.observe(event)
                     on_step(max(outcome.last_step, segment.begin))
@@ -165,9 +159,11 @@ class Replay:
                     if checker.is_settled and not is_worthwhile:
                         return False
         except ReplayFailedError as e:
-            hint = "; ".join(checker.explain_failure()) or (
-                "" if options.shows_output else "--verbose shows its output"
-            )
+            is_offline = not request.allows_network and not request.connection_file.exists()  # else it is named
+            hints = checker.explain_failure() or ["--verbose shows its output"] * (not options.shows_output)
+            hints += ["if a write was denied, --allow-write DIR permits it"] * ("/" not in request.writable)
+            hints += ["if it needs a connection, pass --allow-network"] * is_offline
+            hint = "; ".join(hints)
             problem = str(e).replace(str(request.mirror_dir), "")
             raise UserError(f"can't replay {self.run_dir}: {problem}{f' ({hint})' if hint else ''}") from None
         if request.inspects and checker.last_commit:

@@ -3,6 +3,9 @@
 import json
 import os
 import shlex
+import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -137,6 +140,76 @@ def test_a_scripts_branch_trains_with_the_printed_command(tmp_path):
     run_python(Path(directory), "-m", "outlast.cli", *words)
     parent, branch = (audit(read_events(each)) for each in (run_dir, tmp_path / "new"))
     assert branch.finished and not branch.broken and compare(parent, branch).same
+
+
+@pytest.mark.full
+def test_a_scripts_branch_is_launched_by_its_directory(tmp_path):
+    run_dir = train(tmp_path, script=SCRIPT.replace(', "store": "store"', ""))
+    new = tmp_path / "new"
+    assert outlast("branch", run_dir, new, "--step", "3").returncode == 0
+    run_python(run_dir.parent, "-m", "outlast.cli", "launch", "--run-dir", new)
+    parent, branch = (audit(read_events(each)) for each in (run_dir, new))
+    assert branch.finished and compare(parent, branch).same
+    assert "a script trained" in outlast("launch", "--run-dir", run_dir).stderr
+
+
+@pytest.mark.full
+def test_a_native_write_and_an_upload_each_need_their_flag(tmp_path):
+    (models := tmp_path / "models").mkdir()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        export = f"""import socket, subprocess
+subprocess.run("echo export >> {models}/model.txt", shell=True, check=True)
+socket.create_connection({server.getsockname()}).close()
+"""
+        run_dir = train(tmp_path, script=export + SCRIPT)
+        server.accept()[0].close()
+        server.setblocking(False)
+        before, line = files_of(tmp_path), rejection(run_dir, "--verify")
+        assert "model.txt: Permission denied" in line and "--allow-write" in line and files_of(tmp_path) == before
+        line = rejection(run_dir, "--verify", "--allow-write", models)
+        assert f"127.0.0.1:{server.getsockname()[1]}, which needs --allow-network" in line
+        with pytest.raises(BlockingIOError):
+            server.accept()
+        done = outlast("branch", run_dir, tmp_path / "new", "--step=2", "--allow-write", models, "--allow-network")
+        assert done.returncode == 0, done.stderr
+        server.accept()[0].close()
+
+
+@pytest.mark.full
+def test_a_host_without_a_sandbox_warns_and_replays(tmp_path):
+    run_dir = train(tmp_path)
+    (tmp_path / "sitecustomize.py").write_text(
+        "from outlast.replay import sandbox\ndef deny(*args): raise PermissionError\nsandbox._libc = deny"
+    )
+    done = outlast("replay", run_dir, "--verify", PYTHONPATH=str(tmp_path), FORKED_EXECS_CHILDREN="1")
+    assert done.returncode == 0 and "repeat uploads" in done.stderr and "without Landlock" in done.stderr
+
+
+@pytest.mark.full
+def test_loader_workers_and_a_cached_dataset_work_in_the_sandbox(tmp_path):
+    script = """
+import datasets, torch, outlast
+torch.manual_seed(0)
+rows = datasets.Dataset.from_text("../words.txt").map(lambda row: {"x": [*map(ord, row["text"][:8])]})
+loader = torch.utils.data.DataLoader(torch.tensor(rows[0]["x"]).view(8, 1) / 99, 2, num_workers=2)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+with outlast.run("run", model, optimizer, data=loader, steps=3) as run:
+    for step in run:
+        for x in step:
+            model(x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+    (project := tmp_path / "project").mkdir()
+    (temporary := tmp_path / ("long" * 20)).mkdir()
+    (tmp_path / "words.txt").write_text(" ".join(WORDS))
+    (project / "train.py").write_text(script)
+    env = {"HF_HOME": str(cache := tmp_path / "cache"), "HF_HUB_OFFLINE": "1", "FORKED_EXECS_CHILDREN": "1"}
+    subprocess.run([sys.executable, "train.py"], cwd=project, env=user_env() | env, check=True, timeout=240)
+    before = files_of(cache)
+    assert replay_json(project / "run", "--verify", TMPDIR=str(temporary), **env)["matched_steps"] == 3
+    assert before and files_of(cache) == before
 
 
 @pytest.mark.full

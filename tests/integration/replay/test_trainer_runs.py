@@ -206,7 +206,8 @@ def test_an_interrupted_replay_leaves_no_process_and_no_file(tmp_path):
     (temporary := tmp_path / "tmp").mkdir()
     env = {"TMPDIR": str(temporary), "FORKED_EXECS_CHILDREN": "1"}
     replay = Process(tmp_path / "out", "replay", tmp_path / "run", "--verify", env=env)
-    (rank,) = eventually(lambda: children(replay.pid), "the rank")
+    (supervisor,) = eventually(lambda: children(replay.pid), "the supervisor")
+    (rank,) = eventually(lambda: children(supervisor), "the rank")
     os.kill(replay.pid, signal.SIGTERM)
     assert replay.end() == 143 and not alive(rank) and not [*temporary.glob("outlast-replay-*")]
 

@@ -66,6 +66,23 @@ def test_relative_writes_act_as_in_a_copy(project, tmp_path):
     assert found.stdout == expected.stdout, found.stderr
 
 
+def test_an_export_to_new_absolute_paths_is_diverted_and_found_again(project):
+    code = """
+import os, shutil
+os.makedirs(out := project / ".cache/new")
+os.close(os.open(out / "lock", os.O_RDWR | os.O_CREAT))
+(out / "model.tmp").write_text("new")
+os.replace(out / "model.tmp", project / "out/best.pt")
+shutil.copy2(project / "out/best.pt", out)
+(out / "last").symlink_to("best.pt")
+print(sorted(os.listdir(out)), (out / "last").read_text())
+shutil.rmtree(out)
+print(out.exists())
+"""
+    done = run_in_mirror(project, code)
+    assert done.stdout == "['best.pt', 'last', 'lock'] new\nFalse\n", done.stderr
+
+
 def test_absolute_writes_are_diverted_or_rejected(project):
     code = """
 import tempfile
