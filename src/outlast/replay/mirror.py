@@ -8,10 +8,11 @@ import fcntl
 import functools
 import io
 import os
+import posix
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -125,6 +126,9 @@ class Mirror:
         if not (path := self._path(name)):
             return name
         writes = bool(set(mode) & set("wax+"))
+        with suppress(OSError):  # the fast path, through functions that aren't wrapped
+            if not writes and os.path.samestat(posix.stat(f"{self._root}{path}"), posix.stat(path)):
+                return name
         with self._unobserved():
             view = self._tree.view_of(path)
             is_written = writes or (os.path.lexists(view) and view.resolve().is_relative_to(self._root))
