@@ -1,7 +1,7 @@
 """The gradient accumulator of a script, whose trained parameters may change between steps."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
@@ -70,7 +70,7 @@ class GradientManager:
             check_replicas(trained, self._ranks, is_initial=True)
 
     def _build(self, trained: dict[str, Tensor]) -> None:
-        self.params, self._signature = list(trained.values()), _signature(trained)
+        self._trained, self.params, self._signature = trained, list(trained.values()), _signature(trained)
         self.mesh = mesh = MeshGradients(trained, self._objects.modules(), self._ranks) if self._ranks.layout else None
         self.num_elements = mesh.num_elements if mesh else sum(p.numel() for p in self.params)
         ranges = GradientRanges(mesh.slots if mesh else trained, self._num_microbatches, "tracking")
@@ -253,24 +253,29 @@ class GradientManager:
                 )
 
     @property
-    def set_aside(self) -> dict[str, Tensor]:
-        """The names of the parameters that had a `.grad` before the step's microbatches; `assign` adds it back."""
-        return {name: p for name, (p, _) in self._prior_grads.items()}
+    def clearable(self) -> dict[str, Tensor]:
+        """The parameters whose earlier gradient a microbatch may clear. Each takes a gradient's memory meanwhile."""
+        saves_memory = self._in_place or self.mesh or isinstance(self.accumulator, ShardedModelAccumulator)
+        return {name: p for name, (p, _) in self._prior_grads.items()} if saves_memory else self._trained
 
-    def assign(self, cleared: Collection[str] = ()) -> float:
+    def assign(self, cleared: Mapping[str, bool]) -> float:
         """Set each `p.grad` to the step's gradient, plus what it held before the microbatches, as autograd would.
 
         Args:
-            cleared: Names of parameters whose earlier gradient the script has cleared since.
+            cleared: For each parameter whose earlier gradient the script has cleared since, whether it left zeros.
 
         Returns:
             The norm of the result.
         """
-        earlier, self._prior_grads = [pair for name, pair in self._prior_grads.items() if name not in cleared], {}
+        prior, self._prior_grads = self._prior_grads, {}
+        earlier = [pair for name, pair in prior.items() if name not in cleared]
         norm = None if earlier else norm_by_rows(self.accumulator.means, self._ranks)
         self.accumulator.hand_out(reuses_memory=self._in_place)
         for p, grad in earlier:
             p.grad = grad if p.grad is None else p.grad + grad if grad.is_sparse else grad + p.grad
+        for name, p in self._trained.items():
+            if cleared.get(name) and p.grad is None:
+                p.grad = prior[name][1].zero_() if name in prior else torch.zeros_like(p)
         return norm_by_rows(self.assigned(), self._ranks) if norm is None else norm
 
     def assign_zeros(self) -> None:

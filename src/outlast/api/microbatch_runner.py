@@ -168,12 +168,10 @@ class MicrobatchRunner:
 
         `before` is the result of `check_first`.
         """
-        if slot == 0 and not is_padding:
-            self._unapplied.mark(self._loop.gradients.set_aside)
-        unit, factor = yield from self._compute(slot, number, is_padding, is_repeat)
+        with self._unapplied.watching_clears({} if slot or is_padding else self._loop.gradients.clearable) as cleared:
+            unit, factor = yield from self._compute(slot, number, is_padding, is_repeat)
         if before is not None and self.check == "buffers":
             check_unchanged(self._loop.objects.modules(), before, number)
-        cleared = self._unapplied.cleared()
         return unit, factor, unit.values | unit.records | ({CLEARED: cleared} if cleared else {})
 
     def accumulate(self, task: Task, number: int, is_repeat: bool) -> Generator[Unit, None, None]:
@@ -269,9 +267,9 @@ class MicrobatchRunner:
     def _expected(self, slot: int, unit: Unit, terms: float) -> Expected | None:
         """Return the weight of a microbatch whose backward pass is running, or None if its gradients must stay."""
         if self._engine.ranks.layout:
-            weighting = unit.expected_on_mesh(is_known=not self._unapplied.has_markers)
+            weighting = unit.expected_on_mesh(is_known=not self._unapplied.is_watching)
         else:
-            weighting = None if self._unapplied.has_markers else unit.expected_weighting(1 / terms)
+            weighting = None if self._unapplied.is_watching else unit.expected_weighting(1 / terms)
         return weighting and Expected(slot, *weighting)
 
     def _summed_losses(self, number: int) -> float:

@@ -261,7 +261,7 @@ class StepDriver:
         if self._changes:
             self._changes.after_microbatches()
         self._last_values = step.values = accumulator.side_values()
-        cleared, self._batch_hash = step.values[0].pop(CLEARED, ()), step.values[0].pop(BATCH, None)
+        cleared, self._batch_hash = step.values[0].pop(CLEARED, {}), step.values[0].pop(BATCH, None)
         for hook in self.runner.hooks:
             hook.apply([values.pop(hook.key, {}) for values in step.values])
         step.loss, step.weight, step.norm = totals.loss, totals.tokens, math.nan

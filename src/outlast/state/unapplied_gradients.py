@@ -1,10 +1,13 @@
 """Gradients that a script accumulates over several steps, as in `if step % 4 == 0: optimizer.step()`."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -18,6 +21,9 @@ class UnappliedGradients:
     All other gradients are cleared after a step, whether or not the script calls `zero_grad`. One that the script left
     as zeros, by `zero_grad(set_to_none=False)`, is zero instead of None in later steps that don't produce it.
 
+    Where a gradient is withheld from the script, `p.grad` is a placeholder filled with -0.0. Adding to it is exact, and
+    its sign reveals `p.grad.data.zero_()`, which no version counter does.
+
     Args:
         watches_top: Whether to also detect a script that zeroes the previous step's applied gradients at the top of the
             loop body.
@@ -29,13 +35,16 @@ class UnappliedGradients:
         self._watches_top = watches_top
         self._applied: list[str] = []
         """The parameters whose gradient the last optimizer step used, and that weren't zeroed afterwards."""
-        self._placeholders: list[tuple[Tensor, Tensor, int]] = []
+        self._placeholders: list[tuple[str, Tensor, Tensor, int]] = []
+        self._uncleared: list[str] = []
+        """Those of `_applied` that the script hasn't cleared before the microbatch loop either."""
         self._has_cleared = self._has_warned = False
         self._grads: dict[str, Tensor] = {}
         self._zeroed: list[str] = []
         self.stepped: list[torch.optim.Optimizer] = []
         """The optimizers that have stepped since the last microbatch loop."""
-        self._markers: list[tuple[str, Tensor, Tensor]] = []
+        self.is_watching = False
+        """Whether gradients must stay in `p.grad` during the current microbatch, for `watching_clears`."""
 
     def state_dict(self) -> dict[str, Tensor | bool | None]:
         """Return the gradients kept for the next step, by parameter name.
@@ -65,9 +74,9 @@ class UnappliedGradients:
         """
         self.assign_kept(objects)
         params, self._placeholders = objects.parameters() if self._applied else {}, []
-        for p in (params[name] for name in self._applied if name in params):
-            p.grad = zeros_like(p)
-            self._placeholders.append((p, p.grad, p.grad._version))
+        for name, p in ((name, params[name]) for name in self._applied if name in params):
+            p.grad = zeros_like(p).fill_(-0.0)
+            self._placeholders.append((name, p, p.grad, p.grad._version))
 
     def assign_kept(self, objects: StatefulObjects) -> None:
         """Set `p.grad` to the gradients that `collect` has kept."""
@@ -83,34 +92,53 @@ class UnappliedGradients:
             Whether to warn: True, once, if a script that clears gradients in other steps has left these untouched.
         """
         placeholders, self._placeholders = self._placeholders, []
-        untouched = [p for p, grad, version in placeholders if p.grad is grad and grad._version == version]
-        for p in untouched:
-            p.grad = None
-        is_untouched = bool(untouched) and len(untouched) == len(placeholders)
+        self._uncleared = []
+        for name, p, grad, version in placeholders:
+            if p.grad is grad and grad._version == version and (isinstance(grad, DTensor) or not _is_zeroed(grad)):
+                p.grad = None
+                self._uncleared.append(name)
+        is_untouched = 0 < len(self._uncleared) == len(placeholders)
         self._has_cleared |= bool(placeholders) and not is_untouched
         should_warn = is_untouched and self._has_cleared and not self._has_warned
         self._has_warned |= should_warn
         return should_warn
 
-    def mark(self, params: Mapping[str, Tensor]) -> None:
-        """Put a marker tensor in `p.grad` of parameters with a kept gradient, to detect a microbatch's `zero_grad`."""
-        self._markers = [
-            (name, p, torch.zeros_like(grad, device=p.device))
-            for name, grad in self._grads.items()
-            if (p := params.get(name)) is not None and not isinstance(p, DTensor)
-        ]
-        for _, p, marker in self._markers:
-            p.grad = marker
+    @contextmanager
+    def watching_clears(self, params: Mapping[str, Tensor]) -> Iterator[dict[str, bool]]:
+        """Context manager for a microbatch that may clear earlier steps' gradients, around any of its backward passes.
 
-    @property
-    def has_markers(self) -> bool:
-        """Whether `mark` has set gradients that must stay in place during the current microbatch."""
-        return bool(self._markers)
+        It gives a dictionary that receives the names of those parameters, with True for zeros and False for None.
+        """
+        names = [n for n in (*self._grads, *self._uncleared) if n in params and not isinstance(params[n], DTensor)]
+        cleared, placeholders, seen = dict[str, bool](), dict[str, Tensor](), dict[str, tuple[Tensor | None, bool]]()
 
-    def cleared(self) -> list[str]:
-        """Return the names of the parameters whose gradient the microbatch has cleared since `mark`."""
-        markers, self._markers = self._markers, []
-        return [name for name, p, marker in markers if p.grad is not marker]
+        def remember(name: str, p: Tensor) -> None:
+            seen[name] = p.grad, _is_zeroed(p.grad)
+
+        def compare(name: str, *_: Any) -> None:
+            p = params[name]
+            grad, was_zeroed = seen.pop(name, (p.grad, True))
+            if p.grad is not grad or (not was_zeroed and _is_zeroed(grad)):
+                cleared[name] = p.grad is not None
+            if placeholders.pop(name, None) is p.grad and p.grad is not None and not p.grad.any():
+                p.grad = None  # a recheck has no placeholders, and must compute the same bits
+
+        for name in names:
+            params[name].grad = placeholders[name] = torch.full_like(params[name], -0.0)
+            seen[name] = placeholders[name], False
+        nodes = {n: get_gradient_edge(params[n]).node for n in names if params[n].requires_grad}  # keeps them alive
+        with ExitStack() as stack:
+            for name, node in nodes.items():
+                stack.callback(node.register_prehook(partial(compare, name)).remove)
+                if name in self._grads:
+                    stack.callback(params[name].register_post_accumulate_grad_hook(partial(remember, name)).remove)
+            self.is_watching = bool(names)
+            yield cleared
+        self.is_watching = False
+        for name in names:
+            compare(name)
+            if name not in self._grads and params[name].grad is not None:  # peers needn't know
+                cleared.pop(name, None)
 
     def begin_update(self, objects: StatefulObjects, is_skipped: bool) -> None:
         """Prepare for the script's optimizer step by resetting the list of optimizers that have stepped.
@@ -133,7 +161,7 @@ class UnappliedGradients:
         params = objects.parameters() if waiting or zeroed or applied else {}
         if not is_skipped:
             self._has_cleared |= bool(stepped) and not applied
-            self._applied = [n for n, p in params.items() if id(p) in applied]
+            self._uncleared = self._applied = [n for n, p in params.items() if id(p) in applied]
             self._zeroed = [n for n, p in params.items() if id(p) in zeroed and _is_dense(p.grad)]
         self._grads = {n: p.grad.detach().clone() for n, p in params.items() if id(p) in waiting and p.grad is not None}
 
@@ -144,6 +172,11 @@ def _param_ids(optimizers: Collection[torch.optim.Optimizer]) -> set[int]:
 
 def _is_dense(grad: Tensor | None) -> bool:
     return grad is not None and grad.layout == torch.strided
+
+
+def _is_zeroed(grad: Tensor | None) -> bool:
+    """Return whether a gradient is all zeros, and not a placeholder's negative ones."""
+    return grad is not None and not ((dense := grad.to_dense()).real.flatten()[:1].signbit().any() or dense.any())
 
 
 def _has_only_zeros(optimizer: torch.optim.Optimizer) -> bool:
