@@ -1,14 +1,13 @@
 """The run directory and initial checkpoint of a `Trainer.train` call, shared by all processes that join or restart."""
 
-import json
 import os
 import shutil
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from outlast.api.run import Run
-from outlast.utils.atomic_fs import move, staging_dir
+from outlast.integrations.starting_point import first_values
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:
@@ -32,8 +31,6 @@ def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num
 class StartingPoint:
     """The transformers checkpoint and experiment tracker ids that a run started with.
 
-    The first process records them in the run directory, so that all later processes use the same.
-
     Args:
         run_dir: The run directory.
         checkpoint: The transformers checkpoint that this process would start from.
@@ -47,15 +44,9 @@ class StartingPoint:
     def __init__(self, run_dir: Path, checkpoint: str | None, tracker_ids: dict[str, Any]) -> None:
         self.run_dir = run_dir
         self._directory = directory = run_dir / "trainer"
-        if not directory.exists():
-            with staging_dir(directory) as staged:
-                if checkpoint:
-                    shutil.copytree(checkpoint, staged / "checkpoint", copy_function=_link_or_copy)
-                (staged / "facts.json").write_text(json.dumps(tracker_ids))
-                with suppress(OSError):  # another group was first
-                    move(staged, directory)
+        copy = partial(shutil.copytree, checkpoint, copy_function=_link_or_copy) if checkpoint else None
+        self.tracker_ids = first_values(directory / "facts.json", tracker_ids, copy=copy)
         self.checkpoint = str(directory / "checkpoint") if (directory / "checkpoint").exists() else None
-        self.tracker_ids: dict[str, Any] = json.loads((directory / "facts.json").read_text())
 
     def mark_abandoned(self, step: int) -> None:
         """Record that a step made no update, because a callback stopped training between its microbatches."""

@@ -101,7 +101,10 @@ class FaultTolerantMixin(TrainerOverrides):
         last = last_checkpoint(self.args.output_dir)
         requested = last if resume_from_checkpoint is True else resume_from_checkpoint or None
         run_dir = choose_run_dir(str(self.args.output_dir), requested, last, self._num_runs)
-        starting_point, seed = StartingPoint(run_dir, requested, self._new_tracker_ids()), torch.initial_seed()
+        try:
+            starting_point, seed = StartingPoint(run_dir, requested, self._new_tracker_ids()), torch.initial_seed()
+        except UserError as e:
+            raise exit_for_error(e) from None
         with (
             ExitStack() as stack,
             self._without_empty_data_warning(),

@@ -1,18 +1,22 @@
-"""The fingerprint entries of a Lightning experiment, and the choice of its run directory."""
+"""The fingerprint entries of a Lightning experiment, and the choice of its run directory and starting point."""
 
 import contextlib
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from fsspec.core import url_to_fs
+
 from outlast.api.run import Run
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, exit_for_error
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.fingerprint.hyperparameters import settings_entries, short_hash
 from outlast.integrations.resume_check import Experiment, stored_fingerprint
+from outlast.integrations.starting_point import first_values
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
@@ -88,6 +92,39 @@ def _code_parts(code: CodeType) -> Iterator[str | bytes]:
             yield repr(constant)
 
 
+def _start_record() -> Path | None:
+    run_dir = Run.launched and Run.launched[0].job.run_dir
+    return Path(run_dir, "trainer", "start.json") if run_dir else None
+
+
+def select_checkpoint(trainer: Any, select: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Return the checkpoint from which a launched run has started, or for a new run, the one that `select` returns."""
+    selected, file = select(*args, **kwargs), _start_record()
+    is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
+    if trainer.state.fn != "fit" or is_tuning or not (file and file.exists()):
+        return selected
+    try:
+        first = first_values(file, {"checkpoint": None})["checkpoint"]
+    except ConfigError as e:
+        raise exit_for_error(e) from None
+    if selected and str(selected) != first:
+        logger.info(f"outlast: continuing the existing run; to start from {selected}, use another run directory")
+    return str(copy) if (copy := file.with_name("checkpoint")).exists() else first
+
+
+def _record_start(trainer: Any) -> None:
+    """Record the checkpoint that `fit` has loaded, with a copy, because Lightning overwrites and deletes its own."""
+
+    def copy(destination: Path) -> None:
+        fs, source = url_to_fs(path)
+        if fs.isfile(source):  # a CheckpointIO plugin may store it otherwise
+            fs.get_file(source, str(destination))
+
+    path = trainer.ckpt_path and str(trainer.ckpt_path)
+    if (file := _start_record()) and trainer.global_rank == 0:
+        first_values(file, {"checkpoint": path}, copy=copy if path else None)
+
+
 def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, Any]) -> tuple[Path, Callable[[], None]]:
     """Return this experiment's run directory, and a function to call once the run has been opened there.
 
@@ -103,7 +140,7 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, A
         else RUN_DIR_NAME
     )
     if Run.launched:
-        return root / name, lambda: None
+        return root / name, partial(_record_start, trainer)
     program = _program_entries(trainer)
     if first_step or trainer.ckpt_path or root.resolve() == Path.cwd():
         run_dir = _find_run_dir(root, name, Experiment(trainer.lightning_module, *objects, **options), program, options)

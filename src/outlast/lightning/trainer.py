@@ -22,6 +22,7 @@ from outlast.lightning.leader import LeaderRole, StrategyMixin
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization, check_private_api, mix_in
 from outlast.lightning.multiplied_batches import multiplied_accumulation
 from outlast.lightning.progress_bar import make_metrics_printer
+from outlast.lightning.run_selection import select_checkpoint
 
 T = TypeVar("T")
 
@@ -71,6 +72,8 @@ def _install(trainer: Any) -> None:
     mix_in(fit.epoch_loop.automatic_optimization, Optimization)
     mix_in(trainer._logger_connector, LoggerConnector)
     mix_in(trainer.strategy, StrategyMixin)
+    connector = trainer._checkpoint_connector
+    connector._select_ckpt_path = functools.partial(select_checkpoint, trainer, connector._select_ckpt_path)
     if Run.launched and trainer.progress_bar_callback:
         trainer.callbacks.insert(0, make_metrics_printer(root))
     leader_role, original_fit = LeaderRole(trainer, root), trainer.fit

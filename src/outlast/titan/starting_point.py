@@ -1,25 +1,21 @@
 """The torchtitan checkpoint and the tracker ids that a run started with, shared by all processes that join it."""
 
-import json
 import time
 import uuid
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 from torchtitan.tools import filesystem
 
 from outlast.errors import ConfigError
+from outlast.integrations.starting_point import first_values
 from outlast.parallel import Ranks
 from outlast.titan import internals
-from outlast.utils.atomic_fs import move, staging_dir
 
 
 class StartingPoint:
     """What a run has started from. All ranks create it, and call its methods, together.
-
-    It is recorded in the run directory, so that a restarted process doesn't start from a newer checkpoint, such as the
-    one that ends the run.
 
     Attributes:
         tensorboard: The name of the run's directory for TensorBoard.
@@ -69,21 +65,11 @@ class StartingPoint:
         return filesystem.join(self._manager.folder, f"step-{step}")
 
     def _synchronize(self, writes: bool) -> None:
-        record = self._ranks.first("" if self._ranks.rank else self._read(writes))
-        if isinstance(record, str):
-            raise ConfigError(f"{self._file} is unusable ({record}): expected a writable run directory of outlast")
-        self._step, self.tensorboard, self.wandb = record
-
-    def _read(self, writes: bool) -> list[Any] | str:
-        """Return the recorded values, or else this process's. Return a string for an error."""
-        record = {"checkpoint": self._step, "tensorboard": self.tensorboard, "wandb": self.wandb}
+        own = {"checkpoint": self._step, "tensorboard": self.tensorboard, "wandb": self.wandb}
         try:
-            if writes and not self._file.exists():
-                with staging_dir(self._file.parent) as staged:
-                    (staged / self._file.name).write_text(json.dumps(record))
-                    with suppress(OSError):  # another group was first
-                        move(staged, self._file.parent)
-            stored = json.loads(self._file.read_text()) if writes or self._file.exists() else record
-            return [stored[key] for key in record]
-        except (OSError, ValueError, KeyError, TypeError) as e:
-            return f"{type(e).__name__}: {e}"
+            record = own if self._ranks.rank else first_values(self._file, own, writes)
+        except ConfigError as e:
+            record = str(e)
+        if isinstance(record := self._ranks.first(record), str):
+            raise ConfigError(record)
+        self._step, self.tensorboard, self.wandb = (record[key] for key in own)
