@@ -16,7 +16,7 @@ from outlast.api.forward_buffers import ForwardBuffers
 from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
-from outlast.api.plain_backward import BackwardWatcher
+from outlast.api.plain_backward import BackwardWatcher, hook_name
 from outlast.api.step import BATCH, Scaling, Unit
 from outlast.api.workload import CustomLoop
 from outlast.errors import UserError
@@ -89,7 +89,7 @@ class MicrobatchRunner:
         self._is_cold = False
         """Whether the next microbatch is the first that this process computes, and not a trial."""
         self._schedulers = loop.objects.schedulers()
-        self._multiplier, self._warned_of_graph = batch_multiplier(), False
+        self._multiplier, self._warned_of_graph, self._warned_of_hooks = batch_multiplier(), False, {""}
 
     def overriding_accumulation(self) -> AbstractContextManager[None]:
         """Return a context manager for a script's run, in which each microbatch yields its complete gradient."""
@@ -206,6 +206,8 @@ class MicrobatchRunner:
             )
         factor = unit.close()
         loop.gradients.check_untrained(number)
+        if self._changes and not slot and self._scalings[self.phase].reports_losses:
+            self._warn_of_hooks(unit)
         if not self._warned_of_graph and any(grad.requires_grad for grad in loop.gradients.assigned()):
             self._warned_of_graph = True
             self._engine.log(
@@ -216,6 +218,22 @@ class MicrobatchRunner:
             user_values.clear()
             user_values.update(saved_values)
         return unit, factor
+
+    def _warn_of_hooks(self, unit: Unit) -> None:
+        """Name the hooks that see a gradient at another scale than in a plain loop, which divides each loss first."""
+        loop, terms = self._loop, self._summed_losses(unit.number)
+        is_undivided = terms > 1 and 0 < (unit.factor or 0) <= unit.weight * loop.accumulator.scale
+        if not (is_undivided or self._scalings[self.phase].was_read or loop.gradients.mesh):
+            return
+        owners = [*loop.gradients.params, *(module for root in loop.objects.modules() for module in root.modules())]
+        kinds = "_backward_hooks", "_backward_pre_hooks", "_post_accumulate_grad_hooks"
+        found = {hook_name(hook) for o in owners for kind in kinds for hook in (getattr(o, kind, None) or {}).values()}
+        for name in sorted((found | self.watcher.hooks) - self._warned_of_hooks):
+            self._warned_of_hooks.add(name)
+            self._engine.log(
+                f"warning: the gradient hook {name} runs before microbatches are averaged, so it sees another scale "
+                "than after (loss / N).backward(). If it clamps, keep that call, or clip p.grad in the update"
+            )
 
     def _count_updates(self) -> list[int]:
         """Return numbers that change when an optimizer or scheduler of a checked custom loop steps."""

@@ -1,7 +1,7 @@
 """Finds the losses of a script that calls `loss.backward()` itself and reports nothing to its microbatch."""
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,11 +16,19 @@ class BackwardWatcher:
 
     def __init__(self) -> None:
         self._losses: list[Tensor] | None = None
+        self.hooks = set[str]()
+        """The names of the hooks that microbatches have registered on tensors."""
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Context manager that wraps `torch.autograd.backward`, which `Tensor.backward` calls."""
-        original = torch.autograd.backward
+        """Context manager that wraps `torch.autograd.backward`, which `Tensor.backward` calls, and `register_hook`."""
+        original, register = torch.autograd.backward, Tensor.register_hook
+
+        @functools.wraps(register)
+        def register_hook(tensor: Tensor, hook: Callable[..., Any]) -> Any:
+            if self._losses is not None:
+                self.hooks.add(hook_name(hook))
+            return register(tensor, hook)
 
         @functools.wraps(original)
         def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
@@ -32,7 +40,7 @@ class BackwardWatcher:
             if losses is not None:
                 losses.append(_differentiated(tensors, grad_tensors))
 
-        with replaced(torch.autograd, "backward", backward):
+        with replaced(torch.autograd, "backward", backward), replaced(Tensor, "register_hook", register_hook):
             yield
 
     @contextmanager
@@ -43,6 +51,15 @@ class BackwardWatcher:
             yield losses
         finally:
             self._losses = None
+
+
+def hook_name(hook: Any) -> str:
+    """Return a hook's name and location, or "" for one of PyTorch's own, such as FSDP2's, or of outlast's."""
+    hook = getattr(hook, "func", hook)
+    name, code = getattr(hook, "__name__", type(hook).__name__), getattr(hook, "__code__", None)
+    if code and str(hook.__module__).startswith(("torch.", "outlast.")):
+        return ""
+    return f"{name} ({code.co_filename}:{code.co_firstlineno})" if code else name
 
 
 @torch.no_grad()

@@ -110,6 +110,32 @@ def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
     assert all(a.equal(b) for a, b in zip(seen, expected, strict=True))
 
 
+@pytest.mark.parametrize("owner", ["parameter", "module", "activation"])
+@pytest.mark.parametrize("style", ["plain", "counted", "undivided"])
+def test_a_clamping_hook_matches_plain_pytorch_or_is_named(tmp_path: Path, capsys: Any, owner: str, style: str):
+    def clamp(*args: Any) -> Any:
+        return (args[1][0].clamp(-0.02, 0.02),) if owner == "module" else args[0].clamp(-0.02, 0.02)
+
+    def loss(number: int) -> torch.Tensor:
+        output = model(inputs(number).requires_grad_())
+        if owner == "activation":
+            output.register_hook(clamp)
+        return output.square().mean()
+
+    def compute(unit: Any) -> None:
+        value = loss(unit.number)
+        unit.backward(value, 5) if style == "undivided" else (value / 2).backward()
+        if style == "counted":
+            unit.count(value, 5, scale=0.5)
+
+    model = linear()
+    if owner != "activation":
+        (model.register_full_backward_pre_hook if owner == "module" else model.weight.register_hook)(clamp)
+    expected = sum(torch.autograd.grad(loss(number) / 2, model.weight)[0] for number in range(2))
+    differs = not one_step(tmp_path, model, compute)[0].allclose(expected)
+    assert "".join(capsys.readouterr()).count(f"hook clamp ({__file__}:") == differs == (style == "undivided")
+
+
 def test_unfreezing_inside_a_microbatch_is_rejected(tmp_path: Path, capsys: Any):
     model = linear()
 
