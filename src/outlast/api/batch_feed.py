@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_source import BatchSource
@@ -13,6 +14,7 @@ from outlast.data.prepared_loader import PreparedLoader
 from outlast.data.sample_orders import has_exact_length
 from outlast.errors import ConfigError, DataError
 from outlast.events import OPEN_ENDED_STEPS
+from outlast.utils.batch_multiplier import batch_multiplier
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,19 @@ class BatchFeed:
     def total_steps(self, epochs: int) -> int:
         """Return the number of steps in some epochs. If that is unknown, return a bound that grows with `epochs`."""
         return epochs * self.epoch_steps or OPEN_ENDED_STEPS + epochs
+
+    def describe_unfinished(self, scheduler: LRScheduler, steps: int) -> str | None:
+        """Return a message if a schedule has the length that a run of `steps` would have without a batch multiplier."""
+        multiplier, batches, length = batch_multiplier(), self.source.length or 0, _schedule_length(scheduler)
+        epochs = steps // self.epoch_steps if self.epoch_steps else steps - OPEN_ENDED_STEPS
+        own, epoch_steps = self.microbatches // multiplier, -(-batches // self.microbatches)
+        is_sized_by_loader = epochs * (batches // own) - 1 <= length <= epochs * -(-batches // own) + 1
+        if not is_sized_by_loader or length <= epochs * epoch_steps + 1:
+            return None
+        return (
+            f"{type(scheduler).__name__} is sized for {length} steps, but --batch-multiplier {multiplier} shortens "
+            f"the epochs, and not len(loader): size it for {epochs * epoch_steps} steps, {epoch_steps} per epoch"
+        )
 
     def state_dict(self) -> dict[str, int]:
         """Return the position of the next step's first batch."""
@@ -156,3 +171,11 @@ class BatchFeed:
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
         if self._is_selected:  # not in a later phase, nor in a step that the script has left
             self._records, self._is_selected = records, False
+
+
+def _schedule_length(scheduler: Any) -> int:
+    """Return the step at which one of PyTorch's schedules ends, or 0 if it declares none."""
+    if parts := getattr(scheduler, "_schedulers", None):
+        milestones = getattr(scheduler, "_milestones", None)  # SequentialLR has them, and ChainedScheduler doesn't
+        return milestones[-1] + _schedule_length(parts[-1]) if milestones else max(map(_schedule_length, parts))
+    return max(getattr(scheduler, name, None) or 0 for name in ("total_steps", "T_max", "total_iters"))

@@ -57,6 +57,7 @@ class StepDriver:
         self._loop, self._engine, self.runner, self._changes = loop, loop.engine, runner, changes
         self._unapplied, self._feed, self._variables = unapplied, feed, variables
         self._forgotten, self._hold = UnregisteredOptimizerCheck(loop.objects), ScheduleHold(loop.objects)
+        self._unchecked_schedulers = loop.objects.schedulers()
         self._last_values: Sequence[dict[str, Any]] = ()
         self._until_update_ends = ExitStack()
         self._batch_hash: int | None = None
@@ -84,9 +85,14 @@ class StepDriver:
         """Yield a step to the script's loop body.
 
         Raises:
-            UserError: The body didn't finish the loop over the microbatches.
+            UserError: The body didn't finish the loop over the microbatches, or a new run would cut a schedule short.
         """
         step._loop, step.units, step._iterate = self._loop, units, self._iterate
+        while self._feed and self._unchecked_schedulers:
+            if message := self._feed.describe_unfinished(self._unchecked_schedulers.pop(), self._engine.total_steps):
+                if step == 1 and not self._engine.checkpoints.is_read_only:
+                    raise UserError(message)
+                self._engine.log(f"warning: {message}, in a new run")
         self.runner.phase, self.runner.is_skipping, self._numbers = 0, False, {}
         self.assign_loaded(in_step=True)
         self.seed(step, TOP)
