@@ -34,6 +34,7 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
+from outlast.integrations.resume_check import stored_fingerprint
 from outlast.log import logger
 from outlast.parallel import first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
@@ -85,6 +86,14 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
         store = _set_up_rendezvous(rank_env, config)
     try:
         code = _complete(program, prepare())
+    except (Exception, SystemExit) as e:
+        is_explained = isinstance(e.__context__ or e, UserError) or getattr(e, "code", None) == EXIT_STOPPED
+        if not (Run.begun or is_explained) and config.job.run_dir and stored_fingerprint(Path(config.job.run_dir)):
+            logger.warning(
+                f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
+                "at each restart, so it must accept what it has written, such as a non-empty output directory"
+            )
+        raise
     finally:
         del store  # the rendezvous store had to stay alive until here
     if not Run.begun:
