@@ -342,6 +342,24 @@ class EstimatingTrainer(Trainer):
         return self.accelerator.prepare(torch.utils.data.DataLoader(self.train_dataset, **options))
 
 
+class Twice:
+    """A loader that has no `dataset` and no sampler."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+
+    def __len__(self) -> int:
+        return 2 * len(self.loader)
+
+    def __iter__(self) -> Any:
+        return (batch for _ in range(2) for batch in self.loader)
+
+
+class TwiceTrainer(Trainer):
+    def get_train_dataloader(self) -> Any:
+        return Twice(torch.utils.data.DataLoader(self.train_dataset, 4))
+
+
 def stateful_loader(directory: Any, **arguments: Any) -> Any:
     trainer = make(directory, **arguments)
     trainer.accelerator.dataloader_config.use_stateful_dataloader = True
@@ -384,6 +402,7 @@ SHORT_EPOCHS: dict[str, Callable[[Any], Any]] = {
 
 PROGRAMS: dict[str, Callable[[Any], Any]] = {
     "tokens": lambda directory: make(directory, clamped),
+    "wrapped loader": lambda d: make(d, cls=TwiceTrainer),
     "custom step": lambda directory: make(directory, data=points(scale=1e6), cls=CustomStepTrainer),
     "custom loss": lambda directory: make(directory, gpt2, cls=CustomLossTrainer, num_train_epochs=2),
     "hooks": lambda directory: make(

@@ -60,7 +60,7 @@ class StepLoader:
 
     def __init__(self, loader: "DataLoader[Any]", num_microbatches: int, seed: int) -> None:
         self.loader, self.num_microbatches = loader, num_microbatches
-        self.dataset: Any = loader.dataset
+        self.dataset: Any = getattr(loader, "dataset", loader)
         if getattr(loader, "persistent_workers", False):  # they start now and keep their copy of the dataset
             self._forward_epoch(0)
         self._prepared = PreparedLoader(loader)
@@ -83,7 +83,8 @@ class StepLoader:
 
         Such a sampler draws from one generator across all epochs. Here it is reseeded for each epoch.
         """
-        sampler: Any = self.loader.sampler if self.loader.batch_sampler is None else self.loader.batch_sampler
+        sampler: Any = getattr(self.loader, "batch_sampler", None)
+        sampler = getattr(self.loader, "sampler", None) if sampler is None else sampler
         while (inner := getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))) is not None:
             sampler = inner
         return type(sampler).__name__ if hasattr(sampler, "generator") and not hasattr(sampler, "set_epoch") else ""
