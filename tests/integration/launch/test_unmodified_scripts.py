@@ -255,3 +255,44 @@ def test_sets_have_the_same_order_in_a_resume_a_replay_and_a_branch(
     ):
         done = outlast(*command.split(), cwd=tmp_path)
         assert done.returncode == EXIT_OK, done.stdout + done.stderr
+
+
+FROM_LAST = """
+class Kill(L.Callback):
+    def on_train_batch_end(self, trainer, *_):
+        if "--kill" in sys.argv and trainer.global_step == 20 and once("died"):
+            time.sleep(2)  # for the checkpoint in the background
+            os.kill(os.getpid(), signal.SIGKILL)
+
+last = L.pytorch.callbacks.ModelCheckpoint("checkpoints", save_last=True)
+trainer = L.Trainer(**settings | {"max_steps": STEPS}, callbacks=[last, Kill()])
+trainer.fit(Model(), ckpt_path="last")
+finish(layers, out)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("prior_steps", [0, 6])
+def test_lightning_script_that_asks_for_its_last_checkpoint_survives_a_kill(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prior_steps: int
+) -> None:
+    script, directory = f"import lightning as L{MODULE}{FROM_LAST}", tmp_path / "launched"
+    expected = run_plainly(tmp_path / "plain", script.replace("STEPS", "24"), 1)
+    if prior_steps:
+        run_plainly(directory, script.replace("STEPS", str(prior_steps)), 1)
+        next(directory.glob("out/*/final.pt")).unlink()
+    monkeypatch.setenv("OUTLAST_PRELOAD", "lightning")
+    options = "--groups=1", "--default-seed=1", "--checkpoint.interval=5", "--", "--kill"
+    code, out = launch(directory, script.replace("STEPS", "24"), *options)
+    assert code == EXIT_OK and "1 restart" in out, out
+    assert (directory / "run/trainer/checkpoint").exists() == bool(prior_steps)
+    torch.testing.assert_close(final_weights(directory), expected)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("refusal", ["raise ValueError('not empty')", "sys.exit(2)"])
+def test_script_that_refuses_its_own_output_is_told_that_it_runs_again(tmp_path: Path, refusal: str) -> None:
+    code, out = launch(tmp_path, f"if not once('output'): {refusal}{LOOP}", "--groups=1", "--", "--stop")
+    assert code == EXIT_STOPPED and "runs again" not in out, out
+    code, out = resume(tmp_path)
+    assert code != EXIT_OK and "The script runs again at each restart" in out, out
