@@ -93,6 +93,8 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
                 f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
                 "at each restart, so it must accept what it has written, such as a non-empty output directory"
             )
+            if isinstance(e, SystemExit) and not e.code and not checkpoint_files.done_marker(config.job.run_dir):
+                raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
         raise
     finally:
         del store  # the rendezvous store had to stay alive until here

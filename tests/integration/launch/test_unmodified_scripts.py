@@ -290,7 +290,7 @@ def test_lightning_script_that_asks_for_its_last_checkpoint_survives_a_kill(
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("refusal", ["raise ValueError('not empty')", "sys.exit(2)"])
+@pytest.mark.parametrize("refusal", ["raise ValueError('not empty')", "sys.exit(2)", "sys.exit()"])
 def test_script_that_refuses_its_own_output_is_told_that_it_runs_again(tmp_path: Path, refusal: str) -> None:
     code, out = launch(tmp_path, f"if not once('output'): {refusal}{LOOP}", "--groups=1", "--", "--stop")
     assert code == EXIT_STOPPED and "runs again" not in out, out
