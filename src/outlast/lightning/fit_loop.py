@@ -155,6 +155,9 @@ class FitLoop:
         self._started_epochs.add(epoch)
         reseed(cast(Any, self).trainer, epoch, Phase.EPOCH_START)
         cast(Any, super()).on_advance_start()
+        progress = cast(Any, self).epoch_progress
+        for counters in (progress.current, progress.total):  # after `ckpt_path=`, Lightning may not count the start
+            counters.ready = counters.started = counters.processed + 1
 
     def on_advance_start(self) -> None:
         """Run Lightning's start-of-epoch logic, unless training is resuming in mid-epoch."""

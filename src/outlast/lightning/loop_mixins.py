@@ -28,6 +28,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "callbacks.model_checkpoint": (
         *("_last_checkpoint_saved", "_last_global_step_saved", "file_exists", "_last_time_checked"),
     ),
+    "trainer.connectors.checkpoint_connector": ("_select_ckpt_path",),
     "callbacks.timer": ("_duration", "_offset", "_start_time"),
     "plugins.precision.precision": ("_after_closure",),
     "loggers.utilities": ("_log_hyperparams",),
