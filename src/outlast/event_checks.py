@@ -98,6 +98,7 @@ _KINDS: dict[str, dict[str, _Type]] = {
     "plan": {"exchange": _BOOLEAN, "reason": _STRING},
     "retry": {"step": _COUNT, "cause": _STRING},
     "heal": _MEMBER_STEP | {"seconds": _AMOUNT},
+    "excluded": {"round": _COUNT, "member": _STRING, "machine": _STRING, "reason": _STRING},
     "wrong": {"machine": _STRING},
     "suspect": {"machine": _STRING, "steps": _nullable(_STEP_RANGE)},
     "spawn": {"group": _COUNT},
@@ -110,7 +111,7 @@ _KINDS: dict[str, dict[str, _Type]] = {
     "end": {"code": _INTEGER, "reason": _STRING},
 }
 _FIELDS = {kind: _COMMON | fields for kind, fields in _KINDS.items()}
-_ROUND = {"round": _COUNT, "fragment": _COUNT, "seconds": _AMOUNT} | dict.fromkeys(
+_ROUND = {"round": _COUNT, "fragment": _COUNT, "seconds": _AMOUNT, "weights": _optional(_OBJECT)} | dict.fromkeys(
     ("sent_bytes", "steps_seconds"), _optional(_AMOUNT)
 )
 _CHECKPOINT_ACTIONS = {"save": {"path": _STRING}, "store": {"path": _STRING}, "fail": {"path": _STRING, "why": _STRING}}

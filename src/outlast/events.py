@@ -11,7 +11,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -344,6 +344,15 @@ def _parse_lines(
                 on_damaged(path, str(e))
         else:
             yield event
+
+
+def describe_exclusion(event: Mapping[str, Any]) -> str:
+    """Return the line for an `excluded` event."""
+    group = f"{event['member']} on {event['machine']}" if event["member"] else "this group"
+    return (
+        f"round {event['round']}: the update of {group} was excluded: {event['reason']}. If this recurs, run "
+        "`outlast check` on that host, or lower the learning rate"
+    )
 
 
 def seconds_since(started: float) -> float:

@@ -566,6 +566,26 @@ def test_a_round_run_by_two_separate_pairs_counts_once() -> None:
         assert result.violation is None, f"seed {seed}: {result.violation}"
 
 
+@pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 500), marks=pytest.mark.full)], ids=len)
+@pytest.mark.parametrize("replica_type", [SemiSyncReplica, BucketReplica])
+def test_a_group_with_an_outlier_heals(seeds: range, replica_type: type[SimReplica]) -> None:
+    found = first_violation(seeds, replica_type=replica_type, outlier_percent=15)
+    assert found is None, f"seed {found.seed}: {found.violation}"
+
+
+class HidesItsOutlier(StepStateMachine):
+    """Doesn't ask for a peer's state after its update was excluded."""
+
+    def begin(self) -> Action:
+        self.needs_snapshot = False
+        return super().begin()
+
+
+def test_training_on_after_an_outlier_is_caught() -> None:
+    found = first_violation(range(20), replica_type=SemiSyncReplica, protocol=HidesItsOutlier, outlier_percent=15)
+    assert found and found.violation and found.violation.kind == "outlier"
+
+
 def test_undisturbed_rounds_learn_all_of_the_data_in_every_fragment() -> None:
     for seed in range(40):
         rng = random.Random(seed)

@@ -80,10 +80,10 @@ def install_fault_points(cls: type[SemiSync]) -> None:
         maybe_die(self, "before")
         return pseudo_gradient(self, fragment)
 
-    def patched_average(self: FragmentExchanger, flat: torch.Tensor, segments: Any, tokens: int, exchange: Any) -> Any:
+    def patched_average(self: FragmentExchanger, flat: torch.Tensor, segments: Any, size: Any, exchange: Any) -> Any:
         alone = isinstance(exchange, average.LocalExchange)
         exchange = exchange if alone else DyingExchange(exchange, self._engine.sync)
-        mean = average_fragment(self, flat, segments, tokens, exchange)
+        mean = average_fragment(self, flat, segments, size, exchange)
         if is_due(self._engine.sync, "fails"):
             raise IncompleteStepError("injected failure of one rank's exchange")
         return mean

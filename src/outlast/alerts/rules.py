@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
+from outlast.events import describe_exclusion
 from outlast.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
@@ -22,7 +23,7 @@ class Alert:
 
     Attributes:
         cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `suspect`,
-            `failed` or `finished`.
+            `excluded`, `failed` or `finished`.
         text: A one-line description.
         needs_you: Whether the run needs attention. False if it has recovered or finished.
         key: Identifies the alert within the run, and is equal in the launches on all hosts.
@@ -59,6 +60,7 @@ class AlertRules:
         self._committed_at = now
         self._retry_suffix = ""
         self._last_nonfinite_step = 0
+        self._excluded_in: dict[str, int] = {}
         self._outage = StoreOutage()
         self._open: dict[str, str] = {}
         """The alert key of each unresolved problem, by its cause and, where it has one, its subject."""
@@ -108,6 +110,9 @@ class AlertRules:
                     f"{event['machine']} was quarantined for silent data corruption: run `outlast check` on that host"
                 )
                 yield from self._open_problem("wrong", text, event["t"], event["machine"])
+            case "excluded" if event["round"] != self._excluded_in.get(group := event["member"].partition(":")[0]):
+                self._excluded_in[group] = event["round"]
+                yield from self._open_problem("excluded", describe_exclusion(event), event["round"], group)
             case "suspect" | "undo":
                 yield from self._on_suspect_steps(event)
             case "end" if event["code"] != EXIT_STOPPED:
@@ -148,6 +153,9 @@ class AlertRules:
     def _on_commit(self, event: Mapping[str, Any]) -> Iterator[Alert]:
         self._committed_at, self._retry_suffix = max(self._committed_at, event["t"]), ""
         yield from self._resolve_problem("stalled", f"training continues: step {event['step']} was committed")
+        for member, weight in event.get("weights", {}).items() if "round" in event else ():
+            if weight and event["round"] > self._excluded_in.get(group := member.partition(":")[0], math.inf):
+                yield from self._resolve_problem("excluded", f"{group or 'the group'} contributes again", group)
         if event["step"] == self._step:  # every group reports the same commit
             return
         self._step = event["step"]

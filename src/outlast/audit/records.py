@@ -124,6 +124,9 @@ class Round(Committed):
     weights: Mapping[str, int] = _validated(field_validators.mapping_of(field_validators.count))
     outer: str = _validated(field_validators.string)
     previous: str | None = _validated(field_validators.optional(field_validators.string), default=None)
+    excluded: Mapping[str, str] | None = _validated(
+        field_validators.optional(field_validators.json_object), default=None
+    )
     sent_bytes: int = _validated(field_validators.count, default=0)
 
     @property
@@ -138,6 +141,10 @@ class Round(Committed):
         Without fault tolerance the event omits the name, so that of the event's writer is used.
         """
         return {name or self.life: units for name, units in self.by.items()}
+
+    def excludes(self, name: str) -> bool:
+        """Return whether a group's update was excluded from this round's average."""
+        return not {name, ""}.isdisjoint(self.excluded or ())
 
     def weight_of(self, name: str) -> int:
         """Return a group's weight in this round's average of updates, as a number of targets (such as tokens)."""

@@ -218,6 +218,7 @@ def _semisync_rows(a: Audit, r: SemiSyncStats) -> list[tuple[str, str]]:
             f"{_format_inner_steps(r, a.redone_units)}, redone by other groups" if a.redone_units else "none",
         ),
         ("unsynchronized updates lost", _format_unsent(r, r.never_sent) or "none"),
+        ("updates excluded", _format_steps(tuple(c.round for c in r.history if c.excluded), "rounds")),
         ("sent by all groups", sent),
     ]
 

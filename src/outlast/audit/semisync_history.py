@@ -173,12 +173,13 @@ class RoundHistory:
         return out
 
     def is_in_last_round(self, segment: Segment) -> bool:
-        """Return whether a period of a group's training includes the run's last round.
+        """Return whether a period of a group's training includes the run's last round, and wasn't excluded there.
 
         If so, its unsent updates don't count as lost.
         """
         return bool(self.final_rounds) and any(
-            s.round.node_id == self.final_rounds[-1].node_id for s in segment.contributions
+            s.round.node_id == self.final_rounds[-1].node_id and not s.round.excludes(segment.incarnation.name)
+            for s in segment.contributions
         )
 
     @cached_property
@@ -311,7 +312,7 @@ class _Replay:
         captured = self.captured
         if captured and (captured.round, captured.fragment) != (c.round, c.fragment):
             captured = None
-        is_counted = captured is not None and captured.finite
+        is_counted = captured is not None and captured.finite and not c.excludes(self.life.name)
         part = slice(self.sent.get(c.fragment, 0), self.captured_at if is_counted else 0)
         indices = self.indices[self.committed :]
         done, weight = RangeSet(indices), sum(self.tokens[part]) if captured else None
@@ -319,7 +320,7 @@ class _Replay:
         self.now.contributions.append(Contribution(c, done, RangeSet(self.indices[part]), weight, repeats))
         self.sent[c.fragment], self.committed, self.captured = self.captured_at, len(self.indices), None
         if captured and not is_counted:
-            self.end(c.t)  # the update was not finite, so the group reset to the outer weights
+            self.end(c.t)  # the update was excluded, so the group reset to the outer weights
 
     def end(self, t: float) -> None:
         """Close the current period of training, because the group discarded its weights or exited.

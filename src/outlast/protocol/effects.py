@@ -262,6 +262,7 @@ class AllReduced:
 
     seal: int
     gradient_hash: str
+    outliers: tuple[str, ...] = ()  # the members whose updates were excluded from a round's mean
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from outlast.events import from_ranges
 from outlast.protocol.effects import Participant
 from outlast.suspect_steps import UncheckedWork, parse_unchecked
 
-PROTOCOL_VERSION = 9  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 10  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -87,7 +87,7 @@ class MemberInfo:
     verified: int = 0  # the last step at which its state was compared with its peers', loaded or copied
     checkpoint: int = 0  # step of the newest checkpoint that it knows of, in any group's run directory
     stopping: bool = False  # it only asks to have its state verified, and takes no part in the next step
-    needs_snapshot: bool = False  # the bucket's log doesn't lead from its state to that of its peers
+    needs_snapshot: bool = False  # its last update was excluded, or the bucket's log doesn't lead on from its state
     unchecked: UncheckedWork = field(default_factory=dict)  # only sent if `StepStateMachine.may_find_fault`
     restorable: tuple[int, ...] = ()  # steps of the checkpoints that it could roll back to; sent with `unchecked`
     changed_at: int = 0  # the last step after which a setting was deliberately changed; sent with `unchecked`

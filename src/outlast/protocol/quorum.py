@@ -276,12 +276,14 @@ def decide(
 
     trained, latest = max((m.trained, m.step) for m in credible)  # the history with more work wins
     at_latest = [m for m in credible if (m.trained, m.step) == (trained, latest)]
+    at_latest = [m for m in at_latest if not m.needs_snapshot] or at_latest
     lineage = min(
         {m.lineage for m in at_latest},
         key=lambda h: (-sum(m.lineage == h for m in at_latest), min(m.name for m in at_latest if m.lineage == h)),
     )
     active = sorted((m for m in at_latest if m.lineage == lineage), key=lambda m: m.name)
-    behind = sorted((m for m in credible if (m.step, m.lineage) != (latest, lineage)), key=lambda m: m.name)
+    current = {m.name for m in active}
+    behind = sorted((m for m in credible if m.name not in current), key=lambda m: m.name)
 
     if rules.recheck_after_heal:
         healed, established = (
@@ -551,6 +553,6 @@ def _replay_donors(m: MemberInfo, active: Sequence[MemberInfo], rules: ProtocolR
     if rules.has_log:
         is_worth_trying = m.step < active[0].step and not m.needs_snapshot
         return [a for a in active if a.cached_from is not None][:MAX_DONORS] if is_worth_trying else []
-    if active[0].window.get(m.step) != m.lineage:
-        return []  # its state isn't part of their recent history
+    if m.needs_snapshot or active[0].window.get(m.step) != m.lineage:
+        return []  # its state is corrupt, or isn't part of their recent history
     return [a for a in active if a.cached_from is not None and a.cached_from <= m.step + 1][:MAX_DONORS]

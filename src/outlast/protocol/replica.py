@@ -67,6 +67,8 @@ class Replica:
         self._recent_unit_us = deque[float](maxlen=20)
         self._recent_step_s = deque[float](maxlen=20)
         self._has_committed = self._has_finished = self._quorum_failed = False
+        self._must_heal = False
+        """Whether this round excludes this group's update, so that its optimizer state may be corrupt too."""
         self._had_peers = False
         """Whether peers took part in the last commit, and so can verify this group's state."""
 
@@ -288,6 +290,10 @@ class Replica:
         if not isinstance(next_action, effects.ApplyUpdate):
             yield effects.Disconnect()
             yield from self._emit_retry(SEAL_MISMATCH)
+        elif result.outliers and (healthy := [name for name in next_action.assignment if name not in result.outliers]):
+            self._must_heal = self.name in result.outliers
+            if self.protocol.plan and self.protocol.plan.leader in result.outliers:  # it mustn't write a checkpoint
+                self.is_leader = self.name == healthy[0]
         return next_action
 
     def _commit(self, action: effects.ApplyUpdate) -> EffectGenerator:
@@ -300,6 +306,7 @@ class Replica:
         applied: effects.UpdateApplied = yield action
         p.on_update_applied(applied.work, applied.cached_from)
         self._has_committed = True
+        p.needs_snapshot, self._must_heal = self._must_heal, False
         self._recent_step_s.append(applied.took_s)
         p.measured_step_us = round(1e6 * median_low(self._recent_step_s))
         if not action.assignment.get(self.name):

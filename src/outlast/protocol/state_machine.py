@@ -263,7 +263,7 @@ class StepStateMachine:
                 return decision
             case Attempt():
                 self.plan = decision
-                self.ran = True
+                self.ran, self.needs_snapshot = True, False
                 self.rollbacks |= {**decision.rollbacks, **dict.fromkeys(decision.faulty.values(), self.step)}
                 self.unchecked, self.step_us = merge(self.unchecked, decision.unchecked), decision.step_us
                 if decision.verified:
@@ -408,7 +408,6 @@ class StepStateMachine:
         self.held.clear()
         self.gradient_hashes.clear()
         self.failures = self.heals = self.catch_ups = self.exclusions = 0
-        self.needs_snapshot = False
 
     def on_healed(
         self, step: int, window: Mapping[int, str], took_s: float, work: StepWork | None = None, full_state: bool = True

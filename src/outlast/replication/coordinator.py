@@ -9,7 +9,8 @@ import time
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import count
+from dataclasses import replace
+from itertools import compress, count
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -40,7 +41,7 @@ from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.client import FetchedPayload
-from outlast.semisync.strategy import SemiSync
+from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.storage.checkpoint_files import checkpoints_dir, is_complete
 from outlast.suspect_steps import StepRange, stored_unchecked
 from outlast.tasks import Task, TaskKind
@@ -367,7 +368,9 @@ class ReplicatedCoordinator:
         sent, received = self.collectives.take_traffic()
         fields = {"key": effect.key, "lineage": effect.lineage, "previous": self._previous_lineage}
         by = {name: to_ranges(indices) for name, indices in effect.assignment.items()}
-        sync.commit(self.totals, by=by, **fields, sent_bytes=sent, received_bytes=received)
+        sync.commit(
+            self.totals, by=by, machines=self._plan.machines, **fields, sent_bytes=sent, received_bytes=received
+        )
         self.recovery.keep_round(sync, self._protocol.step - 1, self._previous_lineage)
         self._warn_of_long_round()
         seconds, self._step_began_at = seconds_since(self._step_began_at), 0.0
@@ -495,6 +498,8 @@ class ReplicatedCoordinator:
         settled = effects.AllReduced(*self.recovery.hash_step(self._protocol.step, result.hash, result.seal, by_tensor))
         self._gradient_hash = mean_gradient_hash(settled.gradient_hash.split()[::2])  # the others hash the state
         self._publish_tensor_hashes(by_tensor)
+        if isinstance(result, RoundTotals) and (mean := result.fragment_mean):
+            return replace(settled, outliers=tuple(compress(self._plan.active, mean.verdict.reasons)))
         return settled
 
     def _hash_state(self) -> str:

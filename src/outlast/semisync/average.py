@@ -11,6 +11,7 @@ from torch import Tensor
 
 from outlast.optim.accumulator import Exchange, Wait
 from outlast.semisync.codec import Codec, Segments
+from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers
 from outlast.transport.bucket import BucketExchange, Contribution
 from outlast.transport.bucket_store import PART_BYTES
 
@@ -79,12 +80,18 @@ def average_(
 
 
 def average_in_bucket_(
-    flat: Tensor, weight: int, segments: Segments, exchange: BucketExchange, residual: Tensor | None = None
-) -> list[Contribution]:
+    flat: Tensor,
+    size: UpdateSize,
+    recent: Sequence[float],
+    segments: Segments,
+    exchange: BucketExchange,
+    residual: Tensor | None = None,
+) -> tuple[list[Contribution], Verdict]:
     """Like `average_`, but through a bucket: upload this group's encoding once, and download those of the others.
 
     Returns:
-        All groups' contributions, in parts of `part_sizes` elements. If all weights are 0, so is `flat`.
+        All groups' contributions, in parts of `part_sizes` elements, and the result of `exclude_outliers`. If all
+        weights are 0, so is `flat`.
     """
     chunks, own = _split(segments, _blocks_per_part), list[Tensor]()
 
@@ -94,11 +101,13 @@ def average_in_bucket_(
             _store_residual(flat[span], encoded, codec, None if residual is None else residual[span])
             yield encoded.cpu().numpy().tobytes()
 
-    contributions = exchange.publish(weight, encode() if weight else ())
+    published = exchange.publish(size.tokens, encode() if size.tokens else (), (size.norm, size.outer_norm))
+    verdict = exclude_outliers([UpdateSize(each.weight, *each.norms) for each in published], recent)
+    contributions = [Contribution(weight, each.parts) for weight, each in zip(verdict.weights, published, strict=True)]
     counted = {rank: each for rank, each in enumerate(contributions) if each.weight}
     if not counted:
         flat.zero_()
-        return contributions
+        return contributions, verdict
     peers = [each for rank, each in counted.items() if rank != exchange.rank]
     downloads = exchange.download(each.parts[i] for i in range(len(chunks)) for each in peers)
     for i, (span, codec) in enumerate(chunks):
@@ -109,7 +118,7 @@ def average_in_bucket_(
         ]
         weights = [each.weight for each in counted.values()]
         chunk.copy_(_mean([data.to(flat.device) for data in sent], len(chunk), weights, codec))
-    return contributions
+    return contributions, verdict
 
 
 def part_sizes(segments: Segments) -> list[int]:

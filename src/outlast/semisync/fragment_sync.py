@@ -19,6 +19,7 @@ from outlast.optim.accumulator import Exchange, IncompleteStepError
 from outlast.semisync.average import EncodedChunk, average_, average_in_bucket_, part_sizes
 from outlast.semisync.codec import Segments
 from outlast.semisync.outer_state import OuterState
+from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers
 from outlast.transport.bucket import BucketExchange, Contribution
 
 T = TypeVar("T")
@@ -30,7 +31,7 @@ class FragmentMean:
 
     Attributes:
         values: This rank's shards of the mean, flat, float32.
-        weights: Each group's weight, in tokens.
+        verdict: Each group's weight, in tokens, and which groups were excluded.
         local_weight: This group's weight.
         hash: A hash of the mean, equal on all groups.
         residual: The codec's rounding error on this group's contribution, if error feedback is enabled.
@@ -40,7 +41,7 @@ class FragmentMean:
     """
 
     values: Tensor
-    weights: tuple[int, ...]
+    verdict: Verdict
     local_weight: int
     hash: int
     residual: Tensor | None
@@ -69,6 +70,7 @@ class FragmentExchanger:
 
     def __init__(self, engine: Engine, outer: OuterState) -> None:
         self._engine, self._ranks, self._outer = engine, engine.ranks, outer
+        self._fragment = 0
         self.records = False
         """Whether to keep the compressed contributions to each mean, for a lagging group."""
 
@@ -81,15 +83,15 @@ class FragmentExchanger:
 
         If groups have different numbers of ranks, the shards are gathered on rank 0.
         """
-        gathers = self._via_rank_zero
+        self._fragment, gathers = fragment, self._via_rank_zero
         return self._outer.gather(fragment, shards) if gathers else shards, self._outer.segments(fragment, gathers)
 
-    def start(self, flat: Tensor, segments: Segments, tokens: int) -> Future[FragmentMean] | None:
+    def start(self, flat: Tensor, segments: Segments, size: UpdateSize) -> Future[FragmentMean] | None:
         """Start averaging a pseudo-gradient with the peers in the background; return None if none is connected.
 
         Either all ranks get a future or none does.
         """
-        future = self._engine.coordinator.submit(lambda exchange: self.average(flat, segments, tokens, exchange))
+        future = self._engine.coordinator.submit(lambda exchange: self.average(flat, segments, size, exchange))
         if self._via_rank_zero and self._ranks.first(future is not None) and future is None:
             future = Future[FragmentMean]()
             future.set_exception(
@@ -97,26 +99,28 @@ class FragmentExchanger:
             )  # if the quorum changes meanwhile
         return future
 
-    def average(self, flat: Tensor, segments: Segments, tokens: int, exchange: Exchange) -> FragmentMean:
+    def average(self, flat: Tensor, segments: Segments, size: UpdateSize, exchange: Exchange) -> FragmentMean:
         """Replace a flat pseudo-gradient by its mean over all groups, weighted by their token counts.
 
-        It touches no training state, so it can overlap with inner steps.
+        Outliers get no weight. It changes no training state, so it can overlap with inner steps.
         """
+        recent = self._outer.recent_norms[self._fragment]
         if isinstance(exchange, BucketExchange):
-            residual = torch.empty_like(flat) if self._outer.residuals and tokens else None
-            stored = average_in_bucket_(flat, tokens, segments, exchange, residual)
-            weights, sizes = tuple(each.weight for each in stored), part_sizes(segments)
-            return FragmentMean(flat, weights, tokens, _hash(flat), residual, (), stored, sizes)
-        gathered = torch.zeros(exchange.size, dtype=torch.int64)
-        gathered[exchange.rank] = tokens
-        exchange.add(gathered)
-        weights, residual, encoded = tuple(gathered.tolist()), None, list[EncodedChunk]()
+            residual = torch.empty_like(flat) if self._outer.residuals and size.tokens else None
+            stored, verdict = average_in_bucket_(flat, size, recent, segments, exchange, residual)
+            weight = verdict.weights[exchange.rank]
+            return FragmentMean(flat, verdict, weight, _hash(flat), residual, (), stored, part_sizes(segments))
+        gathered = torch.zeros(exchange.size, len(size), dtype=torch.float64)
+        gathered[exchange.rank] = gathered.new_tensor(size)
+        exchange.add(gathered.view(torch.int64).view(-1))  # one row per group, so summing their bits gathers them
+        verdict = exclude_outliers([UpdateSize(int(tokens), *norms) for tokens, *norms in gathered.tolist()], recent)
+        weights, residual, encoded = verdict.weights, None, list[EncodedChunk]()
         if any(weights):
             residual = torch.empty_like(flat) if self._outer.residuals else None
             average_(flat, weights, segments, exchange, residual, encoded if self.records else None)
         else:
             flat.zero_()  # no group has trained, but with α > 0 their weights may still differ from the outer ones
-        return FragmentMean(flat, weights, tokens, _hash(flat), residual, encoded)
+        return FragmentMean(flat, verdict, weights[exchange.rank], _hash(flat), residual, encoded)
 
     def finish(
         self,
@@ -160,12 +164,12 @@ class FragmentExchanger:
 
     def _scatter(self, fragment: int, mean: FragmentMean | None) -> FragmentMean:
         """Distribute a fragment's mean pseudo-gradient from rank 0, and return this rank's shards of it."""
-        header = (mean.weights, mean.local_weight, mean.hash, mean.residual is not None) if mean else ((), 0, 0, False)
-        weights, local_weight, mean_hash, has_residual = self._ranks.first(header)
+        header = (mean.verdict, mean.local_weight, mean.hash, mean.residual is not None) if mean else ((), 0, 0, False)
+        verdict, local_weight, mean_hash, has_residual = self._ranks.first(header)
         values = self._outer.scatter(fragment, mean.values if mean else None)
         residual = self._outer.scatter(fragment, mean.residual if mean else None) if has_residual else None
         stored = (mean.contributions, mean.part_sizes) if mean else ((), ())
-        return FragmentMean(values, tuple(weights), local_weight, mean_hash, residual, (), *stored)
+        return FragmentMean(values, Verdict(*verdict), local_weight, mean_hash, residual, (), *stored)
 
 
 def _hash(flat: Tensor) -> int:

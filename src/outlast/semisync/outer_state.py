@@ -1,6 +1,7 @@
 """The outer weights Θ, which are identical on all groups, and their relation to this group's inner weights θ."""
 
-from collections.abc import Collection, Iterator, Mapping
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from itertools import pairwise
@@ -44,6 +45,12 @@ def _fragments(model: nn.Module, names: list[str], settings: FaultTolerance, ran
     return [[name for name in names if in_model(name) in fragment] for fragment in fragments]
 
 
+def _max_norm(tensors: Iterable[Tensor]) -> float:
+    """Return the largest magnitude in some tensors without copying them, or infinity if one isn't finite."""
+    extremes = [extreme for t in tensors if t.numel() for extreme in t.aminmax()]
+    return float(torch.stack(extremes).abs().max().nan_to_num(math.inf, math.inf)) if extremes else 0.0
+
+
 class OuterState:
     """Holds this rank's shards of the outer weights, which all groups share, and of the outer optimizer's state.
 
@@ -69,6 +76,8 @@ class OuterState:
         persistent = model.state_dict().keys()
         self._model_tensors = trained | {name: b for name, b in model.named_buffers() if name in persistent}
         self.fragments = _fragments(model, list(self._model_tensors), settings, ranks)
+        self.recent_norms: list[Sequence[float]] = [[] for _ in self.fragments]
+        """The norms of each fragment's last updates, for `exclude_outliers`."""
         device = torch.device("cpu") if settings.outer_device == "cpu" else self.device
         if device != self.device and ranks.size > 1:
             raise ConfigError(
@@ -240,10 +249,12 @@ class OuterState:
 
     def metadata(self) -> dict[str, Any]:
         """Return the outer optimizer's non-tensor state as JSON, for checkpoints and peers."""
-        return {"outer_schedule": asdict(self.schedule)} if self.schedule else {}
+        schedule = {"outer_schedule": asdict(self.schedule)} if self.schedule else {}
+        return {"recent_norms": [*self.recent_norms], **schedule}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore what `metadata()` returned. An explicit `outer_optimizer.lr` takes precedence."""
+        self.recent_norms = [*metadata.get("recent_norms", [[] for _ in self.fragments])]
         if self.schedule:
             stored = metadata.get("outer_schedule")
             self.schedule = OuterSchedule(**stored) if stored else FORMER_DEFAULT
@@ -275,6 +286,16 @@ class OuterState:
             inner = self.inner_weights[name]
             torch.sub(self.weights[name].to(self.device).to(inner.dtype).float(), inner.float(), out=part)
         return flat.add_(self.residuals[fragment], alpha=self.method.error_decay) if self.residuals else flat
+
+    def norms(self, fragment: int, flat: Tensor) -> tuple[float, float]:
+        """Return the infinity norms of a pseudo-gradient and of the outer weights. All ranks must call this.
+
+        Buffers count only if they aren't finite: they follow the data, and a counter would hide the parameters.
+        """
+        trained = {name: part for name, part in self._views(fragment, flat) if name in self.method_state}
+        norm = _max_norm(trained.values()) if _max_norm([flat]) < math.inf else math.inf
+        norms, outer = zip(*self._ranks.all([norm, _max_norm(self.weights[name] for name in trained)]), strict=True)
+        return max(norms), max(outer)
 
     def keep_residual(self, fragment: int, residual: Tensor, round: int) -> None:
         """Store what this group's committed contribution left unsent, given the number of earlier rounds."""

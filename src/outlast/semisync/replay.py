@@ -24,7 +24,7 @@ def pack_update(
 
     If `gathers` is set, rank 0 gets the unsharded mean, and all ranks must call this.
     """
-    metadata: dict[str, Any] = {"weights": [weight for weight in mean.weights if weight]}
+    metadata: dict[str, Any] = {"weights": [weight for weight in mean.verdict.weights if weight]}
     if not metadata["weights"]:
         return {}, metadata
     if gathers or not mean.encoded:

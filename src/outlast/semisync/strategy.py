@@ -16,20 +16,20 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from outlast.engine.core import Engine
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
-from outlast.events import HASH_BITS, from_ranges, seconds_since, to_ranges
+from outlast.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
 from outlast.optim.accumulator import Exchange, Totals
 from outlast.protocol.leases import LeaseTable
 from outlast.semisync.average import LocalExchange
 from outlast.semisync.codec import Segments
 from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
 from outlast.semisync.outer_state import OuterState
+from outlast.semisync.outliers import UpdateSize
 from outlast.semisync.step_clock import StepClock
 from outlast.tasks import Task, TaskKind
 from outlast.transport.bucket import BucketExchange
@@ -46,12 +46,14 @@ class RoundTotals(Totals):
         completed: How many microbatches of its lease each group has trained on.
         all_stopping: Whether all groups were asked to stop. Ranks may differ, if the request came during the exchange.
         any_ending: Whether any group has asked to end the run early.
+        position: This group's index in the exchange. Only rank 0 is sure to know it.
     """
 
     fragment_mean: FragmentMean | None = None
     completed: tuple[int, ...] = ()
     all_stopping: bool = False
     any_ending: bool = False
+    position: int = 0
 
 
 class SemiSync:
@@ -100,8 +102,6 @@ class SemiSync:
         self._is_ending = False
         self._unsent_tokens = [0] * ft.num_fragments
         """Tokens trained on since each fragment was last exchanged."""
-        self._is_finite = True
-        """Whether the last pseudo-gradient was."""
         self._overlapped: Future[FragmentMean] | None = None
         self._last_loss = math.nan
         self._committed_at = time.perf_counter()
@@ -233,18 +233,18 @@ class SemiSync:
         """The index of the fragment (subset of the weights) that the groups synchronize in the current round."""
         return self.round % len(self.outer.fragments)
 
-    def pseudo_gradient(self, fragment: int) -> tuple[Tensor, Segments, int]:
-        """Return a fragment's flat pseudo-gradient, its codecs, and the token count that weights it in the mean.
+    def pseudo_gradient(self, fragment: int) -> tuple[Tensor, Segments, UpdateSize]:
+        """Return a fragment's flat pseudo-gradient, its codecs, and the size that decides its weight in the mean.
 
-        If the pseudo-gradient isn't finite, it and the count are zero.
+        If the pseudo-gradient isn't finite, it and its token count are zero.
         """
         flat = self.outer.pseudo_gradient(fragment)
-        extremes = torch.stack(flat.aminmax()) if flat.numel() else flat  # keeps NaN; isfinite would copy all of it
-        self._is_finite = not self._ranks.any(not bool(extremes.isfinite().all()))
-        tokens = self._unsent_tokens[fragment] if self._is_finite else 0
-        fields = {"round": self.round + 1, "fragment": fragment, "tokens": tokens, "finite": self._is_finite}
+        norm, outer_norm = self.outer.norms(fragment, flat)
+        is_finite = math.isfinite(norm)
+        size = UpdateSize(self._unsent_tokens[fragment] if is_finite else 0, norm, outer_norm)
+        fields = {"round": self.round + 1, "fragment": fragment, "tokens": size.tokens, "finite": is_finite}
         self._engine.events.emit("fragment", step=self._engine.step + 1, **fields)
-        return *self.exchanger.prepare(fragment, flat if self._is_finite else flat.zero_()), tokens
+        return *self.exchanger.prepare(fragment, flat if is_finite else flat.zero_()), size
 
     def reduce(self, peers: Exchange | None, seal: int) -> RoundTotals:
         """Average this round's pseudo-gradient over the groups, and gather their losses and microbatch counts.
@@ -281,11 +281,12 @@ class SemiSync:
             grad=mean.values,
             bad_units=(),
             seal=seals,
-            hash=f"{mean.hash:016x} {' '.join(map(str, [*mean.weights, *result.completed]))}",
+            hash=f"{mean.hash:016x} {' '.join(map(str, [*mean.verdict.weights, *result.completed]))}",
             fragment_mean=mean,
             completed=result.completed,
             all_stopping=num_stopping == len(result.completed),
             any_ending=num_ending > 0,
+            position=exchange.rank,
         )
 
     def abort_reduce(self) -> None:
@@ -294,12 +295,15 @@ class SemiSync:
             wait([self._overlapped])
             self._overlapped = None
 
-    def commit(self, totals: Totals, *, by: Mapping[str, str] | None = None, **fields: Any) -> None:
+    def commit(
+        self, totals: Totals, *, by: Mapping[str, str] | None = None, machines: Mapping[str, str] = {}, **fields: Any
+    ) -> None:
         """Emit the round's `commit` event, update the outer weights, and merge them into the model.
 
         Args:
             totals: As returned by `reduce`.
             by: Each group's leased indices, as ranges, in the order of the exchange. Default: only this group.
+            machines: Each group's host.
             fields: Additional fields of the event.
         """
         assert isinstance(totals, RoundTotals) and totals.fragment_mean is not None
@@ -311,6 +315,12 @@ class SemiSync:
         work = replace(self.work.commit(committed), stopping=self._ranks.any(totals.all_stopping))
         work = work.ended(engine.step) if totals.any_ending else work
         names, step = list(by) if by else [""], work.step
+        excluded = {name: reason for name, reason in zip(names, mean.verdict.reasons, strict=True) if reason}
+        for name, reason in excluded.items():
+            event = {"round": self.round + 1, "member": name, "machine": machines.get(name, ""), "reason": reason}
+            engine.events.emit("excluded", step=step, **event)
+            engine.log(f"warning: {describe_exclusion(event)}")
+            fields["excluded"] = excluded
         engine.events.emit(
             "commit",
             step=step,
@@ -322,7 +332,7 @@ class SemiSync:
             data=f"{totals.data:012x}",
             work=to_ranges(microbatches),
             by={name: to_ranges(self.work.units(indices)) for name, indices in zip(names, trained, strict=True)},
-            weights=dict(zip(names, mean.weights, strict=True)),
+            weights=dict(zip(names, mean.verdict.weights, strict=True)),
             outer=f"{mean.hash:016x}",
             seconds=(seconds := seconds_since(self._committed_at)),
             steps_seconds=round(self._compute_s, 6),
@@ -330,6 +340,8 @@ class SemiSync:
         )
         self._committed_at = time.perf_counter()
         self._outer_step(fragment, mean)
+        if excluded and names[self._ranks.first(totals.position)] in excluded:
+            self._reset_to_outer_weights()
         self.last_commit_samples = len(microbatches) * self._microbatch_samples
         self.work, self.round, self._is_new = work, self.round + 1, False
         self._last_loss = totals.loss if totals.tokens else self._last_loss
@@ -342,14 +354,12 @@ class SemiSync:
         engine.commit_round(step, metrics, totals, seconds)
 
     def _outer_step(self, fragment: int, mean: FragmentMean) -> None:
-        if any(mean.weights):
+        if any(mean.verdict.weights):
             self.outer.apply_update(fragment, mean.values, self.round, self.work)
         if mean.residual is not None and mean.local_weight:  # without weight, this group's part wasn't counted
             self.outer.keep_residual(fragment, mean.residual, self.round)
         self._unsent_tokens[fragment] -= mean.local_weight
-        if not self._is_finite:
-            self._engine.log("this group's weights aren't finite: continuing from the outer weights")
-            self._reset_to_outer_weights()
+        self.outer.recent_norms[fragment] = mean.verdict.recent
 
     @property
     def has_ended_early(self) -> bool:

@@ -79,6 +79,7 @@ class Scenario:
         fragments: The number of fragments in which the model is synchronized.
         delay_steps: The number of inner steps that overlap with a fragment's all-reduce.
         sync_s: The maximum duration of a round's inner steps.
+        outlier_percent: The percentage of updates that count as outliers, so that their groups must heal.
         recheck: The fraction of units that a second group recomputes.
         max_rollback_s: The training time that may be repeated to remove a faulty machine's unchecked work.
         faulty_group: The group whose machine has silent data corruption.
@@ -122,6 +123,7 @@ class Scenario:
     fragments: int = 1
     delay_steps: int = 0
     sync_s: float = math.inf
+    outlier_percent: int = 0
     recheck: float = 0.0
     max_rollback_s: float = math.inf
     faulty_group: int = -1

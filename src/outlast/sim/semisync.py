@@ -70,7 +70,9 @@ class SemiSyncReplica(SimReplica):
         The all-reduce of the round's model fragment may start before the last steps.
         """
         w, c, units = self.world, self.world.scenario, effect.units
-        self.began = w.now
+        if self.protocol.plan and self.healthy_peers.intersection(self.protocol.plan.active):
+            w.fail("outlier", f"{self.name} trains on after its update was excluded, although it could have healed")
+        self.began, self.healthy_peers = w.now, set[str]()
         self.leased |= zip(units, self.work.units(units), strict=True)
         step_units = self.work.step_units
         steps, done = [units[i : i + step_units] for i in range(0, len(units), step_units)], list[int]()
@@ -142,7 +144,11 @@ class SemiSyncReplica(SimReplica):
         self.deltas, self.bits, self.done = deltas, bits, [s.done for s in reports]
         if (seal := sum(s.seal for s in reports)) != effect.seal * len(effect.active):
             w.fail("attempts", f"{self.name}: members of different attempts joined one all-reduce")
-        return effects.AllReduced(seal, f"{bits:x} {self.done}")
+        outliers = tuple(
+            name for i, name in enumerate(effect.active) if mix(bits, i) % 100 < w.scenario.outlier_percent
+        )
+        self.healthy_peers = {*effect.active} - {*outliers} if self.name in outliers else set()
+        return effects.AllReduced(seal, f"{bits:x} {self.done}", outliers)
 
     def retry(self, failed: Failed) -> Failed:
         """Disconnect and discard the background all-reduce, so that the next attempt sends the fragment again."""
@@ -227,6 +233,8 @@ class SemiSyncReplica(SimReplica):
         initial = c.leases.state_dict(), TrainingHistory(frozenset(), (frozenset(),) * c.fragments)
         lease_state, self.history = snapshot.extra or initial
         self.work = c.leases.with_state(lease_state)
+        self.healthy_peers = set[str]()
+        """The groups to heal from, if the last round has excluded this one's update."""
         super().install(snapshot)
 
     def drop_gradients(self) -> None:

@@ -57,6 +57,7 @@ class Contribution:
 
     weight: int
     parts: tuple[Part, ...]
+    norms: Sequence[float] = ()
 
 
 @dataclass
@@ -144,11 +145,11 @@ class BucketExchange:
         """Reject an all-to-all: in a bucket, one upload serves all peers. Use `publish`."""
         raise NotImplementedError
 
-    def publish(self, weight: int, parts: Iterable[bytes]) -> list[Contribution]:
+    def publish(self, weight: int, parts: Iterable[bytes], norms: Sequence[float] = ()) -> list[Contribution]:
         """Upload this group's contribution, and return those of all groups once they are uploaded too."""
         own = list(in_parallel(partial(self._store.put_part, self._directory, data, self._check) for data in parts))
-        gathered = self._all_gather([weight, own]) if self.size > 1 else [[weight, own]]
-        return [Contribution(weight, tuple(Part(*part) for part in parts)) for weight, parts in gathered]
+        gathered = self._all_gather([weight, own, norms]) if self.size > 1 else [[weight, own, norms]]
+        return [Contribution(weight, tuple(Part(*part) for part in parts), norms) for weight, parts, norms in gathered]
 
     def download(self, parts: Iterable[Part]) -> Iterator[bytes]:
         """Yield the verified contents of some parts, in order."""

@@ -100,12 +100,12 @@ def test_eight_groups_gather_the_encodings_and_replay_them_bitwise(
     """With int8 alone, they would reduce-scatter and replay in float32."""
     monkeypatch.setattr(average, "CHUNK_NUMEL", 64)
     sync = InProcessGroups(sparse_config(tmp_path, 1), DriftingTrainer).trainers[0].rounds
-    flat, segments, _ = sync.pseudo_gradient(0)
+    flat, segments, size = sync.pseudo_gradient(0)
     sync.exchanger.records = True
 
     def exchange_round(exchange: ThreadExchange) -> Any:
         own = drift(flat.shape, exchange.rank, 0)
-        return sync.exchanger.average(own, segments, exchange.rank, exchange), exchange.sent_bytes
+        return sync.exchanger.average(own, segments, size._replace(tokens=exchange.rank), exchange), exchange.sent_bytes
 
     mean, sent_bytes = ThreadWorld(8).run(exchange_round)[0]
     tensors, metadata = pack_update(sync.outer, 0, mean, gathers=False)

@@ -86,7 +86,9 @@ def test_all_groups_get_the_same_weighted_mean(tmp_path: Path, monkeypatch: pyte
 
     def run(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
         exchange, flat, counter = exchange_of(join(stores[rank], rank, 3)), values[rank].clone(), torch.tensor([rank])
-        average.average_in_bucket_(flat, weights[rank], [(len(flat), CODECS[codec])], exchange)
+        average.average_in_bucket_(
+            flat, average.UpdateSize(weights[rank], 1.0, 1.0), (), [(len(flat), CODECS[codec])], exchange
+        )
         exchange.add(counter)
         return flat, counter
 
