@@ -27,6 +27,8 @@ END_STEP = 10
 """The step in which one group stops early."""
 KILL_STEPS = {"kill": 7, "kill all": 7, "kill in the last round": STEPS - 1}
 FAULT = os.environ.get("FAULT", "")
+EVALUATES = bool(os.environ.get("EVALUATES"))
+EVAL_STEPS = 6
 
 
 def tokens(number):
@@ -41,7 +43,9 @@ class Bigram(nn.Module):
         super().__init__()
         self.table = nn.Parameter(torch.randn(VOCABULARY, VOCABULARY, generator=torch.Generator().manual_seed(0)))
 
-    def forward(self, input_ids):
+    def forward(self, input_ids, return_loss=True):
+        if EVALUATES and not self.training:
+            trace(evaluated=self.table.tolist())
         probe.batch = int(input_ids[0, 0])
         return {"loss": F.cross_entropy(self.table[input_ids[0, :-1]], input_ids[0, 1:])}
 
@@ -142,6 +146,10 @@ def custom_loop():
             scheduler.step()
             if not step.is_extra:
                 trace(step=step, scheduled=scheduler.last_epoch, loss=step.loss)
+                for unit in run.evaluation(1) if EVALUATES and step % EVAL_STEPS == 0 else ():
+                    unit.count(model(tokens(0))["loss"], TARGETS)
+            if EVALUATES:
+                run.state["local"] = step.loss
             if probe.wants_end(step):
                 run.end()
     trace(weights=model.table.tolist(), counted=scheduler.last_epoch)
@@ -170,14 +178,20 @@ def transformers_trainer():
         train_sampling_strategy="sequential",
         max_grad_norm=0.0,
         logging_steps=1,
-        save_strategy="no",
+        save_strategy="steps" if EVALUATES else "no",
+        eval_strategy="steps" if EVALUATES else "no",
+        save_steps=EVAL_STEPS,
+        eval_steps=EVAL_STEPS,
+        load_best_model_at_end=EVALUATES,
         report_to=[],
         use_cpu=True,
         disable_tqdm=True,
     )
     rows = [{"input_ids": tokens(number)[0]} for number in range(EPOCH_BATCHES)]
     optimizers = probe.watch(optimizer), scheduler
-    trainer = transformers.Trainer(model, args, train_dataset=rows, optimizers=optimizers, callbacks=[Callback()])
+    trainer = transformers.Trainer(
+        model, args, train_dataset=rows, eval_dataset=rows[:1], optimizers=optimizers, callbacks=[Callback()]
+    )
     survive(trainer).train()
     trace(weights=model.table.tolist(), counted=trainer.state.global_step)
 
@@ -195,6 +209,9 @@ def lightning_trainer():
         def training_step(self, batch):
             return self.model(batch)["loss"]
 
+        def validation_step(self, batch):
+            self.model(batch)
+
         def configure_optimizers(self):
             optimizer, scheduler = optimization(self.model)
             return [probe.watch(optimizer)], [{"scheduler": scheduler, "interval": "step"}]
@@ -211,10 +228,18 @@ def lightning_trainer():
         accumulate_grad_batches=MICROBATCHES,
         accelerator="cpu",
         logger=False,
-        enable_checkpointing=False,
+        enable_checkpointing=EVALUATES,
+        callbacks=[
+            lightning.pytorch.callbacks.ModelCheckpoint("out", "{step}", save_top_k=-1, save_on_train_epoch_end=True)
+        ]
+        * EVALUATES,
+        num_sanity_val_steps=0,
+        limit_val_batches=int(EVALUATES),
+        **({"val_check_interval": EVAL_STEPS * MICROBATCHES, "check_val_every_n_epoch": None} if EVALUATES else {}),
         enable_progress_bar=False,
     )
-    survive(trainer).fit(module, torch.utils.data.DataLoader([tokens(number)[0] for number in range(EPOCH_BATCHES)]))
+    rows = [tokens(number)[0] for number in range(EPOCH_BATCHES)]
+    survive(trainer).fit(module, torch.utils.data.DataLoader(rows), torch.utils.data.DataLoader(rows))
     trace(weights=module.model.table.tolist(), counted=trainer.global_step)
 
 

@@ -373,6 +373,7 @@ class Evaluation:
 
     Iterate over it, and call `microbatch.count(loss, num_targets)` for each microbatch. Losses are summed in order, and
     the microbatches of a group that fails are recomputed, so the result is bitwise identical for any number of groups.
+    In semi-synchronous training, each group computes all of them, with the weights of the last synchronization.
 
     Attributes:
         loss: The mean over all targets. NaN until the loop has ended.
@@ -396,7 +397,8 @@ class Evaluation:
         else:
             indices = range(self._microbatches)
             position, groups = engine.coordinator.position if self._is_shared else (0, 1)
-            results = yield from self._compute(indices[position::groups])
+            with self._loop.shared_weights.swapped_in():
+                results = yield from self._compute(indices[position::groups])
             if groups > 1:
                 reduced = results.clone()
                 if engine.coordinator.all_reduce(reduced, len(indices[::groups])) and reduced[0].eq(1).all():

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 
 from outlast.api.loop_state import CustomLoopState
+from outlast.api.shared_weights import SharedWeights
 from outlast.config import Config
 from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
@@ -74,6 +75,7 @@ class CustomLoop(Workload):
             self,
             lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
         )
+        self.shared_weights = SharedWeights(self.engine, self.state)
 
     @property
     def accumulator(self) -> GradientAccumulator | ReplicatedModelAccumulator | ShardedModelAccumulator:
@@ -94,11 +96,11 @@ class CustomLoop(Workload):
         return self._recheck_rate
 
     def tracked_summary(self) -> Mapping[str, Any] | None:
-        return self.tracker.summary
+        return self.shared_weights.summary() or self.tracker.summary
 
     def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         self.tracker.summary = None
-        self.tracker.compare(summaries)
+        (self.tracker if self.engine.sync.is_synchronous else self.shared_weights).compare(summaries)
 
     def on_early_end(self) -> None:
         self.state.is_ending = True

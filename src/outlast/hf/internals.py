@@ -71,9 +71,21 @@ class TrainerOverrides(Trainer):
             for name in ("should_log", "should_evaluate", "should_save"):
                 setattr(self.control, name, False)
         else:
-            super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
+            with self._evaluated_weights(session):
+                super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
             session.microbatches.loss = float(tr_loss)
         session.after_log_save_evaluate()
+
+    def _evaluated_weights(self, session: Session) -> AbstractContextManager[None]:
+        """Return a context manager in which a due evaluation and its checkpoint see the weights that groups share."""
+        assert session.run
+        shared = session.run._loop.shared_weights
+        if self.args.eval_strategy != "no":
+            shared.expect_evaluation()
+        if not (self.control.should_evaluate and session._is_semi_sync):
+            return nullcontext()
+        getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
+        return shared.swapped_in()
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Write a transformers checkpoint on the leader group, and remove any that a killed leader left incomplete."""

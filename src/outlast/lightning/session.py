@@ -106,6 +106,11 @@ class Session:
         )
         record_program()
         folding.attach(self._run)
+        if self._is_semi_sync and trainer.enable_validation:  # a checkpoint has the weights that its metrics describe
+            (shared := self._run._loop.shared_weights).expect_evaluation()
+            for owner, name in ((loop.epoch_loop.val_loop, "run"), (trainer, "save_checkpoint")):
+                method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
+                cleanup.enter_context(replaced(owner, name, method))
         tracker, side_effects = self._run._loop.tracker, self._run._loop.side_effects
         self.attributes.attach(tracker, root)
         side_effects.watch_data(data.source, data.loaders)

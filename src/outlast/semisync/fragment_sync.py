@@ -169,7 +169,7 @@ class FragmentExchanger:
         values = self._outer.scatter(fragment, mean.values if mean else None)
         residual = self._outer.scatter(fragment, mean.residual if mean else None) if has_residual else None
         stored = (mean.contributions, mean.part_sizes) if mean else ((), ())
-        return FragmentMean(values, Verdict(*verdict), local_weight, mean_hash, residual, (), *stored)
+        return FragmentMean(values, Verdict._make(verdict), local_weight, mean_hash, residual, (), *stored)
 
 
 def _hash(flat: Tensor) -> int:

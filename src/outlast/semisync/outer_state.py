@@ -18,7 +18,7 @@ from outlast.errors import ConfigError, UserError
 from outlast.numerics.tensor_hash import tensor_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
-from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local
+from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local, reshard
 from outlast.protocol.leases import LeaseTable
 from outlast.semisync.codec import CODECS, Segments
 from outlast.semisync.diloco import DiLoCo
@@ -388,6 +388,8 @@ class OuterState:
     @contextmanager
     def swapped_into_model(self) -> Iterator[None]:
         """Context manager in which the model has the shared outer weights instead of this group's own."""
+        reshard(self._model)
+        self._refresh_inner_weights()
         backup = {name: t.clone() for name, t in self.inner_weights.items()}
         with torch.no_grad():
             for name, t in self.inner_weights.items():
@@ -395,6 +397,8 @@ class OuterState:
         try:
             yield
         finally:
+            reshard(self._model)
+            self._refresh_inner_weights()
             with torch.no_grad():
                 for name, t in self.inner_weights.items():
                     t.copy_(backup[name])

@@ -24,10 +24,12 @@ class StepClock:
     Attributes:
         total: The number of steps in the run.
         step: The last step that the loop has completed.
+        defers_last: Whether the last step trains as an extra step, and counts as an idle one after the last round.
     """
 
     total: int
     step: int = 0
+    defers_last: bool = False
 
     def inner_step(self, tasks: Callable[[StepPlan], Iterator[Task]], reached: int) -> StepPlan:
         """Return the plan of an inner step, after which the run will have completed `reached` steps."""

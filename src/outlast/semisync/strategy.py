@@ -95,7 +95,7 @@ class SemiSync:
             closing=ft.num_fragments - (ft.fragment_sync_delay == 0),
         )
         self.round = self.last_commit_samples = 0
-        self._clock = StepClock(engine.total_steps) if engine.workload.spec.is_user_program else None
+        self.clock = StepClock(engine.total_steps) if engine.workload.spec.is_user_program else None
         """None for the built-in trainer, which derives its learning rate from each step's number."""
         self._is_new = True
         """Whether this group has committed no round since it started or healed."""
@@ -130,7 +130,7 @@ class SemiSync:
             around: Returns a context manager that encloses a task.
             round_size: The number of microbatches that all groups were assigned. Default: as many for each.
         """
-        engine, clock, delay = self._engine, self._clock, self._engine.config.fault_tolerance.fragment_sync_delay
+        engine, clock, delay = self._engine, self.clock, self._engine.config.fault_tolerance.fragment_sync_delay
         self._began_at, self._is_ending = time.monotonic(), self._ranks.any(self._is_ending)
         self.leased |= zip(indices, self.work.units(indices), strict=True)
         if not indices and not self._is_new:  # a spare follows the run; a joiner mustn't delay its first exchange
@@ -156,14 +156,14 @@ class SemiSync:
 
     def _idle_steps(self, reached: int) -> Iterator[StepPlan]:
         """Yield idle steps until a user's loop has counted `reached` steps, unless the run is ending early."""
-        for plan in self._clock.idle_steps(reached) if self._clock else ():
+        for plan in self.clock.idle_steps(reached) if self.clock else ():
             if self.work.last_step or self._ranks.any(self._is_ending):
                 return
             yield plan
 
     def final_steps(self) -> Iterator[StepPlan]:
         """Give a user's loop the final outer weights, and the idle steps that it needs to reach the last step."""
-        if self._clock and self.work.done:
+        if self.clock and self.work.done:
             self._reset_to_outer_weights()
             yield from self._idle_steps(self.work.step)
 
@@ -194,8 +194,8 @@ class SemiSync:
         totals = plan.totals
         assert totals is not None
         self.num_computed += microbatches
-        if self._clock:
-            self._clock.complete(plan)
+        if self.clock:
+            self.clock.complete(plan)
         if not plan.skipped and math.isfinite(totals.loss):
             self._loss_sum += totals.loss * totals.tokens
             self._loss_tokens += totals.tokens
@@ -204,7 +204,8 @@ class SemiSync:
 
     def _progress(self, microbatches: Fraction) -> Fraction:
         """Return how many of `training.steps` the run has completed after this many further microbatches."""
-        return Fraction(min(self.work.committed + microbatches, self.work.total), self._global_microbatches)
+        limit = self.work.total - bool(self.clock and self.clock.defers_last)
+        return Fraction(min(self.work.committed + microbatches, limit), self._global_microbatches)
 
     def _must_end_round(self) -> bool:
         limit_s = self._engine.config.fault_tolerance.sync_seconds
@@ -394,7 +395,7 @@ class SemiSync:
         return progress | self.outer.metadata() | self._clock_metadata()
 
     def _clock_metadata(self) -> dict[str, int]:
-        return {"loop_step": self._clock.step} if self._clock else {}
+        return {"loop_step": self.clock.step, "defers_last": self.clock.defers_last} if self.clock else {}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the round and microbatch counters after a load, and reset the model to the outer weights.
@@ -411,8 +412,9 @@ class SemiSync:
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
         self.round, self._engine.step = int(metadata["round"]), self.work.step
         self._is_new = True
-        if self._clock:
-            self._clock.step = int(metadata.get("loop_step", self.work.step))  # missing in older checkpoints
+        if self.clock:
+            self.clock.step = int(metadata.get("loop_step", self.work.step))  # missing in older checkpoints
+            self.clock.defers_last |= metadata.get("defers_last", False)
         self.outer.load_metadata(metadata)
         self._reset_to_outer_weights()
 

@@ -260,6 +260,6 @@ class Session:
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step = self._step
         if step and not step.is_extra and not step.is_replaced:
-            with self._run._engine.coordinator.busy():
+            with self._run._engine.coordinator.busy(), self._run._loop.shared_weights.swapped_in():
                 validate(*args, **kwargs)
             self._loop.statistics.clear()

@@ -15,6 +15,7 @@ import torch
 from forked import outlast
 from plain_sparseloco import compress
 from runs import settings
+from safetensors.torch import load_file
 from semisync_programs import END_STEP, EPOCH_BATCHES, MICROBATCHES, RATES, STEPS, SYNC_STEPS, Bigram, tokens
 
 from outlast.audit import audit
@@ -39,7 +40,7 @@ CASES = [
 ]
 
 
-def launch(directory: Path, front_end: str, method: str, fault: str, *more: str) -> str:
+def launch(directory: Path, front_end: str, method: str, fault: str, *more: str, **env: str) -> str:
     """Train on two groups, and return the output."""
     flags = ["--groups=2", "--page=off", "--run-dir=run", f"--fault_tolerance.semi_sync_method={method}"]
     flags += [
@@ -54,7 +55,7 @@ def launch(directory: Path, front_end: str, method: str, fault: str, *more: str)
         words = [*settings(job__trainer="semisync_programs:BigramTrainer", **batch), *flags]
     else:
         words = [programs.__file__, *flags, "--", front_end]
-    done = outlast("launch", *words, cwd=directory, FAULT=fault)
+    done = outlast("launch", *words, cwd=directory, FAULT=fault, **env)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout + done.stderr
 
@@ -141,6 +142,34 @@ def test_contract(tmp_path: Path, front_end: str, method: str, fault: str) -> No
         else:
             torch.testing.assert_close(torch.tensor(end["weights"]), expected)
         assert end["counted"] == STEPS or fault == "early stop"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("front_end", FRONT_ENDS[1:])
+def test_evaluations_see_the_outer_weights_and_leave_training_unchanged(tmp_path: Path, front_end: str) -> None:
+    output = launch(tmp_path, front_end, "diloco", "none", EVALUATES="1")
+    rounds = [
+        {name: [*zip(sorted(numbers), RATES[i * SYNC_STEPS :], strict=False)] for name, numbers in c.by.items()}
+        for i, c in enumerate(audit(read_events(tmp_path / "run")).rounds.history)
+    ]
+    expected = [plain_training(rounds[:completed], "diloco") for completed in (1, 2, 4, 6)]
+    first, second = ([*map(json.loads, path.read_text().splitlines())] for path in tmp_path.glob("trace-*"))
+    for trace in (first, second):
+        torch.testing.assert_close([torch.tensor(t["evaluated"]) for t in trace if "evaluated" in t], expected)
+        assert [t["step"] for t in trace if "step" in t] == [*range(1, STEPS + 1)]
+    assert first[-1] == second[-1] and "an evaluation changed" not in output
+    assert output.count("differs between") == output.count("run.state differs between") == 2 * (front_end == "loop")
+    if front_end == "transformers":
+        saved = [load_file(tmp_path / f"out/checkpoint-{step}/model.safetensors")["table"] for step in (6, 12, 18, 24)]
+        torch.testing.assert_close(saved, expected)
+    elif front_end == "lightning":
+        torch.testing.assert_close(torch.load(tmp_path / "out/step=10.ckpt")["state_dict"]["model.table"], expected[1])
+
+
+@pytest.mark.full
+def test_evaluating_twice_in_a_round_logs_a_warning(tmp_path: Path) -> None:
+    output = launch(tmp_path, "loop", "diloco", "none", "--fault_tolerance.sync_steps=12", EVALUATES="1")
+    assert "two evaluations in one round" in output
 
 
 def test_a_run_that_ended_early_stays_ended_until_it_is_reopened(tmp_path: Path) -> None:

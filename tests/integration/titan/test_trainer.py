@@ -223,7 +223,8 @@ def test_a_loss_that_depends_on_earlier_microbatches_needs_a_single_one(titan: S
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("version", "case", "method"), [("0.3", "llama-tp2", "diloco"), ("0.4", "moe-ema", "local_sgd")]
+    ("version", "case", "method"),
+    [("0.3", "llama-tp2", "diloco"), ("0.3", "llama-dp2-validate", "diloco"), ("0.4", "moe-ema", "local_sgd")],
 )
 def test_semi_synchronous_training_passes_the_audit_under_kills(
     titan: Servers, tmp_path: Path, version: str, case: str, method: str

@@ -1,0 +1,85 @@
+"""Evaluation with the weights that semi-synchronous groups share, and warnings of what they don't share."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import xxhash
+
+from outlast.api.loop_state import CustomLoopState
+from outlast.engine.core import Engine
+from outlast.numerics.tensor_hash import tensor_bytes
+from outlast.parallel.parallelize import local
+from outlast.semisync.strategy import SemiSync
+from outlast.state.stateful_objects import UserValues, display_name
+
+_HASHED_NUMEL = 256
+
+
+class SharedWeights:
+    """Gives a program's evaluations the outer weights. It does nothing in synchronous training."""
+
+    def __init__(self, engine: Engine, state: CustomLoopState) -> None:
+        self._engine, self._state = engine, state
+        self._sync = engine.sync if isinstance(engine.sync, SemiSync) else None
+        self._evaluated_at, self._warned = (-1, -1), set[str]()
+
+    def expect_evaluation(self) -> None:
+        """Count the last step only after the last round, so that an evaluation in it sees the final weights."""
+        if self._sync and self._sync.clock:
+            self._sync.clock.defers_last = True
+
+    @contextmanager
+    def swapped_in(self, evaluates: bool = True) -> Iterator[None]:
+        """Context manager in which the model has the outer weights. After the last round, it keeps its own."""
+        sync = self._sync
+        if not (sync and sync.clock) or sync.work.done:
+            yield
+            return
+        self.expect_evaluation()
+        if evaluates:
+            (round, step), self._evaluated_at = self._evaluated_at, (sync.round, sync.clock.step)
+            if round == sync.round and step < sync.clock.step < sync.clock.total - 1:
+                self._warn(
+                    "two evaluations in one round see the same synchronized weights, which early stopping and "
+                    "ReduceLROnPlateau take for a plateau: evaluate less often, or lower fault_tolerance.sync_steps"
+                )
+        with sync.use_shared_weights():
+            yield
+            inner, outer = sync.outer.inner_weights, sync.outer.weights
+            if name := next((n for n in sync.outer.method_state if not inner[n].equal(outer[n].to(inner[n]))), None):
+                self._warn(f"an evaluation changed {name}, which semi-synchronous training undoes: change it in a step")
+
+    def summary(self) -> dict[str, Any] | None:
+        """Return a hash of each of the user's objects that isn't meant to be local, as an inner optimizer is."""
+        if not (self._sync and self._sync.clock):
+            return None
+        captured, objects, hashes = self._state._captured, self._state.objects, dict[str, str]()
+        for key, plain in objects.compared(captured.plain).items():
+            o, prefix = objects.named[key], f"{key}."
+            is_internal = type(o).__module__.startswith("outlast.") and not isinstance(o, UserValues)
+            is_synchronized = any(name.startswith(prefix) for name in self._sync.outer.weights)
+            if not (is_internal or is_synchronized or isinstance(o, torch.optim.Optimizer | torch.GradScaler)):
+                h = xxhash.xxh3_64(repr(plain).encode())
+                for t in (t for name, t in captured.shared.items() if name.startswith(prefix)):
+                    h.update(tensor_bytes(local(t.detach()).flatten()[:_HASHED_NUMEL]))
+                hashes[key] = h.hexdigest()
+        return {"at": [self._sync.clock.step, self._engine.ranks.size], "hashes": hashes}
+
+    def compare(self, summaries: Sequence[Mapping[str, Any]]) -> None:
+        """Name the objects that differ between groups whose loops are at the same step."""
+        first = dict[tuple[Any, ...], str]()
+        for summary in summaries:
+            for key, value in summary.get("hashes", {}).items():
+                if first.setdefault((key, *summary["at"]), value) != value:
+                    self._warn(
+                        f"{display_name(key)} differs between groups, because semi-synchronous groups each have their "
+                        "own weights and losses: base decisions on run.evaluation or the trainer's evaluation, and "
+                        "take averaged weights from the leader"
+                    )
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._engine.log(f"warning: {text}")
