@@ -47,3 +47,10 @@ def forget_private_generators() -> None:
     """Keep an earlier test's dataset from relaxing the comparison with older fingerprints."""
     if module := sys.modules.get("outlast.data.private_generators"):
         module.PrivateGenerators.were_found = False
+
+
+@pytest.fixture(autouse=True)
+def forget_accumulation() -> None:
+    """Keep the `Accelerator` of an earlier test from scaling a custom loop's loss."""
+    if (module := sys.modules.get("accelerate.state")) and module.GradientState._shared_state:
+        module.GradientState().plugin_kwargs = {}

@@ -53,7 +53,7 @@ if __name__ == "__main__":
         fully_shard(block)
     optimizer = torch.optim.AdamW(model.parameters())
     options = {"steps": STEPS, "microbatches": 7, "accumulate_in_backward": "deferred" not in sys.argv}
-    with outlast.run("run", model, optimizer, digest_every=1, **options) as run:
+    with outlast.run("run", model, optimizer, digest_every=1, untracked=["now"], **options) as run:
         for step in run:
             now.update(group=run.group, step=step)
             for microbatch in step:

@@ -18,6 +18,7 @@ from outlast.api.run import Run
 class FakeTime:
     """Stands in for the module `time`."""
 
+    __module__ = "time"  # a class of the program would be restored at a resume
     now_s = 0.0
     batch_s = 10.0
 

@@ -1,6 +1,6 @@
 """`python rechecked_loop.py CASE [shard]`: a custom loop for the recheck tests, with faults as in `struck.py`.
 
-Cases: "unregistered" anneals a global variable, "registered" keeps it in `run.state`, and in "corrupt" group 1
+Cases: "unregistered" anneals an untracked variable, "registered" keeps it in `run.state`, and in "corrupt" group 1
 miscomputes a gradient from step 5 on. In "intermittent" it does so now and then, and half of the work is rechecked.
 """
 
@@ -27,8 +27,9 @@ optimizer = torch.optim.SGD(model.parameters(), 0.05)
 recheck = 1.0 if case == "corrupt" or "shard" in sys.argv else None
 recheck = 0.5 if case == "intermittent" else recheck
 temperature, faults = 1.0, random.Random(0)
+options = {"checkpoint_every": 1000, "recheck": recheck, "untracked": ["temperature", "faults"]}
 
-with outlast.run("run", model, optimizer, steps=100, microbatches=3, checkpoint_every=1000, recheck=recheck) as run:
+with outlast.run("run", model, optimizer, steps=100, microbatches=3, **options) as run:
     for step in run:
         inject_fault(run.group, step, "top")
         time.sleep(0.04)

@@ -119,10 +119,11 @@ class MicrobatchRunner:
                 first = yield from self.trial(slot, number, before, samples)
                 second = yield from self.trial(slot, number, before, samples)
                 if self._engine.ranks.any(repr(first) != repr(second)):  # by repr, so that NaN equals NaN
-                    if repr(first) != repr(second) and not differ_by_rounding([first[0], second[0]], samples):
-                        raise impure_error(
-                            number, first, second, summarize(sorted(self._loop.side_effects.accumulated))
-                        )
+                    changed = summarize(sorted(self._loop.side_effects.accumulated))
+                    is_drift = bool(changed) and first[0] != second[0]  # such as a slow warm-up by a counter
+                    is_rounding = not is_drift and differ_by_rounding([first[0], second[0]], samples)
+                    if repr(first) != repr(second) and not is_rounding:
+                        raise impure_error(number, first, second, changed)
                     self.note_irreproducible("a kernel rounds differently each time")
         return before
 
@@ -263,7 +264,7 @@ class MicrobatchRunner:
         unit.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
         with ExitStack() as stack:
             if changes:  # an integration's callbacks may run while a microbatch is open, so it encloses less
-                stack.enter_context(loop.side_effects.computing(unit.is_repeat, self.phase))
+                stack.enter_context(loop.side_effects.computing(unit.is_repeat, self.phase, unit))
             for hook in self.hooks:
                 stack.enter_context(hook.recording(slot, records[hook.key]))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, unit, terms)

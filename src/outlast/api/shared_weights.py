@@ -39,6 +39,8 @@ class SharedWeights:
             return
         self.expect_evaluation()
         if evaluates:
+            if self._evaluated_at[0] < 0:
+                self._engine.log("evaluations use the last synchronized weights, whatever weights the model has")
             (round, step), self._evaluated_at = self._evaluated_at, (sync.round, sync.clock.step)
             if round == sync.round and step < sync.clock.step < sync.clock.total - 1:
                 self._warn(

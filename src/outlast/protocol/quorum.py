@@ -40,7 +40,7 @@ HARDWARE_KEYS = {
 }  # fingerprint keys that may differ in semi-synchronous mode
 UNREGISTERED_STATE = (
     "has a different loss or gradient here than on its peer. The likely cause is state that training changes but "
-    "that outlast doesn't track, such as a global variable, a counter or an iterator: keep it in run.state, or pass "
+    "that outlast doesn't track, such as an iterator or a library's own variable: keep it in run.state, or pass "
     "an object with state_dict() and load_state_dict() to outlast.run"
 )
 HARDWARE_HINT = "test the hardware with `outlast check`"

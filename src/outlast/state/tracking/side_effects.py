@@ -34,7 +34,7 @@ class SideEffects:
         """The snapshot from before a first microbatch that didn't count, by the number of commits until then."""
 
     @contextmanager
-    def computing(self, is_repeat: bool, phase: int = 0) -> Iterator[None]:
+    def computing(self, is_repeat: bool, phase: int = 0, microbatch: object = ...) -> Iterator[None]:
         """Context manager for a microbatch. It observes the first two, and undoes what a repeated one accumulates."""
         tracker, count = self._tracker, self._counts.get(phase, 0)
         if count >= 2 and not (is_repeat and self.accumulated):
@@ -48,7 +48,8 @@ class SideEffects:
         self._before_trial = {tracker.num_commits: before} if is_repeat and not count else {}
         yield
         changes = self._program.changes(before)
-        self._program.ignored |= {change.name: "" for change in changes if change.is_new_variable}
+        self._program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
+        changes = [change for change in changes if change.value is not microbatch]
         tracker.uncompared |= {_container(change) for change in changes}
         if count == 1:
             again = [c for c in changes if not c.is_equal and not self._program.clocks.describe(c.name, c.value)]
