@@ -291,9 +291,12 @@ class Run:
             self._resumed_values = dict(self.state)
             if self._ranks.first(engine.is_done()):
                 self._leads_after_end = self.group == 0
-        except UserError as e:
+        except BaseException as e:
             engine.coordinator.__exit__(type(e), e, None)
-            raise self._reject(e) from None
+            if isinstance(e, UserError):
+                raise self._reject(e) from None
+            self._close(EXIT_FAILED, f"{type(e).__name__}: {e}")
+            raise
         engine.emit_start("a script", 1, self._loop.gradients.num_elements, config.training.steps)
         if self._runner.check is False and engine.sync.is_synchronous and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
