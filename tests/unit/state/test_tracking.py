@@ -13,7 +13,7 @@ import pytest
 import torch
 from tracked_scripts import train, train_until
 
-from outlast.state.tracking.objects import Scope
+from outlast.state.tracking.objects import Scope, attributes
 from outlast.state.tracking.ownership import ClockReadings, Comparison
 from outlast.state.tracking.records import RecordReader, RecordWriter
 from outlast.state.tracking.snapshot import Snapshot
@@ -236,3 +236,7 @@ def test_a_snapshot_runs_no_user_code():
     snapshot = Snapshot({"root": (root := [cls() for cls in classes])}, Scope())
     root[0].count = 1
     assert [change.name for change in snapshot.changes()] == ["root[0].count"]
+
+
+def test_a_module_that_hides_its_dictionary_has_no_attributes():
+    assert attributes(pytest.importorskip("cryptography.hazmat.bindings._rust")._openssl.lib) == {}

@@ -208,7 +208,10 @@ def holds_resource(value: Any, depth: int = 3) -> bool:
 
 def attributes(value: Any) -> dict[str, Any]:
     """Return an object's `__dict__`, or an empty dictionary."""
-    return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+    try:
+        return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+    except AttributeError:  # an extension type, such as cffi's libraries, may not expose it
+        return {}
 
 
 @functools.lru_cache(4096)

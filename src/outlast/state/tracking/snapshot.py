@@ -352,8 +352,8 @@ def _fields_of_items(entry: Entry) -> list[Any]:
     """Return the values in all of a collection's records, and their number, unless there are too many."""
     items = entry.contents.values() if entry.kind is Kind.DICT else entry.contents
     first = next(iter(items))
-    is_container = type(first) in (dict, list)
-    is_record = is_container or not kind_of_class(type(first)) or type(first) is types.SimpleNamespace
+    is_container = (cls := type(first)) in (dict, list)
+    is_record = is_container or not kind_of_class(cls) or cls is types.SimpleNamespace
     if not is_record or len(items) * (len(first if is_container else attributes(first)) or 1) > MAX_FIELDS:
         return []
     fields = gc.get_referents(*(items if is_container else map(attributes, items)))
