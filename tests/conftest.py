@@ -54,3 +54,9 @@ def forget_accumulation() -> None:
     """Keep the `Accelerator` of an earlier test from scaling a custom loop's loss."""
     if (module := sys.modules.get("accelerate.state")) and module.GradientState._shared_state:
         module.GradientState().plugin_kwargs = {}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def xdist_is_a_library() -> None:
+    """Give a worker's code its file. Otherwise it counts as the user's, and a resume restores its queue of tests."""
+    sys.modules.setdefault("__channelexec__", pytest.importorskip("xdist.remote"))
