@@ -106,6 +106,10 @@ class BatchFeed:
         epoch, steps = divmod(step - 1, self.epoch_steps)
         return epoch, steps * self.microbatches
 
+    def is_in_epoch(self, epoch: int) -> bool:
+        """Return whether the next synchronous step would continue an epoch."""
+        return not self._is_semi_sync and self._epoch == epoch
+
     def begin_step(self, step: int) -> None:
         """Select a step's batches. A stream may have to be read up to them first.
 

@@ -138,8 +138,11 @@ class EpochLoop:
 
     def _end_epoch(self) -> Step | None:
         """Move to the first step of the next epoch. If the script left a step before training on it, that is reused."""
-        self._variables.forget()
         step = self._sequence.end_epoch(self._number)
+        if self._feed.is_in_epoch(self._number):  # the run ends here, and a longer one needs the epoch's variables
+            self._loop.tracker.program.frames.keep()
+        else:
+            self._variables.forget()
         return self._sequence.advance() if step is None else step
 
     def _save(self) -> None:

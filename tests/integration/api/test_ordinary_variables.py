@@ -38,3 +38,11 @@ def test_sharded_variables_resume_on_other_numbers_of_ranks(tmp_path):
     for ranks, end in ((2, 4), (1, 8), (2, 0)):
         launch(tmp_path, "--groups=1", f"--ranks-per-group={ranks}", END_AT=str(end))
     assert_matches_one_process(tmp_path)
+
+
+def test_a_run_that_ended_in_mid_epoch_continues_with_the_variables_of_that_epoch(tmp_path):
+    for end in ("4", "0"):
+        assert (
+            Forked([SCRIPT], tmp_path / "out.txt", None, os.environ | {"END_AT": end}, tmp_path).wait(120.0) == EXIT_OK
+        )
+    assert_matches_one_process(tmp_path)

@@ -24,6 +24,11 @@ class Frames:
         self.mirrors: dict[str, dict[str, Any]] = {}
         self.frames: dict[str, FrameType] = {}
         self.globals: dict[str, dict[str, Any]] = {}
+        self._kept: list[FrameType] = []
+
+    def keep(self) -> None:
+        """Go on reading the frames that were read last, although their functions may have returned."""
+        self._kept = [*self.frames.values()]
 
     def read(self, ignored: Collection[str]) -> None:
         """Copy the variables of the frames that are on the stack now, except those whose full names are `ignored`."""
@@ -34,7 +39,7 @@ class Frames:
         for mirror in self.mirrors.values():
             for key in mirror.keys() - {"__name__", "__builtins__"}:
                 del mirror[key]
-        for frame in reversed(stack):
+        for frame in dict.fromkeys([*reversed(stack), *self._kept]):
             self.globals[f"module {frame.f_globals.get('__name__')}"] = frame.f_globals
             if (variables := frame.f_locals) is frame.f_globals:
                 continue
