@@ -648,7 +648,7 @@ ALIASES = {
     "outlast.loop.optim:make_state": "outlast.optim.optimizer:init_optimizer_state",
     "outlast.loop.optim:set_rate": "outlast.optim.optimizer:set_lr",
     "outlast.loop.own": "outlast.api.workload",
-    "outlast.loop.own:MAX_VALUES": "outlast.api.loop_state:MAX_VALUES",
+    "outlast.loop.own:MAX_VALUES": "outlast.replication.coordinator:MAX_VALUES",
     "outlast.loop.own:OwnLoop": "outlast.api.workload:CustomLoop",
     "outlast.loop.own:TARGETS": "outlast.api.gradients:NOMINAL_TARGETS",
     "outlast.loop.profiling": "outlast.training.profiling",

@@ -21,6 +21,7 @@ from outlast.api.resume_verification import DATA, MAX_MICROBATCHES
 from outlast.api.step import Step, Unit
 from outlast.api.step_driver import StepDriver
 from outlast.api.workload import CustomLoop
+from outlast.config import remedies
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
@@ -72,7 +73,7 @@ def check_loss(origin: Mapping[str, Any], number: int, loss: float, machine: str
         raise UserError(
             f"{run_dir} holds another experiment: at the initial weights, microbatch {number} had the loss "
             f"{recorded:.7g} in that run and has {loss:.7g} now, so the data or the loss function differs; use "
-            f"another directory, or continue that run with outlast.run(…, allow_change=[{DATA!r}])"
+            f"another directory, or continue that run with {remedies.allow_change([DATA])}"
         )
 
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import islice
 from typing import Any
 
 import xxhash
@@ -36,9 +35,6 @@ from outlast.state.tracking.tracker import StateTracker
 from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
 from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.startup_notices import OMITTED_SETTINGS
-
-MAX_VALUES = 50
-"""How many non-tensor state values are sent to peers after an update, so that an error can name one that differs."""
 
 
 class CustomLoopState:
@@ -126,7 +122,7 @@ class CustomLoopState:
             self._is_restorable = False
             self._engine.log(
                 f"warning: {change} during the run, which a restarted process can't repeat, so the run can't be "
-                f"resumed or healed after step {self._engine.step}: build all modules before outlast.run, and freeze "
+                f"resumed or healed after step {self._engine.step}: build all modules before training, and freeze "
                 "those that are trained later"
             )
 
@@ -149,7 +145,7 @@ class CustomLoopState:
         captured, step, tensor_hashes = self._captured, self._engine.step, dict[str, str]()
         compared = {"model": captured.structure["extra"]} | self.objects.compared(captured.plain)
         values_hash = xxhash.xxh3_128_hexdigest(repr([compared, captured.structure, self.is_ending]).encode())
-        plan.update_values = dict(islice(numeric_leaves(compared), MAX_VALUES))
+        plan.update_values = dict(numeric_leaves(compared))
         hashes = self._ranks.all([slice_digest(captured.shared, step, by_tensor=tensor_hashes), values_hash])
         comparable = [each[-1:] if self._is_sharded else each for each in hashes]
         if self._ranks.layout:  # each rank has a state of its own, which only its counterparts in other groups share

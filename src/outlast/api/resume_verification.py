@@ -15,6 +15,7 @@ from typing import Any
 import xxhash
 
 from outlast.checkpoint.numerics_version import SCRIPT_NUMERICS
+from outlast.config import remedies
 from outlast.engine.core import Engine
 from outlast.errors import UserError
 from outlast.models.numerics_probe import describe_platform
@@ -140,11 +141,10 @@ class ResumeVerifier:
         if reason := next((reason for reason, applies in reasons.items() if applies), ""):
             engine.log(f"notice: in step {engine.step + 1}, {text}. Continuing, because {reason}")
             return
-        flag = f"--allow-change {name}" if engine.config.fault_tolerance.enable else f"allow_change=[{name!r}]"
         raise UserError(
             f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. "
             "Look for an edit, for state that a warning has named, and for an order that comes from a set (see "
-            f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {flag}"
+            f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {remedies.allow_change([name])}"
         )
 
     @cached_property

@@ -496,7 +496,6 @@ def run(
         if flag not in (interval, Config().checkpoint.interval):
             logger.warning(f"warning: checkpoint_every={interval} overrides --checkpoint.interval={flag}")
         allow_change = [*config.checkpoint.allow_change, *allow_change]
-        allow_change += ["units"] * ("microbatches" in allow_change)  # its key in the fingerprint
         allow_change += ["steps"] * ("epochs" in allow_change)
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)

@@ -7,7 +7,7 @@ from outlast.engine.core import Engine
 from outlast.fingerprint.random_init import RandomInit, first_seed
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.storage import checkpoint_files
-from outlast.storage.run_identity import INITIAL_STATE
+from outlast.storage.run_identity import INITIAL_STATE, is_allowed
 
 
 class UnseededResume:
@@ -48,7 +48,7 @@ class UnseededResume:
     def _stored_digest(self) -> str | None:
         """Return the digest of the stored run's initial state if it differs and may be waived, and log the decision."""
         engine = self._engine
-        if not self._init or INITIAL_STATE in engine.config.checkpoint.allow_change:
+        if not self._init or is_allowed(INITIAL_STATE, engine.config.checkpoint.allow_change):
             return None
         steps = checkpoint_files.checkpoint_steps(engine.run_dir)
         metadata = next(filter(None, (checkpoint_files.read_metadata(engine.run_dir, step) for step in steps)), None)

@@ -9,6 +9,7 @@ import xxhash
 from transformers import TrainerCallback
 
 from outlast.api.step import Step
+from outlast.config import remedies
 from outlast.errors import DataError
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
@@ -118,7 +119,7 @@ class EpochHooks:
             raise DataError(
                 f"the first batch of epoch {epoch} differs from the one before the restart: make set_epoch and "
                 "on_epoch_begin derive the data from the epoch number alone, or accept the changed data with "
-                "survive(trainer, check=False)"
+                f"{remedies.option('check', False)}"
             )
 
     def _call(self, epoch: int) -> str | None:

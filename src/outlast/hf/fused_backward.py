@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from outlast.api.run import Run
+from outlast.config import remedies
 from outlast.errors import ConfigError
 
 
@@ -20,7 +21,7 @@ def check_start(trainer: Any, options: Mapping[str, Any]) -> None:
     if (name := optimizer_name(trainer.args)) and not is_allowed:
         raise ConfigError(
             f"survive({type(trainer).__name__}): optim={name!r} updates the weights during backward: expected an "
-            "optimizer that does so in step(), or one process and survive(trainer, check=False)"
+            f"optimizer that does so in step(), or one process and {remedies.option('check', False)}"
         )
 
 

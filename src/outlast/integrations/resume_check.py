@@ -15,7 +15,7 @@ from outlast.events import first_event
 from outlast.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
 from outlast.fingerprint.random_init import RandomInit
 from outlast.storage import checkpoint_files
-from outlast.storage.run_identity import INITIAL_STATE, differences
+from outlast.storage.run_identity import INITIAL_STATE, differences, is_allowed
 
 
 class Experiment:
@@ -58,7 +58,7 @@ class Experiment:
         may_resume = INITIAL_STATE in found and not checkpoint_files.done_marker(run_dir)
         if may_resume and self._random_init and self._random_init.matches(Path(run_dir), stored):
             del found[INITIAL_STATE]
-        return {key: values for key, values in found.items() if key not in self._allowed}
+        return {key: values for key, values in found.items() if not is_allowed(key, self._allowed)}
 
 
 def stored_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:

@@ -12,7 +12,4 @@ def with_current_names(options: Mapping[str, Any]) -> dict[str, Any]:
     An option that is given under both names is left as it is, for `outlast.run` to reject.
     """
     renamed = {old: new for old, new in _CURRENT_NAMES.items() if new not in options}
-    options = {renamed.get(name, name): value for name, value in options.items()}
-    if "microbatches" in options.get("allow_change", ()):
-        options["allow_change"] = [*options["allow_change"], "units"]  # its key in the fingerprint
-    return options
+    return {renamed.get(name, name): value for name, value in options.items()}

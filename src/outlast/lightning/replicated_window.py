@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from outlast.api.step import Step, Unit
+from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.lightning.accumulation_window import (
     Gradients,
@@ -141,7 +142,7 @@ class ReplicatedWindow(Window):
             raise UserError(
                 f"batch {self.span.indices[i]} has the loss {loss_repr(loss)} after the preceding batches of its "
                 f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "
-                "independent, or use survive(trainer, sequential=True)"
+                f"independent, or pass {remedies.option('sequential', True)}"
             )
 
 

@@ -7,6 +7,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.numerics.flat_gradients import flatten_gradient
 from outlast.numerics.tensor_hash import digest_input
@@ -82,5 +83,5 @@ def impure_error(number: int, first: tuple[float, int, int], second: tuple[float
     return UserError(
         f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
         f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
-        f"{suspects}. If the program isn't meant to be reproducible, pass check=False"
+        f"{suspects}. If the program isn't meant to be reproducible, pass {remedies.option('check', False)}"
     )

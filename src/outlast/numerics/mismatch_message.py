@@ -2,9 +2,11 @@
 
 from collections.abc import Iterable, Mapping
 
+from outlast.storage.run_identity import display_name
+
 IMPURE_UPDATE_MESSAGE = (
     "the same gradient led to a different state in this group than in its peers: the update must be a pure function "
-    "of the gradient, the step and the objects that were passed to outlast.run"
+    "of the gradient, the step and the saved state"
 )
 
 
@@ -16,9 +18,9 @@ def difference_suffix(local: Mapping[str, str], remote: Mapping[str, str]) -> st
 def describe_difference(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
     """Describe the first value on which two mappings differ."""
     key = next(k for k in sorted({*local, *remote}) if local.get(k) != remote.get(k))
-    return f"{key} is {local.get(key, 'not set')} here and {remote.get(key, 'not set')} there"
+    return f"{display_name(key)} is {local.get(key, 'not set')} here and {remote.get(key, 'not set')} there"
 
 
 def differing_tensor(hashes: Iterable[tuple[str, str, str]]) -> str:
-    """Return a message suffix that names the first tensor whose two hashes differ, given (name, hash, hash), or ""."""
-    return next((f" (tensor {name} differs)" for name, local, remote in hashes if local != remote), "")
+    """Return a message suffix that names the first value whose two hashes differ, given (name, hash, hash), or ""."""
+    return next((f" ({name} differs)" for name, local, remote in hashes if local != remote), "")

@@ -40,8 +40,8 @@ HARDWARE_KEYS = {
 }  # fingerprint keys that may differ in semi-synchronous mode
 UNREGISTERED_STATE = (
     "has a different loss or gradient here than on its peer. The likely cause is state that training changes but "
-    "that outlast doesn't track, such as an iterator or a library's own variable: keep it in run.state, or pass "
-    "an object with state_dict() and load_state_dict() to outlast.run"
+    "that outlast doesn't track, such as an iterator or a library's own variable: derive it from the step number, or "
+    "keep it in a variable or attribute of the script"
 )
 HARDWARE_HINT = "test the hardware with `outlast check`"
 LOST_STATE_WAIT_QUORUMS = 90  # quorums for which fresh groups wait for a peer that holds the committed steps
@@ -236,8 +236,6 @@ def decide(
     compatible = _reference_members(members)
     if me.fingerprint != compatible[0].fingerprint:
         mismatch = describe_difference(me.fingerprint, compatible[0].fingerprint)
-        if mismatch.startswith("units is "):  # the stored key of what users pass as `microbatches`
-            mismatch = mismatch.replace("units", "microbatches", 1)
         return Leave(
             f"rejected by the run: {mismatch}{semi_sync_hint(me.fingerprint, compatible[0].fingerprint)}",
             retryable=False,

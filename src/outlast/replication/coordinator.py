@@ -13,6 +13,7 @@ from dataclasses import replace
 from itertools import compress, count
 from typing import Any, TypeVar
 
+import xxhash
 from torch import Tensor
 
 from outlast import rollback_log
@@ -48,6 +49,9 @@ from outlast.tasks import Task, TaskKind
 from outlast.utils.atomic_fs import writer_progress
 
 T = TypeVar("T")
+
+MAX_VALUES = 50
+"""How many plain values of the state a quorum request quotes, for error messages. It has short hashes of the others."""
 
 
 class ReplicatedCoordinator:
@@ -152,8 +156,10 @@ class ReplicatedCoordinator:
 
     def report_update(self, plan: StepPlan) -> None:
         assert self.replica is not None
-        self.replica.record_update_outcome(plan.update_hash, plan.update_values)
-        self._publish_tensor_hashes(plan.tensor_hashes)
+        values = [*plan.update_values.items()]
+        self.replica.record_update_outcome(plan.update_hash, dict(values[:MAX_VALUES]))
+        hashed = {name: xxhash.xxh32_hexdigest(text.encode())[:4] for name, text in values[MAX_VALUES:]}
+        self._publish_tensor_hashes({**({} if self.ranks.rank else hashed), **plan.tensor_hashes})
 
     def end_run(self) -> None:
         if self.replica:

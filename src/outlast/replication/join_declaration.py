@@ -56,7 +56,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
             **(numerics if is_synchronous else {}),
             "fault_tolerance.recheck": str(recheck_rate),
             **({"fault_tolerance.max_rollback_s": f"{ft.max_rollback_s:g}"} if is_synchronous else {}),
-            "outlast.run(check=True)": str(recheck_after_heal),
+            "the option check": str(recheck_after_heal),
         },
         floor=ranks.first(_floor(engine)),
         address=address,

@@ -27,7 +27,7 @@ from outlast.state.tensor_inventory import buffers, set_modes, submodules, wrapp
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")
 _UNREPEATABLE = (
-    "which this process can't repeat; create all modules before outlast.run (frozen, if they are needed only later), "
+    "which this process can't repeat; create all modules before training (frozen, if they are needed only later), "
     "or use load_step to resume from a step before the change"
 )
 
@@ -260,7 +260,7 @@ class _Restore:
                 if missing := [name for name in self._optimized[key] if name not in parameters]:
                     raise UserError(
                         f"in the stored state, {display_name(key)} trained {missing[0]}, but this process has no such "
-                        "parameter; create the parameter before outlast.run"
+                        "parameter; create the parameter before training"
                     )
                 set_groups(o, [[parameters[name] for name in group] for group in groups], state)
             if isinstance(o, nn.Module) and isinstance(state, dict):

@@ -25,6 +25,8 @@ from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed
 from outlast.state.tensor_inventory import ParameterInventory, buffers, submodules
 
+_MAX_NAMED_ITEMS = 64
+
 
 @dataclass(frozen=True)
 class CapturedState:
@@ -348,18 +350,25 @@ def _class_name(obj: object) -> str:
 
 
 def numeric_leaves(plain: Any, name: str = "") -> Iterator[tuple[str, str]]:
-    """Yield the name and `repr` of each number in an encoded state, such as `AdamW.param_groups.0.lr`."""
+    """Yield the name and `repr` of each plain value in an encoded state, such as `AdamW.param_groups.0.lr`.
+
+    Text and long collections are given as hashes.
+    """
     match plain:
-        case int() | float() if not isinstance(plain, bool):
+        case int() | float() | None:
             yield name, repr(plain)
+        case str() | list() if isinstance(plain, str) or len(plain) > _MAX_NAMED_ITEMS:
+            yield name, f"#{xxhash.xxh32_hexdigest(repr(plain).encode())}"
+        case {"dict": items} if len(items) > 16 * _MAX_NAMED_ITEMS:
+            yield from numeric_leaves(items, name)
         case {"dict": items} | {"attributes": items}:
             for key, value in items:
                 if type(value) is not dict or "tensor" not in value:  # most of an optimizer's state
                     yield from numeric_leaves(value, f"{name}.{key}")
-        case {"tuple": items} | [*items]:
+        case [*items]:
             for i, value in enumerate(items):
                 yield from numeric_leaves(value, f"{name}.{i}")
-        case {"state_dict": value} | {"value": value}:
+        case {"state_dict": value} | {"value": value} | {"tuple": value} | {"deque": value} | {"set": value}:
             yield from numeric_leaves(value, name)
         case Mapping() if not name:
             for key, value in plain.items():

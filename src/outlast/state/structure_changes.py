@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils.prune import BasePruningMethod
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.log import logger
 from outlast.state.object_keys import object_key
@@ -147,7 +148,7 @@ class StructureChanges:
                 f"the state being loaded was saved after {missing[0]}, a change that no checkpoint can hold and this "
                 "process hasn't made; make the change before outlast.run (for schedulers, use SequentialLR) or "
                 "repeat it above the microbatch loop, resume from an earlier step with load_step, or continue "
-                f"without the change with allow_change=[{STRUCTURE!r}]"
+                f"without the change with {remedies.allow_change([STRUCTURE])}"
             )
         stale, self._stale = [change for change in self._stale if change in changes], []
         if stale and not self._is_allowed:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast import rollback_log
-from outlast.config import Checkpoint, is_fixed
+from outlast.config import Checkpoint, is_fixed, remedies
 from outlast.errors import ConfigError, DataError, UserError
 from outlast.storage.run_identity import (
     NUMERICS_KEY,
@@ -24,6 +24,7 @@ from outlast.storage.run_identity import (
     describe_differences,
     differences,
     display_name,
+    is_allowed,
     numerics_version,
 )
 from outlast.utils import bounded_json
@@ -351,13 +352,11 @@ def check_changes(
     out = differences(stored, current)
     if numerics_version(stored) > numerics_version(current) and (not out or NUMERICS_KEY in allowed):
         out[NUMERICS_KEY] = [stored[NUMERICS_KEY], current.get(NUMERICS_KEY)]
-    if rejected := [key for key in out if key not in allowed]:
+    if rejected := [key for key in out if not is_allowed(key, allowed)]:
         remedy, change = location_setting or "--job.run_dir", f"--allow-change {shlex.quote(','.join(rejected))}"
         if not flags:
-            remedy, change = (
-                location_setting or "run directory",
-                f"outlast.run(…, allow_change={[*dict.fromkeys(map(display_name, [*allowed, *rejected]))]!r})",
-            )
+            remedy = location_setting or "run directory"
+            change = remedies.allow_change(map(display_name, out))
         if not flags or not any(map(is_fixed, rejected)):
             remedy += f"; to resume with the change: {change}"
         found = describe_differences({key: out[key] for key in rejected})

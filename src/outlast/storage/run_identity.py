@@ -20,6 +20,7 @@ FROZEN = "the frozen parameters, at the beginning"
 BATCH_KEYS = ("data", "the first batch", "the last batch")
 REDEFINED = (*BATCH_KEYS, INITIAL_STATE, FROZEN, "parameter groups", "the model", "the module")
 """The hashes that numerics 0.3.0 changed for some scripts."""
+_DISPLAY_NAMES = {"units": "microbatches", INITIAL_STATE: "initial_state", FROZEN: "frozen_parameters"}
 _SEMI_SYNC = "fault_tolerance.semi_sync_method"
 _FIRST_RELEASE = (0, 1, 0)
 
@@ -106,8 +107,13 @@ def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str
 
 
 def display_name(key: str) -> str:
-    """Return the name that messages use for a fingerprint key: `units` is what users pass as `microbatches`."""
-    return "microbatches" if key == "units" else key
+    """Return the name that messages use for a fingerprint key, and that `allow_change` accepts for it."""
+    return _DISPLAY_NAMES.get(key) or key.removeprefix("Given.").removesuffix(", hashed")
+
+
+def is_allowed(key: str, allow_change: Collection[str]) -> bool:
+    """Return whether the user has permitted a fingerprint's entry to change."""
+    return key in allow_change or display_name(key) in allow_change
 
 
 def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
@@ -115,7 +121,7 @@ def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
     parts: list[str] = []
     for key, (old, new) in [*found.items()][:limit]:
         if key.startswith("Given."):
-            key = key.removeprefix("Given.").removesuffix(", hashed")
+            key = display_name(key)
         elif key not in (INITIAL_STATE, FROZEN) and not (str(old).startswith("#") and str(new).startswith("#")):
             parts.append(f"{display_name(key)} = {_format_value(old)}, this run has {_format_value(new)}")
             continue
@@ -153,7 +159,8 @@ def first_difference(stored: Mapping[str, Any], current: Mapping[str, Any], stor
     """
     found = differences(stored, current) if stored_is_older else differences(current, stored)
     order = 1 if stored_is_older else -1
-    return next(("{} = {!r} there and {!r} here".format(key, *values[::order]) for key, values in found.items()), "")
+    rows = ((display_name(key), *values[::order]) for key, values in found.items())
+    return next(("{} = {!r} there and {!r} here".format(*row) for row in rows), "")
 
 
 def fork_between(stored: Metadata, current: Metadata, until: int | None = None) -> str:

@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast.api.run import Run
-from outlast.config import Checkpoint, Config
+from outlast.config import Checkpoint, Config, remedies
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.log import logger
 from outlast.unmodified.detection import imports_outlast
@@ -102,7 +102,7 @@ class TrainerHooks:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
         if (interval := self._config.checkpoint.interval) != Checkpoint.interval:  # otherwise save_steps would win
             arguments["checkpoint_every"] = interval
-        self.trainer = trainer
+        self.trainer, remedies.is_unmodified = trainer, True
         if self._announces:
             logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
         try:

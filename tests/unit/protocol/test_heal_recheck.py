@@ -32,6 +32,6 @@ def test_a_divergence_names_the_tensor():
     members = [make_member(f"g{i}:a", 5, branch=i // 2, tensor_hashes=f"aaaa {i // 2:04x} cccc") for i in range(3)]
     names = ["model.embedding", "model.head", "optimizer.exp_avg"]
     leaves = decide(members[2], members, make_rules("g2:a"), tensor_names=names)
-    assert isinstance(leaves, Leave) and "(tensor model.head differs)" in leaves.reason
+    assert isinstance(leaves, Leave) and "(model.head differs)" in leaves.reason
     rolls_back = decide(members[0], members, make_rules("g0:a", checkpoints=True), tensor_names=names)
     assert isinstance(rolls_back, RollBack) and "model.head" in rolls_back.detail

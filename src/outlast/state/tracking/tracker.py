@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from outlast.checkpoint.state_dict import StoredState
+from outlast.config import remedies
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource
 from outlast.state.tracking.ownership import Comparison, is_listed, prefixes, summarize
@@ -152,7 +153,7 @@ class StateTracker:
         names = [r.name for r in self.state().records if not r.problem and (r.tensors or not r.is_optional)]
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
-        self.report(saved, "also saving what training has changed: {}. To exclude a name, use untracked=")
+        self.report(saved, f"also saving what training has changed: {{}}. To exclude a name, pass {_untracked()}")
         reasons |= self.program.ignored
         for reason in sorted(set(reasons.values()) - {""}):
             self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")
@@ -236,7 +237,11 @@ class StateTracker:
         else:
             self.report(flags, "not restoring {}: it was set together with something that this process must set up")
         if names := summarize(record.name for record in records if not (record.problem or record.is_optional)):
-            self.hint = f"these were just restored: {names}. If one belongs to the process, list it in untracked="
+            self.hint = f"these were just restored: {names}. If one belongs to the process, pass {_untracked()}"
+
+
+def _untracked() -> str:
+    return remedies.option("untracked", ["NAME"])
 
 
 def _parts(change: Change) -> tuple[Any, ...]:

@@ -1,0 +1,24 @@
+"""Spells the options in a message as the program takes them: as flags, or as arguments. Imports no torch."""
+
+import os
+import shlex
+from collections.abc import Iterable
+
+from outlast.config.script_options import SCRIPT_OPTIONS
+
+is_unmodified = False
+"""Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
+
+
+def option(name: str, value: bool | list[str]) -> str:
+    """Return how to pass an argument of `outlast.run` or `survive`, such as `check=False`."""
+    if not is_unmodified:
+        return f"{name}={value!r}"
+    values = value if isinstance(value, list) else [str(value).lower()]
+    return f"--survive {','.join(f'{name}={each}' for each in values)}"
+
+
+def allow_change(names: Iterable[str]) -> str:
+    """Return how a script resumes although these entries of its fingerprint differ."""
+    names = [*dict.fromkeys(names)]
+    return f"--allow-change {shlex.quote(','.join(names))}" if SCRIPT_OPTIONS in os.environ else f"allow_change={names}"
