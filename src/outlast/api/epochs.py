@@ -78,6 +78,7 @@ class EpochLoop:
         feed, sequence = self._feed, self._sequence
         tracker = self._loop.tracker
         tracker.restores_itself = False
+        self._loop.side_effects.watch_loop()
         step = sequence.advance()
         while step is not None:
             previous, (self._number, index) = self._number, feed.position(step)
@@ -111,6 +112,7 @@ class EpochLoop:
         if not self._has_steps:
             raise UserError("epoch.steps() was called twice in one epoch: expected one loop over its steps")
         self._has_steps, step, tracker = False, sequence.current, self._loop.tracker
+        self._loop.side_effects.watch_loop()
         tracker.program.skip_variables(variables)
         self._until_steps.close()
         if self._saved is not None:

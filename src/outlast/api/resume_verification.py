@@ -39,16 +39,16 @@ def is_close(recorded: str, found: str) -> bool:
     return recorded == found or math.isclose(float(recorded), float(found), rel_tol=_TOLERANCE)
 
 
-def find_mismatch(recorded: Record, found: Record) -> tuple[str, str] | None:
-    """Return the entry of `allow_change` that would permit a difference between two records, and a description."""
+def find_mismatch(recorded: Record, found: Record) -> tuple[list[str], str] | None:
+    """Return the entries of `allow_change` that would permit a difference between two records, and a description."""
     pairs = enumerate(zip(recorded["losses"], found["losses"], strict=False))
     for slot, (old, new) in ((slot, pair) for slot, pair in pairs if not is_close(*pair)):
         losses = f"a microbatch had the loss {float(old):.8g} before the restart, and has {float(new):.8g} now"
         if slot or None in (recorded["batch"], found["batch"]):
-            return COMPUTATION, f"the data or the computation differs: {losses}"
+            return [COMPUTATION, DATA], f"the data or the computation differs: {losses}"
         if recorded["batch"] == found["batch"]:
-            return COMPUTATION, f"the data is the same, but the computation differs: {losses}"
-        return DATA, f"the data differs: {losses}"
+            return [COMPUTATION], f"the data is the same, but the computation differs: {losses}"
+        return [DATA], f"the data differs: {losses}"
     return None
 
 
@@ -129,13 +129,12 @@ class ResumeVerifier:
         if not (mismatch := find_mismatch(recorded, found)):
             engine.log(f"verified the resume: step {engine.step + 1} has the loss that was recorded")
             return
-        (name, text), allowed = mismatch, engine.config.checkpoint.allow_change
-        is_unknown = " or " in text.partition(":")[0]
+        (names, text), allowed = mismatch, engine.config.checkpoint.allow_change
         reasons = {
-            "allow_change permits that": name in allowed or (is_unknown and DATA in allowed) or "structure" in allowed,
+            "allow_change permits that": any(name in allowed for name in (*names, "structure")),
             "settings were changed on purpose": any(step == engine.step for step, *_ in engine.changes),
             "that step was rolled back": recorded["rollbacks"] != found["rollbacks"],
-            "the hardware, a library or torch.compile has changed": name != DATA
+            "the hardware, a library or torch.compile has changed": COMPUTATION in names
             and recorded["kernels"] != found["kernels"],
         }
         if reason := next((reason for reason, applies in reasons.items() if applies), ""):
@@ -144,7 +143,7 @@ class ResumeVerifier:
         raise UserError(
             f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. "
             "Look for an edit, for state that a warning has named, and for an order that comes from a set (see "
-            f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {remedies.allow_change([name])}"
+            f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {remedies.allow_change(names[:1])}"
         )
 
     @cached_property

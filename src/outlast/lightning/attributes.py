@@ -1,12 +1,14 @@
 """The attributes of the module, the data module and the callbacks, as training state and as side effects of batches."""
 
 import dataclasses
+import math
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -44,7 +46,10 @@ _METRIC_INTERNALS = {
     "_persistent",
     "_update_signature",
 }
-_PER_BATCH = Limits(items=16, length=1_000_000, elements=2**24, hashed_bytes=0)
+_THOROUGH = Limits(length=1_000_000, elements=2**24)
+_QUICK = _THOROUGH._replace(items=16, hashed_bytes=0)
+_NUM_THOROUGH = 8
+"""How many snapshots are thorough at the start. All are, once a batch has made a change that a quick one may miss."""
 
 
 def tracked_callbacks(trainer: Any) -> dict[str, Any]:
@@ -81,6 +86,7 @@ class UserAttributes(DeferredState):
             **tracked_callbacks(trainer),
         }
         self._latest: Snapshot | None = None
+        self._thorough_left: float = _NUM_THOROUGH
         super().__init__()
 
     def attach(self, tracker: StateTracker, root: str) -> None:
@@ -101,10 +107,10 @@ class UserAttributes(DeferredState):
 
     def snapshot(self) -> Snapshot:
         """Return a snapshot of what a batch may change, which shares unchanged tensors' copies with the last one."""
-        latest = self._latest
-        self._latest = Snapshot(
-            self.roots, self._batch_scope, _PER_BATCH, latest.unchanged if latest else lambda _: None
-        )
+        limits, latest = _THOROUGH if self._thorough_left > 0 else _QUICK, self._latest
+        self._thorough_left -= 1
+        reuse = latest.unchanged if latest and latest.limits is limits else lambda _: None
+        self._latest = Snapshot(self.roots, self._batch_scope, limits, reuse)
         return self._latest
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -114,6 +120,8 @@ class UserAttributes(DeferredState):
             UserError: A tensor that is too large to be copied has changed in place.
         """
         for change in snapshot.changes(exact=True):
+            if _needs_thorough_snapshot(change):
+                self._thorough_left = math.inf
             if not change.undo() and change.entry.kind is Kind.ARRAY:
                 raise UserError(
                     f"{change.name} is changed in place while a batch is computed, and is too large to be sent to "
@@ -167,6 +175,12 @@ class UserAttributes(DeferredState):
 
     def _decode(self, text: str, tensors: Any = ()) -> Any:
         return decode((text, tensors), self._trainer.strategy.root_device)
+
+
+def _needs_thorough_snapshot(change: Change) -> bool:
+    *owners, entry = change.entry.owners
+    is_item = any(o.kind in (Kind.SEQUENCE, Kind.DICT) and len(o.contents) > _QUICK.items for o in owners)
+    return is_item or isinstance(entry.value, np.ndarray)  # which has no version counter
 
 
 def batch_changes(since: Snapshot) -> Iterator[tuple[Path, str, Any]]:

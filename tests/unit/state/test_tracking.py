@@ -13,6 +13,7 @@ import pytest
 import torch
 from tracked_scripts import train, train_until
 
+import outlast
 from outlast.state.tracking.objects import Scope, attributes
 from outlast.state.tracking.ownership import ClockReadings, Comparison
 from outlast.state.tracking.records import RecordReader, RecordWriter
@@ -54,14 +55,14 @@ RESTORED = {
         "result": "vars(log)",
     },
     "long collections and large arrays": {
-        "setup": "rows, big, counts = [{'n': n} for n in range(2000)], torch.zeros(5_000_000), np.zeros(100_000)",
+        "setup": "rows, big, counts = [{'n': n} for n in range(3000)], torch.zeros(5_000_000), np.zeros(100_000)",
         "head": "random.shuffle(rows)",
         "update": "big[step] += 1; counts[step] += 1",
         "tail": "for row in rows:\n    row['n'] += 1",
         "result": "rows, big.sum(), counts.sum()",
     },
     "a few records of many, dates and a dictionary's subclass": {
-        "setup": "import datetime; rows, log = [{'n': n} for n in range(2000)], []\nclass Entry(dict): pass",
+        "setup": "import datetime; rows, log = [{'n': n} for n in range(3000)], []\nclass Entry(dict): pass",
         "tail": "rows[2 * epoch + 1]['n'] = -1; log.append(entry := Entry(at=datetime.datetime.now()))\n"
         "entry.__dict__ = entry",
         "result": "rows, [type(each.at).__name__ for each in log]",
@@ -71,6 +72,37 @@ RESTORED = {
         "microbatch": "if model.cached < 2:\n    model.cached = 2\n"
         "    model.register_buffer('table', torch.ones(2), False)\n"
         "loss = loss * model.get_buffer('table').sum()",
+    },
+    "weights that were copied with their graph": {
+        "setup": "wide = lambda: model[0].weight.repeat(500, 1); best = wide()",
+        "tail": "if epoch == 0:\n    best = wide()",
+        "result": "best.sum().item()",
+    },
+    "attributes of a list's subclass, per-class tables and an expanded tensor": {
+        "setup": "class Ring(list): pass\nring, base = Ring(), torch.ones(1); ring.at, wide = 0, base.expand(4)\n"
+        "by_class, confusion = [set() for _ in range(1000)], np.zeros((300, 300))",
+        "microbatch": "confusion[1, 2] += 1",
+        "update": "ring.at += 1; by_class[1].add(int(step)); base *= 0.9; assert confusion.sum() == step",
+        "result": "ring.at, by_class[1], wide",
+    },
+    "a list and a meter that an epoch gives to a function": {
+        "setup": "history = []",
+        "head": "seen, meter = [], Meter(); add = lambda s=seen, m=meter: (s.append(1), setattr(m, 'total', len(s)))",
+        "update": "add()",
+        "tail": "history.append((len(seen), meter.total))",
+        "result": "history",
+    },
+    "a history that the script reloads itself": {
+        "setup": "(file := FOLDER / 'history').touch(); history = file.read_text().split()",
+        "tail": "history.append(str(epoch + 0)); file.write_text(' '.join(history))",
+        "result": "history",
+    },
+    "nested default dictionaries, a copied LSTM and scores of samples": {
+        "setup": "sums = collections.defaultdict(lambda: collections.defaultdict(lambda: 1.0))\n"
+        "rnn, dataset.scores = nn.LSTM(3, 2), torch.zeros(20)",
+        "microbatch": "dataset.scores[step] = loss.detach()",
+        "update": "sums[step % 2][step % 3] += 1\nif step == 2:\n    best = copy.deepcopy(rnn)",
+        "result": "[dict(each) for each in sums.values()], best(dataset.x)[0].tolist(), dataset.scores.tolist()",
     },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
@@ -110,6 +142,21 @@ def test_a_data_frame_and_a_module_that_the_loop_imports_are_named(tmp_path, cap
     train_until(tmp_path, lines, 1)
     out = capsys.readouterr().out
     assert "warning: table has changed" in out and "module late_norms was" in out and ": early_norms.history" in out
+
+
+def test_enumerate_and_zip_around_the_loop_are_named_and_text_arguments_are_not_stored(tmp_path, capsys):
+    def train_epoch(epoch, token):
+        for (_, step), _ in zip(epoch.steps(), range(9), strict=False):
+            for x in step:
+                model(x).sum().backward()
+            model.zero_grad()
+
+    model = torch.nn.Linear(1, 1)
+    with outlast.run(tmp_path, model, data=[torch.ones(1)] * 3, steps=2) as run:
+        for _, epoch in enumerate(run.epochs()):
+            train_epoch(epoch, "hunter2")
+    assert re.findall(r"warning: (\w+)\(\) around", capsys.readouterr().out) == ["enumerate", "zip"]
+    assert not any(b"hunter2" in file.read_bytes() for file in tmp_path.glob("checkpoints/*/*"))
 
 
 def test_shuffled_samples_and_a_cache_of_samples_are_not_stored(tmp_path):

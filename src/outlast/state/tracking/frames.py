@@ -1,9 +1,10 @@
 """The variables of the user's functions that are on the stack while a run trains."""
 
 import ctypes
+import inspect
 import sys
 from collections.abc import Collection
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import FrameType
 from typing import Any
 
@@ -25,6 +26,8 @@ class Frames:
         self.frames: dict[str, FrameType] = {}
         self.globals: dict[str, dict[str, Any]] = {}
         self._kept: list[FrameType] = []
+        self._arguments: dict[str, dict[str, Any]] = {}
+        """The text and paths that the loop has passed to a function. A restarted process passes its own."""
 
     def keep(self) -> None:
         """Go on reading the frames that were read last, although their functions may have returned."""
@@ -32,7 +35,8 @@ class Frames:
 
     def read(self, ignored: Collection[str]) -> None:
         """Copy the variables of the frames that are on the stack now, except those whose full names are `ignored`."""
-        self.frames, stack, frame = {}, list[FrameType](), sys._getframe(1)
+        previous, self.frames, is_in_loop = self.frames, {}, bool(self.globals)
+        stack, frame = list[FrameType](), sys._getframe(1)
         while frame:
             stack += [frame] if self._scope.is_users(frame.f_globals.get("__name__", "")) else []
             frame = frame.f_back
@@ -47,7 +51,12 @@ class Frames:
             while name in self.frames:
                 name = f"'{name}"
             self.frames[name], mirror = frame, self.mirrors.setdefault(name, {"__name__": name, "__builtins__": None})
+            if previous.get(name) is not frame:
+                keys = inspect.getargs(frame.f_code).args if is_in_loop else ()
+                self._arguments[name] = {k: v for k in keys if issubclass(type(v := variables.get(k)), str | PurePath)}
             for key, value in [*variables.items()]:
+                if self._arguments[name].get(key, MISSING) is value:
+                    continue
                 if f"{name}.{key}" not in ignored and value is not variables:
                     mirror[key] = value
                 elif sys.version_info < (3, 13):  # `f_locals` is a copy, which would keep activations alive

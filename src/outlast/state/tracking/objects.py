@@ -59,7 +59,7 @@ class Kind(Enum):
     ITERATOR = auto()
     """It can be seen to advance, but not stored."""
     OPAQUE = auto()
-    """It can't be stored. Except for a table, only its replacement is seen."""
+    """It can't be stored. Except for a table or a byte array, only its replacement is seen."""
     RESOURCE = auto()
     """It belongs to the process, as a file, a progress bar or an experiment tracker does."""
 
@@ -224,7 +224,7 @@ def _slots(cls: type) -> dict[str, Any]:
 def resolve(roots: Any, path: Sequence[Any]) -> Any:
     """Follow a path of attribute names, keys and indices from `roots`, and return the value there or `MISSING`."""
     for key in path:
-        if isinstance(roots, dict):
+        if isinstance(roots, dict) and not (type(key) is str and key == "__dict__"):
             roots = roots.get(key, MISSING)
         elif isinstance(roots, list | tuple | deque) and isinstance(key, int):
             roots = roots[key] if key < len(roots) else MISSING
@@ -257,6 +257,8 @@ def fill(target: Any, value: Any) -> None:
     elif isinstance(target, Tensor):
         with torch.inference_mode(target.is_inference()), torch.no_grad():
             if (target.shape, target.dtype) == (value.shape, value.dtype):
+                for dim in (d for d, stride in enumerate(target.stride()) if not stride and target.numel()):  # expanded
+                    target, value = target.narrow(dim, 0, 1), value.narrow(dim, 0, 1)
                 target.copy_(value)
             else:
                 target.data = value.to(target.device, copy=True)

@@ -64,6 +64,7 @@ class ClockReadings:
 
 
 def _has_nanoseconds(value: Any) -> bool:
+    """Return whether a float has six to nine decimals, and isn't a short binary fraction as a float32 loss is."""
     return (
         type(value) is float and value > 1 and round(value, 9) == value != round(value, 5) and bool(value * 2**20 % 1)
     )

@@ -38,6 +38,7 @@ class TrackedProgram:
         roots: The objects to start from, besides the frames. A front end adds its own, and adjusts `scope`.
         untracked: The names that the user has excluded.
         ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
+        per_group: The names that microbatches change, and that so differ between groups.
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
     """
 
@@ -55,6 +56,7 @@ class TrackedProgram:
                 self.scope.skip([o])
         self._passed, self.clocks = dict(self.roots), ClockReadings()
         self.untracked: Collection[str] = ()
+        self.per_group = set[str]()
         self.ignored, self._listed, self._unstored = dict[str, str](), set[str](), dict[str, Record]()
         self.release()
 
@@ -76,13 +78,18 @@ class TrackedProgram:
         scope.skip(part for o in self._optimizers for part in (getattr(o, "state", o), o.param_groups, *o.param_groups))
         scope.inspected = {*scope.inspected, *map(id, self.roots.values())}
         scope.filters = {**scope.filters, types.FunctionType: lambda f, name: not self.frames.has_cell(f, name)}
-        self.frames.read(self.ignored)
+        self.read_frames()
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
 
+    def read_frames(self) -> None:
+        """Bring `frames` up to date, unless the user has excluded everything."""
+        if "*" not in self.untracked:
+            self.frames.read(self.ignored)
+
     def snapshot(self, earlier: Mapping[int, Entry] | None = None) -> Snapshot:
         """Return a snapshot of everything that is tracked, using the entries in `earlier` where it has some."""
-        self.frames.read(self.ignored)
+        self.read_frames()
         saved = (*self._tensors().values(), *self._objects.parameters().values())
         storages = {memory_of(t)[0] for t in saved if is_readable(t)}
 
@@ -94,14 +101,14 @@ class TrackedProgram:
 
     def changes(self, since: Snapshot | None = None, at: Snapshot | None = None) -> list[Change]:
         """Return the changes since a snapshot, by default the initial one. New variables come last."""
-        self.frames.read(self.ignored)
+        self.read_frames()
         for name in self.frames.mirrors.keys() - self.initial.roots.keys():  # a function that each epoch calls
             mirror = self.initial.roots[name] = self.frames.mirrors[name]
             self.initial.entries[id(mirror)] = Entry(mirror, Kind.VARIABLES, {}, key=name)
         found = [
             change
             for change in (since or self.initial).changes(at, exact=bool(since))
-            if self.is_tracked(change.name) and (since or not change.is_activation)
+            if self.is_tracked(change.name) and (since or not (change.is_activation and self.is_per_group(change.name)))
             if not (change.action == "delete" and change.entry.kind is Kind.VARIABLES)
             if not (isinstance(change.old, DTensor) and isinstance(change.value, nn.Parameter))  # FSDP2's all-gather
         ]
@@ -111,6 +118,10 @@ class TrackedProgram:
         """Return whether neither the user nor an observation has excluded a name."""
         is_ignored = any(prefix in self.ignored or prefix in self._listed for prefix in prefixes(name))
         return not (is_ignored or is_listed(name, self.untracked))
+
+    def is_per_group(self, name: str) -> bool:
+        """Return whether a microbatch was seen to change a name, or an object that it is part of."""
+        return not self.per_group.isdisjoint(prefixes(name))
 
     def skip_variables(self, function: Any) -> None:
         """Leave the variables that a lambda names to `variables=`, which saves them."""
@@ -128,12 +139,15 @@ class TrackedProgram:
         """Return the records of some changes. A value that has been too large once isn't encoded again."""
         writer, sizes = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at), Counter[str]()
         pairs = [(change, self._unstored.get(change.name) or writer.write(change)) for change in changes]
+        too_large = set[str]()
         for change, record in pairs:
             sizes[change.dataset] += sum(t.numel() * t.itemsize for t in record.tensors)
             if not record.text and change.entry.kind not in (Kind.ITERATOR, Kind.OPAQUE):
-                self._unstored[record.name], sizes[change.dataset] = record, MAX_DATASET_BYTES + 1
+                self._unstored[record.name] = record
+                too_large.add(change.dataset)
+        too_large |= {name for name, size in sizes.items() if size > MAX_DATASET_BYTES}
         for change, record in pairs:  # a part of a cache would mark samples as present that aren't
-            if change.dataset and sizes[change.dataset] > MAX_DATASET_BYTES and type(change.value) not in (int, float):
+            if change.dataset and change.dataset in too_large and type(change.value) not in (int, float):
                 self._unstored[record.name] = Record(record.name, "", (), "is part of very large changes to a dataset")
         return [self._unstored.get(record.name, record) for _, record in pairs]
 

@@ -2,12 +2,20 @@
 
 Decoding calls no constructor and imports nothing. It creates instances only of the user's classes, of layers, datasets
 and dataclasses, and of classes that the program already has an instance of.
+
+A value is a JSON scalar, or a list that begins with a tag. These tags are added to those of `value_encoding`:
+
+- `initial`, `saved`, `detached`, `id`: an object that every process has, an alias of its memory, or its `id()`.
+- `new`, `same`: the first mention of a mutable object, and a later one.
+- `keep`, `clock`, `device`: something of which each process has its own.
+- `object`, `subclass`, `with factory`, `generator`, `weakref`, `leaf`, `array`, `on device`, `int`: further types.
 """
 
 import dataclasses
 import json
 import math
 import random
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -113,13 +121,16 @@ class RecordWriter(_References, Encoder):
         self.tensors, self._name, self._problems, self._count = [], change.name, dict[Kind, str](), 0
         self._seen: dict[int, tuple[Any, list[Any]]] = {}
         entry, action, value, text = change.entry, change.action, change.value, ""
+        self._is_history = entry.kind is Kind.SEQUENCE
         try:
             path = self.encode(change.path)
             if value is MISSING:
                 plain = self._unsupported(entry.value, entry.kind)
             elif entry.kind is Kind.ARRAY:
                 plain = self._array(value.detach() if isinstance(value, Tensor) else value)
-            elif entry.kind is Kind.SEQUENCE and action != "append":
+            elif action == "append":  # a restarted script may have loaded a longer list from a file of its own
+                plain = self.encode((len(entry.contents), value))
+            elif entry.kind is Kind.SEQUENCE:
                 action, plain = "reorder", self.encode(_reordered(entry.contents if action == "fill" else (), value))
             elif entry.kind is Kind.DICT and change.key is MISSING:
                 action, plain = "fill", self.encode(dict(value))
@@ -136,11 +147,9 @@ class RecordWriter(_References, Encoder):
         return Record(self._name, text, self.tensors, problem, is_optional)
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
-        return (
-            ["clock", *reading, Encoder.encode(self, value) if type(value) is datetime else 0.0]
-            if (reading := self._clocks.describe(name, value, initial))
-            else self.encode(value)
-        )
+        if self._is_history or not (reading := self._clocks.describe(name, value, initial)):
+            return self.encode(value)
+        return ["clock", *reading, Encoder.encode(self, value) if type(value) is datetime else 0.0]
 
     def encode(self, value: Any) -> Any:
         """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
@@ -187,6 +196,8 @@ class RecordWriter(_References, Encoder):
             plain = self._array(value if not then or then.contents is None else then.contents)
             is_leaf = isinstance(value, Tensor) and (cls is nn.Parameter or (value.requires_grad and value.is_leaf))
             return ["leaf", cls is nn.Parameter, value.requires_grad, plain] if is_leaf else plain
+        if cls is weakref.ref and isinstance(value(), Tensor):  # as an RNN has to its weights
+            return ["weakref", self.encode(value())]
         if (contents := self._snapshot.view(value, self._at, kind).contents) is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
@@ -267,8 +278,10 @@ class RecordReader(_References):
 
     def _apply(self, entry: Entry, action: str, key: Any, plain: Any) -> None:
         target, initial = entry.value, entry.contents
+        self._factories: list[Any] = [target.default_factory] if isinstance(target, defaultdict) else []
         if action == "append":
-            fill(target, [*initial, *self._decode(plain, [*target][len(initial) :])])
+            length, items = self._decode(plain, (None, [*target][len(initial) :]))
+            fill(target, [*initial[:length], *items])
         elif action == "reorder":
             known = set(map(id, initial or ()))
             positions, items = self._decode(plain, (None, [item for item in target if id(item) not in known]))
@@ -287,8 +300,8 @@ class RecordReader(_References):
         """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
         if type(plain) is not list:
             return plain
-        is_own = id(present) not in (id(MISSING), id(None)) and id(present) not in self._snapshot.entries
-        is_free = is_own and id(present) not in self._used and id(present) not in self._saved_names
+        is_new = id(present) not in (id(MISSING), id(None)) and id(present) not in self._snapshot.entries
+        is_free = is_new and id(present) not in self._used and id(present) not in self._saved_names
         match plain:
             case ["new", number, inner]:
                 key = self._name, number
@@ -301,7 +314,7 @@ class RecordReader(_References):
                 return value
             case ["saved" | "id" | "detached" as how, name]:
                 return {"saved": lambda each: each, "id": id, "detached": Tensor.detach}[how](self._saved[name])
-            case ["keep"] if is_own and type(present) not in SCALARS:
+            case ["keep"] if is_new and type(present) not in SCALARS:
                 return present
             case ["keep"] | ["initial", _]:
                 raise UnsupportedValue
@@ -330,10 +343,15 @@ class RecordReader(_References):
                 )
                 return value
             case ["with factory", factory, items]:
-                factory = present.default_factory if factory == ["keep"] else self._decode(factory)
-                return defaultdict(factory, self._decode(items, present))
+                if factory == ["keep"] and not isinstance(present, defaultdict):
+                    present = self._factories[-1]()  # that of the enclosing dictionary
+                self._factories.append(present.default_factory if factory == ["keep"] else self._decode(factory))
+                items = self._decode(items, present)
+                return defaultdict(self._factories.pop(), items)
+            case ["weakref", referent]:
+                return weakref.ref(self._decode(referent))
             case ["object", name, can_create, persistent, members]:
-                is_like = is_own and f"{type(present).__module__}:{type(present).__qualname__}" == name
+                is_like = is_new and f"{type(present).__module__}:{type(present).__qualname__}" == name
                 is_kept = is_like and id(present) not in self._used and (not can_create or _is_shared(present, members))
                 created(value := present if is_kept else self._create(name, can_create, persistent))
                 own = self._snapshot.scope.members(value, Kind.OBJECT)
@@ -352,17 +370,24 @@ class RecordReader(_References):
             case ["on device", device, data]:
                 value = self._decode(data).to(device if self._device.type != "cpu" else "cpu")
             case [*head, list(items)]:
-                is_ordered = isinstance(present, list | tuple | dict)
-                own = [p for item in present.items() for p in item] if isinstance(present, dict) else present
-                own = [*own] if is_ordered else []
-                parts = [self._decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
-                value, is_equal = assemble(head, parts), len(own) == len(parts) and all(map(is_same, own, parts))
-                return present if is_free and is_ordered and is_equal and type(value) is type(present) else value
+                return self._collection(head, items, present, is_free)
             case _:
                 value = self._decoder.decode(plain)
                 if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
                     value = distribute_tensor(value, present.device_mesh, present.placements, src_data_rank=None)
         return present if is_free and is_equal_array(present, value) else value
+
+    def _collection(self, head: Sequence[Any], items: Sequence[Any], present: Any, is_free: bool) -> Any:
+        is_ordered = isinstance(present, list | tuple | dict)
+        own = [p for item in present.items() for p in item] if isinstance(present, dict) else present
+        own = [*own] if is_ordered else []
+        parts = [self._decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
+        if type(value := assemble(head, parts)) is not type(present) or not is_free:
+            return value
+        if isinstance(present, list | dict | set) and _is_blank(present):
+            fill(present, value)
+            return present
+        return present if is_ordered and len(own) == len(parts) and all(map(is_same, own, parts)) else value
 
     def _place(self, device: str) -> torch.device:
         return torch.device("cpu") if device == "cpu" else self._device
@@ -387,9 +412,16 @@ def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.
     return positions, [items[i] for i in np.flatnonzero(positions < 0).tolist()]
 
 
+def _is_blank(items: Any) -> bool:
+    """Return whether a collection has only zeros and empty values, as one does that an epoch has made for a hook."""
+    values = items.values() if isinstance(items, dict) else items
+    return all(type(value) in (*SCALARS, list, dict, set) and not value for value in values)
+
+
 def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:
     """Return whether to update an object instead of replacing it, because hooks or resources may be tied to it."""
-    return callable(value) or hasattr(type(value), "state_dict") or '["keep"]' in json.dumps(members)
+    is_helper = callable(value) or hasattr(type(value), "state_dict")
+    return is_helper or _is_blank(attributes(value)) or '["keep"]' in json.dumps(members)
 
 
 def _new_generator(name: str, device: Any, state: Any) -> Any:

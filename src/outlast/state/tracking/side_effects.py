@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import gc
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -11,7 +12,7 @@ from outlast.data.batch_source import BatchSource
 from outlast.data.streams.hidden_state import find_generators
 from outlast.state.tracking.objects import MISSING, Kind
 from outlast.state.tracking.ownership import prefixes
-from outlast.state.tracking.snapshot import Change, Limits, Snapshot
+from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_own_iterator
 from outlast.state.tracking.tracker import PER_STEP, StateTracker
 from outlast.utils.signals import in_main_thread
 
@@ -30,44 +31,59 @@ class SideEffects:
         self._tracker, self._program, self.accumulated = tracker, tracker.program, set[str]()
         self.cleanup = ExitStack()
         self._counts, self._reads = dict[int, int](), 0
-        self._before_trial: dict[int, Snapshot] = {}
-        """The snapshot from before a first microbatch that didn't count, by the number of commits until then."""
+        self._before_trial: tuple[int, Snapshot] | None = None
+        """The number of commits, and the snapshot, from before a first microbatch that didn't count."""
 
     @contextmanager
     def computing(self, is_repeat: bool, phase: int = 0, microbatch: object = ...) -> Iterator[None]:
         """Context manager for a microbatch. It observes the first two, and undoes what a repeated one accumulates."""
-        tracker, count = self._tracker, self._counts.get(phase, 0)
+        tracker, program, count = self._tracker, self._program, self._counts.get(phase, 0)
         if count >= 2 and not (is_repeat and self.accumulated):
             yield
             return
-        self._counts[phase], before, first = (
-            count + 1,
-            self._program.snapshot(),
-            self._before_trial.get(tracker.num_commits),
-        )
-        self._before_trial = {tracker.num_commits: before} if is_repeat and not count else {}
+        self._counts[phase] = count + 1
+        before, trial = program.snapshot(), self._before_trial
+        self._before_trial = (tracker.num_commits, before) if is_repeat and not count else None
         yield
-        changes = self._program.changes(before)
-        self._program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
+        changes = program.changes(before)
+        program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
         changes = [change for change in changes if change.value is not microbatch]
-        tracker.uncompared |= {_container(change) for change in changes}
+        program.per_group |= set(map(_container, changes))
         if count == 1:
-            again = [c for c in changes if not c.is_equal and not self._program.clocks.describe(c.name, c.value)]
+            again = [c for c in changes if not c.is_equal and not program.clocks.describe(c.name, c.value)]
             self.accumulated |= set(map(_container, again))
-            if is_repeat and first:
-                changes = self._program.changes(first)
+            if is_repeat and trial and trial[0] == tracker.num_commits:
+                changes = program.changes(trial[1])  # those of both trials
                 tracker.report(
                     [change.name for change in again],
                     "warning: each microbatch changes {}, which with several groups will count only one group's "
                     "batches, and retried ones twice. For totals, use step.loss, microbatch.values or self.log",
                 )
-        undone = {prefix for name in self.accumulated for prefix in prefixes(name)} if is_repeat and count else ()
+        if count and is_repeat:
+            self._undo_accumulated(changes)
+        if count and not self._reads:  # the microbatch loads its own data, so what it changes only once is a cache
+            program.ignored |= dict.fromkeys({_container(c) for c in changes if c.dataset} - self.accumulated, _LOADING)
+
+    def _undo_accumulated(self, changes: Iterable[Change]) -> None:
+        owners = {prefix for name in self.accumulated for prefix in prefixes(name)}
         for change in changes:
-            if change.name in undone or (undone and _container(change) in self.accumulated):
-                change.undo()
-            elif change.dataset and _container(change) not in self.accumulated and count:
-                self._program.ignored[_container(change)] = _LOADING
+            is_accumulated = change.name in owners or _container(change) in self.accumulated
+            if is_accumulated and not change.undo() and change.entry.kind is Kind.ARRAY:
+                self._tracker.report(
+                    [change.name], "warning: {} is too large to copy, so it also counts microbatches that are checks"
+                )
         self._program.frames.write()
+
+    def watch_loop(self) -> None:
+        """Warn if the script has just wrapped one of the run's iterators in `enumerate` or `zip`."""
+        recent = () if self._tracker.num_commits else (*gc.get_objects(0), *gc.get_objects(1))
+        for wrapper in (o for o in recent if type(o) in (enumerate, zip)):
+            parts = [p for held in gc.get_referents(wrapper) for p in (held if type(held) is tuple else [held])]
+            self._tracker.report(
+                [type(wrapper).__name__] * any(map(is_own_iterator, parts)),
+                "warning: {}() around the run's loop starts from its beginning after a restart. If training depends on "
+                "its values, derive them from the step or epoch number",
+            )
 
     def watch_data(self, source: BatchSource, loaders: Iterable[Any]) -> None:
         """Track what the script changes in its loaders, but not what reading them does, which the source restores."""
@@ -96,7 +112,7 @@ class SideEffects:
             if (entry := self._program.initial.entries.get(id(change.entry.value))) and (
                 change.dataset or not is_indexed
             ):
-                self._program.ignored[_container(change._replace(entry=entry))] = _LOADING * is_indexed
+                self._program.ignored[_container(change._replace(entry=entry))] = _LOADING if is_indexed else ""
         return result
 
     def watch_signals(self) -> None:

@@ -1,9 +1,11 @@
 """Snapshots of the objects that are reachable from some roots, to find what has changed since, or to undo it."""
 
+import array
 import dataclasses
 import functools
 import gc
 import itertools
+import math
 import operator
 import types
 from collections import deque
@@ -25,13 +27,14 @@ from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attribu
 
 MAX_OBJECTS = 100_000
 """How many objects a snapshot has. Those closest to the roots come first."""
-MAX_INSPECTED_ITEMS = 256
+MAX_INSPECTED_ITEMS = 2048
 """How many items of a collection are inspected. Of a longer one, a sample is."""
 MAX_FIELDS = 2_000_000
 """How many fields of a long collection's items are compared besides that sample."""
 MAX_HASHED_BYTES = 16 << 20
 """The size of the largest array or CPU tensor that is compared completely. Of others, a sample is."""
-_SAMPLED_ELEMENTS = 4096
+_SAMPLED_ELEMENTS, _SAMPLED_ITEMS = 4096, 256
+_COLLECTIONS = (Kind.SEQUENCE, Kind.SET, Kind.DICT)
 KEYED = (Kind.DICT, Kind.VARIABLES, Kind.OBJECT)
 
 Path = tuple[Any, ...]
@@ -45,8 +48,9 @@ class Limits(NamedTuple):
         objects: How many objects it has.
         items: How many items of a sequence it inspects.
         length: The length of the longest sequence that it copies. For dictionaries and sets it is a 50th.
-        elements: The size of the largest tensor that it copies.
+        elements: The size of the largest tensor that it always copies.
         hashed_bytes: See `MAX_HASHED_BYTES`. If it is None, tensors aren't read, so the host never waits for a GPU.
+            Tensors up to this size are copied too, until they add up to four times as much.
     """
 
     objects: int = MAX_OBJECTS
@@ -194,9 +198,10 @@ class Snapshot:
         reuse: Callable[[Any], Entry | None] = lambda _: None,
         skipped: Collection[int] = (),
     ) -> None:
-        self.roots, self.scope, self._limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
+        self.roots, self.scope, self.limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
         self._fields: dict[Entry, list[Any]] = {}
         """The fields of all items of each long collection."""
+        self._spare_bytes = 4 * (limits.hashed_bytes or 0)
         pending: deque[Any] = deque((None, name, value, None) for name, value in roots.items())
         while pending and len(self.entries) < limits.objects:
             parent, key, value, sample_of = pending.popleft()
@@ -215,31 +220,31 @@ class Snapshot:
                 for key, child in children
                 if type(child) not in SCALARS and id(child) not in skipped
             ]
+            if entry.kind in _COLLECTIONS and attributes(value) and scope.is_users(type(value).__module__):
+                pending.append((entry, "__dict__", attributes(value), entry.sample_of))
 
     def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
         """Return the members of an object to inspect, and whether they are only a sample."""
         if entry.contents is None or entry.kind not in (*KEYED, Kind.SEQUENCE):
             return (), False
-        contents, count = entry.contents, 8 if entry.sample_of else self._limits.items
+        contents, count = entry.contents, 8 if entry.sample_of else self.limits.items
+        count = {Kind.SEQUENCE: count, Kind.DICT: max(count, _SAMPLED_ITEMS)}.get(entry.kind, len(contents))
+        stride = 1 if len(contents) <= count else -(-len(contents) // min(count, _SAMPLED_ITEMS))
         if entry.kind is Kind.SEQUENCE:
-            stride = -(-len(contents) // count) or 1
             return zip(itertools.count(0, stride), contents[::stride]), stride > 1
-        stride = -(-len(contents) // MAX_INSPECTED_ITEMS) if contents and entry.kind is Kind.DICT else 1
         return itertools.islice(contents.items(), 0, None, stride), stride > 1
 
     def read(self, value: Any, kind: Kind | None = None, copies: bool = True) -> Entry:
         """Return the present state of one object. Unless `copies` is set, a list or tensor is its own contents."""
-        entry, limits = Entry(value, kind := kind or self.scope.kind_of(value)), self._limits
+        entry, limits = Entry(value, kind := kind or self.scope.kind_of(value)), self.limits
         if kind is Kind.ARRAY:
             if not is_readable(value):
                 return entry
             entry.signature = array_hash(value, limits.hashed_bytes)
             if not copies:
                 entry.contents = value
-            elif isinstance(value, np.ndarray):
-                entry.contents = value.copy() if value.size <= limits.elements else None
-            elif value.numel() <= (_SAMPLED_ELEMENTS if value.requires_grad else limits.elements):
-                entry.contents = value.detach().clone()
+            elif self._reserve_copy(value):
+                entry.contents = value.copy() if isinstance(value, np.ndarray) else value.detach().clone()
             if isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference():
                 entry.signature = entry.signature, value._version
         elif kind is Kind.GENERATOR:
@@ -247,9 +252,11 @@ class Snapshot:
             entry.signature = limits.hashed_bytes is not None and hash_batch(entry.contents)
         elif kind is Kind.OPAQUE and limits.hashed_bytes and is_table(value):
             entry.signature = value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
+        elif kind is Kind.OPAQUE and limits.hashed_bytes and type(value) in (bytearray, array.array):
+            entry.signature = array_hash(np.frombuffer(value, np.uint8))
         elif kind is Kind.ITERATOR:
             entry.signature = _position(value, 4)
-        elif kind in (Kind.SEQUENCE, Kind.SET, Kind.DICT):
+        elif kind in _COLLECTIONS:
             base: Any = next(base for base in (list, tuple, dict, set, deque) if issubclass(type(value), base))
             if (length := base.__len__(value)) > limits.length // (1 if kind is Kind.SEQUENCE else 50):
                 entry.signature = length
@@ -261,6 +268,16 @@ class Snapshot:
         elif kind in KEYED:
             entry.contents = self.scope.members(value, kind)
         return entry
+
+    def _reserve_copy(self, value: Any) -> bool:
+        """Return whether the limits allow a copy of a tensor or array, and count it."""
+        size, is_trained = math.prod(value.shape), getattr(value, "requires_grad", False)
+        if size <= (_SAMPLED_ELEMENTS if is_trained else self.limits.elements):
+            return True
+        if isinstance(value, nn.Parameter) or value.nbytes > min(self._spare_bytes, MAX_HASHED_BYTES):
+            return False
+        self._spare_bytes -= value.nbytes
+        return True
 
     def unchanged(self, value: Any) -> Entry | None:
         """Return the entry of a large tensor or array that hasn't changed, so that a later snapshot needn't copy it."""
@@ -309,6 +326,8 @@ class Snapshot:
 
 def member(entry: Entry, key: Any) -> Any:
     """Return an item or an attribute of an entry's contents, or `MISSING`."""
+    if entry.kind in _COLLECTIONS and type(key) is str and key == "__dict__":
+        return attributes(entry.value)
     if entry.kind is Kind.SEQUENCE and type(key) is int and key < len(entry.contents or ()):
         return entry.contents[key]
     return (entry.contents or {}).get(key, MISSING) if entry.kind in KEYED else MISSING

@@ -13,7 +13,7 @@ from outlast.checkpoint.state_dict import StoredState
 from outlast.config import remedies
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource
-from outlast.state.tracking.ownership import Comparison, is_listed, prefixes, summarize
+from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
 from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_same
@@ -35,7 +35,6 @@ class StateTracker:
         log: Logs a line.
 
     Attributes:
-        uncompared: The names that microbatches change, and that so differ between groups.
         recreated: The names that are assigned by code which every restarted process runs again.
         loaded: The state that was loaded since the last commit, if any.
         summary: Describes the values after the last commit to the other groups, if they were examined.
@@ -52,7 +51,7 @@ class StateTracker:
         self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]], log: Callable[[str], None]
     ) -> None:
         self._objects, self._log, self.program = objects, log, TrackedProgram(objects, tensors)
-        self.uncompared, self.recreated, self._recreated_in_epoch = set[str](), set[str](), set[str]()
+        self.recreated, self._recreated_in_epoch = set[str](), set[str]()
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
         self._comparisons, self._digests = {"groups": Comparison(), "ranks": Comparison()}, dict[str, str]()
         self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
@@ -66,7 +65,8 @@ class StateTracker:
     def close(self) -> None:
         """Release the program's objects."""
         self.program.release()
-        self._committed, self.loaded, self._records, self._changing, self._epoch_starts = None, None, [], {}, {}
+        self._committed = self.loaded = None
+        self._records, self._changing, self._epoch_starts = [], {}, {}
 
     def report(self, names: Iterable[str], text: str) -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
@@ -79,7 +79,7 @@ class StateTracker:
     def open_step(self, has_peers: bool) -> None:
         """Copy the values that are known to change, in case a peer needs them after the step's first lines have run."""
         program, frames, self._records = self.program, self.program.frames, None
-        frames.read(program.ignored)
+        program.read_frames()
         if has_peers and not self.loaded:
             roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
             self._committed = Snapshot(roots, program.scope, PER_STEP, skipped=program.initial.entries)
@@ -174,7 +174,7 @@ class StateTracker:
                 self._report_problem(change, record)
                 self._guards |= {flag.name: name for flag in new_flags if name not in earlier and _guards(flag, change)}
             elif entry.kind is not Kind.ARRAY and change.key != "training" and len(summary) < _MAX_COMPARED:
-                may_differ = name in program.clocks.names or not self.uncompared.isdisjoint(prefixes(name))
+                may_differ = name in program.clocks.names or program.is_per_group(name)
                 digest, is_new = "" if may_differ else digests[name], earlier.get(name) != digests[name]
                 summary[name] = [digest, type(change.value).__name__, is_new, record.is_optional]
         self.report(
@@ -222,7 +222,11 @@ class StateTracker:
             self.loaded = dataclasses.replace(state, records=records, roots=others, epoch_starts={})
 
     def restore(self, epoch: int | None = None) -> None:
-        """Assign the loaded values, if any, or those with which an epoch of the loaded state began."""
+        """Assign the loaded values, if any, or those with which an epoch of the loaded state began.
+
+        A front end calls this with the epoch before it repeats that epoch's opening code, and without one afterwards.
+        The epoch's records omit large values, so they are applied on top of the current ones.
+        """
         if not (state := self.loaded):
             return
         for each in self._earlier:
@@ -254,7 +258,7 @@ def _guards(flag: Change, change: Change) -> bool:
     if change.action != "set" or not (flag.entry is change.entry or isinstance(value, nn.Module)):
         return False
     if not holds_resource(value):
-        return not change.is_new_variable
+        return not change.is_new_variable and (callable(value) or type(change.old) is not type(value))
     is_temporary = (
         value.closed if isinstance(value, io.IOBase) else change.is_new_variable and hasattr(value, "__iter__")
     )
