@@ -1,8 +1,10 @@
 """The launcher's console: output lines, and a status line computed from the event files."""
 
+import math
 import sys
 import time
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from rich.console import Console
@@ -23,6 +25,8 @@ WINDOW_S = 20.0
 """Length of the window over which rates are averaged. It is short so that the loss of a group is visible."""
 INCIDENT_S = 60.0
 """How long the status line shows the latest incident."""
+FIRST_MICROBATCH_WARNING_S = 20.0
+"""How long the others train without a silent group that hasn't completed a microbatch, before a warning names it."""
 
 
 class StatusSource(Protocol):
@@ -40,7 +44,8 @@ class StatusSource(Protocol):
 class Progress:
     """A run's progress for the launcher's status line, built from the events since the launch started."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: Callable[[str], None] = lambda _: None) -> None:
+        self._log = log
         self.step = 0
         """The highest committed step of the run."""
         self.committed_step = 0
@@ -59,6 +64,8 @@ class Progress:
         """Groups that are running and have the current weights. A restarted group is included once it has healed."""
         self._past_first_microbatch: set[str] = set()
         """Incarnations that have completed a microbatch or a step, or have left the training loop."""
+        self._left_behind_t: dict[str | None, float] = {}
+        """For the other incarnations, the time of a peer's first commit since their own last event."""
         self.holders: dict[int, str] = {}
         """Incarnation id of each group that holds trained weights."""
         self.committed = Counter[str]()
@@ -81,6 +88,7 @@ class Progress:
         """Update the progress with an event."""
         kind = event["kind"]
         self.suspect_steps.add(event)
+        self._left_behind_t.pop(event.get("life"), None)
         if kind in ("unit", "commit", "exit"):
             self._past_first_microbatch.add(event["life"])
         if kind in ("start", "commit", "heal"):
@@ -132,6 +140,17 @@ class Progress:
             self.step = max(self.step, event["step"])
             self.loss = event["loss"] if isinstance(event["loss"], float) else self.loss
             self._recent.append((event["t"], event["step"], event["tokens"]))
+            for group, incarnation in self._late_starters().items():
+                if event["t"] > self._left_behind_t.setdefault(incarnation, event["t"]) + FIRST_MICROBATCH_WARNING_S:
+                    self._left_behind_t[incarnation] = math.inf
+                    self._log(
+                        f"warning: g{group} hasn't completed its first microbatch, and the others train without it; "
+                        f"unless it is loading, compiling or healing, restart it with `outlast kill RUN g{group}`"
+                    )
+
+    def _late_starters(self) -> dict[int, str]:
+        """Return the incarnation of each of this launcher's groups that is left behind in its first microbatch."""
+        return {g: x for g, x in self.incarnations.items() if g in self.groups and self.is_in_first_microbatch(x)}
 
     def is_past_loop(self, incarnation: str) -> bool:
         """Return whether a process runs a user's program, and has reached the last step of a finished run."""
@@ -191,7 +210,7 @@ class Progress:
     def _format_groups(self) -> str:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
         if self.members <= self._local_groups:
-            return f"groups {len(self.training & self.groups)}/{len(self.groups)}"
+            return f"groups {len((self.training & self.groups) - self._late_starters().keys())}/{len(self.groups)}"
         return f"groups {len(self.members)}"
 
 

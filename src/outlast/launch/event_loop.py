@@ -35,7 +35,7 @@ class EventLoop:
     def __init__(self, run_dir: Path, screen: Screen) -> None:
         self.run_dir = run_dir
         self.screen = screen
-        self.progress = Progress()
+        self.progress = Progress(self.log)
         self.signals: list[int] = []
         """Signals that were received and not yet handled."""
         self._read_at = 0.0

@@ -248,6 +248,35 @@ def test_launch_keeps_restarting_a_script_that_times_out_in_its_first_microbatch
     assert launch.output().count("killed as hung") >= MAX_FAILURES
 
 
+HANGS_ONCE = """
+import contextlib, os, time, torch, outlast
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+with outlast.run("run", model, optimizer, steps=100_000, microbatches=2) as run:
+    for step in run:
+        for _ in step:
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(__file__ + ".hung")
+                time.sleep(3600)
+            time.sleep(0.1)
+            model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+
+
+@FULL
+def test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_works(tmp_path: Path) -> None:
+    (script := tmp_path / "train.py").write_text(HANGS_ONCE)
+    launch = Process(tmp_path / "out", "launch", script, "--groups=2", "--page=off", f"--run-dir={tmp_path}/run")
+    eventually(lambda: "outlast kill RUN" in launch.output(), "a warning")
+    before, _, after = launch.output().partition("outlast kill RUN ")
+    assert before.rpartition("groups ")[2].startswith("1/2")
+    assert Process(tmp_path / "kill.out", "kill", tmp_path / "run", after[:2]).end() == 0
+    eventually(lambda: "groups 2/2" in launch.output()[len(before) :], "both groups train")
+
+
 def waits_for_a_slow_rank(rank: int, port: int, barrier: Any) -> None:
     rendezvous = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", **rendezvous}

@@ -66,6 +66,19 @@ def test_only_a_group_that_is_behind_and_has_computed_nothing_is_in_its_first_mi
     assert [group for group in range(6) if progress.is_in_first_microbatch(f"life{group}")] == [2]
 
 
+def test_a_group_that_is_left_behind_in_its_first_microbatch_is_named_once_and_not_counted() -> None:
+    progress = Progress((warnings := list[str]()).append)
+    progress.add({"t": 0.0, "kind": "launch", "groups": 2})
+    for group in range(2):
+        progress.add(rank_event("start", 0.0, group, steps=99, step=0))
+    for step in range(1, 60):  # both have compiled for ten minutes
+        progress.add(rank_event("commit", 600.0 + step, step=step, loss=1.5, tokens=100))
+        assert len(warnings) == (step > 21) and "groups 1/2" in progress.line(600.0 + step)
+    assert "g1 hasn't completed its first microbatch" in warnings[0]
+    progress.add(rank_event("unit", 660.0, 1, step=60))
+    assert "groups 2/2" in progress.line(660.0)
+
+
 def test_multi_host_group_count_comes_from_the_quorum() -> None:
     progress = Progress()
     progress.add({"t": 0.0, "kind": "launch", "first": 100, "groups": 1})
