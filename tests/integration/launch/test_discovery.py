@@ -72,7 +72,7 @@ def test_training_continues_after_the_lighthouse_host_dies(network: Network, tmp
     eventually(lambda: hosts.commits(REPLICA_IDS_PER_LAUNCHER) > before, "the second host continues alone")
     third = hosts.launch("third", 0)
     assert (second.end(), third.end()) == (0, 0), second.output() + third.output()
-    assert "has not responded for" in second.output()
+    assert "has not responded for" in second.output() and "network partition" not in second.output()
     same_bits(tmp_path / "run", reference(1, training__steps=STEPS))
 
 
@@ -90,6 +90,24 @@ def test_both_sides_of_a_network_partition_reach_identical_weights(network: Netw
     network.plug("up")
     assert [launch.end() for launch in launches] == [0, 0], "".join(launch.output() for launch in launches)
     same_bits(tmp_path / "run", reference(1, training__steps=STEPS))
+
+
+@pytest.mark.full
+def test_a_partition_is_named_and_moves_the_lighthouse_once(network: Network, tmp_path: Path) -> None:
+    hosts = Hosts(network, tmp_path, training__min_unit_ms=100, training__steps=10**6)
+    launches = [hosts.launch(name, side) for side, name in enumerate(("first", "second"))]
+    groups = 0, REPLICA_IDS_PER_LAUNCHER
+    eventually(lambda: all(map(hosts.commits, groups)), "both take part")
+    network.plug("down")
+    eventually(lambda: all("network partition" in launch.output() for launch in launches), "both sides warn")
+    before = {group: hosts.commits(group) for group in groups}
+    eventually(lambda: all(hosts.commits(g) > n + 15 for g, n in before.items()), "each continues alone")
+    network.plug("up")
+    eventually(
+        lambda: len([e for e in read_events(tmp_path / "run") if e["kind"] == "commit"][-1]["by"]) == 2, "they merge"
+    )
+    assert sum(e["kind"] == "lighthouse" for e in read_events(tmp_path / "run")) == 2
+    assert [launch.output().count("network partition") for launch in launches] == [1, 1]
 
 
 @pytest.mark.full
@@ -187,3 +205,12 @@ def test_launcher_follows_waits_or_takes_over(
     published: LighthouseRecord | None, serving: int, silent_s: float, action: str
 ) -> None:
     assert decide_action(published, serving, silent_s)[0] == action
+
+
+@pytest.mark.parametrize(
+    "is_alive, has_older, action", [(True, True, "keep"), (True, False, "take"), (False, True, "take")]
+)
+def test_an_older_lighthouse_is_kept_only_while_the_newest_lives(is_alive: bool, has_older: bool, action: str) -> None:
+    """Otherwise two sides with older lighthouses would never meet again."""
+    found, reason = decide_action(LighthouseRecord(3, "10.0.0.1", 9), 0, UNRESPONSIVE_S + 1, is_alive, has_older)
+    assert found == action and ("partition" in reason) == is_alive

@@ -4,9 +4,10 @@
     RUN/machines/place-P         slot P, claimed by one launcher, whose group numbers start at 100 * P
     RUN/machines/place-P.after-X claimed by the launcher that replaces X, a dead holder of that slot
     RUN/machines/lighthouse      the current lighthouse's address and generation number, as JSON
-    RUN/machines/lighthouse-N    claimed by the launcher that runs generation N
+    RUN/machines/lighthouse-N    claimed by the launcher that runs generation N, which touches it as a heartbeat
 
 The first launcher runs the lighthouse. If it stops responding, another launcher takes over and training continues.
+In a network partition, each side keeps its own lighthouse until it can reach the newest.
 
 Neither file locks nor directory listings, which may be stale, are used. The file system only needs NFS's guarantees:
 exactly one of several hard links to the same name succeeds, renames are atomic, and reads have close-to-open
@@ -63,14 +64,16 @@ class LighthouseRecord:
 
 
 def decide_action(
-    published: LighthouseRecord | None, serving: int, silent_s: float
-) -> tuple[Literal["follow", "take", "wait"], str]:
-    """Decide whether to follow the published lighthouse, take over, or wait. Return the action and the reason.
+    published: LighthouseRecord | None, serving: int, silent_s: float, is_alive: bool = False, has_older: bool = False
+) -> tuple[Literal["follow", "take", "keep", "wait"], str]:
+    """Decide whether to follow the published lighthouse, take over, keep an older one, or wait, and return why.
 
     Args:
         published: The record in the run directory, if any.
         serving: The generation of the lighthouse on this host, or 0.
         silent_s: How long the published lighthouse has been unreachable from this host, or 0 if it responds.
+        is_alive: Whether its launcher still sends heartbeats through the run directory.
+        has_older: Whether this host uses an older lighthouse that responds.
     """
     if published is None:
         return "take", "no lighthouse is running yet"
@@ -79,7 +82,13 @@ def decide_action(
     if not published.host:
         return "take", "the launcher that ran the lighthouse has exited"
     if silent_s > UNRESPONSIVE_S:
-        return "take", f"the lighthouse at {published.host}:{published.port} has not responded for {silent_s:.0f} s"
+        reason = f"the lighthouse at {published.host}:{published.port} has not responded for {silent_s:.0f} s"
+        if not is_alive:
+            return "take", reason
+        return "keep" if has_older else "take", (
+            f"warning: network partition: {reason}, but its launcher is alive; the hosts on each side continue with "
+            "their own lighthouse until they reach each other: check the network and firewalls"
+        )
     return ("wait", "the lighthouse is not responding") if silent_s else ("follow", "the lighthouse is responding")
 
 
@@ -98,7 +107,8 @@ class SharedDirDiscovery:
     def __init__(self, run_dir: Path, host: str, free_port: Callable[[str], int]) -> None:
         self._dir = run_dir / "machines"
         self._closed = threading.Event()
-        self._silent_since: float | None = None
+        self._silent_since: dict[LighthouseRecord, float] = {}
+        self._reported: LighthouseRecord | None = None
         self._last_published: LighthouseRecord | None = None
         self._holder = f"{socket.gethostname()} {unique_suffix()}"
         self.serving = 0
@@ -146,11 +156,14 @@ class SharedDirDiscovery:
     # The lighthouse --------------------------------------------------------------------------------
 
     def poll(self) -> str:
-        """Check on the lighthouse, and take it over if needed. Return a message if it has changed, otherwise "".
+        """Check on the lighthouse, and take it over if needed. Return a message if there is news, otherwise "".
 
         This updates `lighthouse` and `serving`.
         """
-        published, silent_s = self._read_published(), 0.0
+        published, silent_s, is_alive, has_older = self._read_published(), 0.0, False, False
+        if self.serving:
+            with contextlib.suppress(OSError):
+                os.utime(self._dir / f"lighthouse-{self.serving}")
         if self.serving > (
             published.number if published else 0
         ):  # this host's lighthouse is starting and isn't published yet
@@ -158,10 +171,14 @@ class SharedDirDiscovery:
                 self._publish(self.lighthouse)
             return ""
         if published and published.host and published.number != self.serving:
-            now = time.monotonic()
-            self._silent_since = None if _is_reachable(published) else self._silent_since or now - 1e-3
-            silent_s = now - self._silent_since if self._silent_since else 0.0
-        action, reason = decide_action(published, self.serving, silent_s)
+            untouched_s = file_heartbeat.observed_silence_s(self._dir / f"lighthouse-{published.number}")
+            is_alive = untouched_s < UNRESPONSIVE_S - 2 * POLL_INTERVAL_S  # the last heartbeat may be seen a poll late
+            if (silent_s := self._probe(published)) and self.lighthouse and self.lighthouse != published:
+                has_older = self._probe(self.lighthouse) <= UNRESPONSIVE_S
+        action, reason = decide_action(published, self.serving, silent_s, is_alive, has_older)
+        if action == "keep":
+            is_new, self._reported = published != self._reported, published
+            return reason if is_new else ""
         if action == "take":
             return reason if self._claim_lighthouse(published) else ""
         if action == "wait" or published == self.lighthouse:
@@ -172,6 +189,14 @@ class SharedDirDiscovery:
             self.serving = 0
         return "" if is_first else f"the lighthouse moved to {published.host}:{published.port}"
 
+    def _probe(self, lighthouse: LighthouseRecord) -> float:
+        """Connect to a lighthouse, and return the seconds for which that has been failing, or 0."""
+        now = time.monotonic()
+        if _is_reachable(lighthouse):
+            self._silent_since.pop(lighthouse, None)
+            return 0.0
+        return now - self._silent_since.setdefault(lighthouse, now - 1e-3)
+
     def _claim_lighthouse(self, published: LighthouseRecord | None) -> bool:
         """Compete with the other launchers to run the next lighthouse. Return whether this launcher won."""
         number = published.number + 1 if published else 1
@@ -179,7 +204,7 @@ class SharedDirDiscovery:
             if not self._claimant_failed(published):
                 return False
             number += 1
-        self._silent_since, self.serving = None, number
+        self.serving = number
         self.lighthouse = LighthouseRecord(number, self.host, self._port)
         return True
 
