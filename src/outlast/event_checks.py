@@ -99,6 +99,7 @@ _KINDS: dict[str, dict[str, _Type]] = {
     "retry": {"step": _COUNT, "cause": _STRING},
     "heal": _MEMBER_STEP | {"seconds": _AMOUNT},
     "excluded": {"round": _COUNT, "member": _STRING, "machine": _STRING, "reason": _STRING},
+    "bucket": _MEMBER_STEP | {"path": _STRING, "why": _STRING},
     "wrong": {"machine": _STRING},
     "suspect": {"machine": _STRING, "steps": _nullable(_STEP_RANGE)},
     "spawn": {"group": _COUNT},

@@ -95,17 +95,19 @@ class EventLog:
     def _write(self) -> str:
         """Write the buffered events. Return the error message if some remain, else ""."""
         try:
-            while self._buffer:  # a write may be partial
+            while self._buffer and self._fd >= 0:  # a write may be partial
                 del self._buffer[: os.write(self._fd, self._buffer)]
         except OSError as e:
             return e.strerror or str(e)
         return ""
 
     def close(self) -> None:
-        """Flush and close the file. No events can be emitted afterwards."""
-        if error := self._write():
-            logger.warning(f"outlast: the last events are lost; can't write {self.path}: {error}", extra=STDERR)
-        os.close(self._fd)
+        """Flush and close the file. Events that background threads emit afterwards are not written."""
+        with self._lock:
+            if error := self._write():
+                logger.warning(f"outlast: the last events are lost; can't write {self.path}: {error}", extra=STDERR)
+            os.close(self._fd)
+            self._fd = -1
 
 
 _MAX_BUFFERED_BYTES = 16 << 20
@@ -353,6 +355,11 @@ def describe_exclusion(event: Mapping[str, Any]) -> str:
         f"round {event['round']}: the update of {group} was excluded: {event['reason']}. If this recurs, run "
         "`outlast check` on that host, or lower the learning rate"
     )
+
+
+def describe_outage(event: Mapping[str, Any]) -> str:
+    """Return the line for a `bucket` event that reports a problem."""
+    return f"the bucket {event['path']} is unavailable, so the round waits for it: {event['why']}"
 
 
 def seconds_since(started: float) -> float:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
-from outlast.events import describe_exclusion
+from outlast.events import describe_exclusion, describe_outage
 from outlast.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
@@ -23,7 +23,7 @@ class Alert:
 
     Attributes:
         cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `suspect`,
-            `excluded`, `failed` or `finished`.
+            `excluded`, `bucket`, `failed` or `finished`.
         text: A one-line description.
         needs_you: Whether the run needs attention. False if it has recovered or finished.
         key: Identifies the alert within the run, and is equal in the launches on all hosts.
@@ -62,6 +62,8 @@ class AlertRules:
         self._last_nonfinite_step = 0
         self._excluded_in: dict[str, int] = {}
         self._outage = StoreOutage()
+        self._bucket_problems: dict[str | None, str] = {}
+        """Why each incarnation can't use the bucket, or "" if it can again."""
         self._open: dict[str, str] = {}
         """The alert key of each unresolved problem, by its cause and, where it has one, its subject."""
 
@@ -105,6 +107,10 @@ class AlertRules:
             case "checkpoint" if event["action"] == "save":
                 self._checkpoint_step = max(self._checkpoint_step, event["step"])
                 yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
+            case "bucket":
+                self._bucket_problems[event["life"]] = event["why"]
+                if event["why"]:
+                    yield from self._open_problem("bucket", describe_outage(event), event["t"])
             case "wrong":
                 text = (
                     f"{event['machine']} was quarantined for silent data corruption: run `outlast check` on that host"
@@ -153,6 +159,8 @@ class AlertRules:
     def _on_commit(self, event: Mapping[str, Any]) -> Iterator[Alert]:
         self._committed_at, self._retry_suffix = max(self._committed_at, event["t"]), ""
         yield from self._resolve_problem("stalled", f"training continues: step {event['step']} was committed")
+        if not self._bucket_problems.get(event.get("life")):
+            yield from self._resolve_problem("bucket", f"the bucket works again: step {event['step']} was committed")
         for member, weight in event.get("weights", {}).items() if "round" in event else ():
             if weight and event["round"] > self._excluded_in.get(group := member.partition(":")[0], math.inf):
                 yield from self._resolve_problem("excluded", f"{group or 'the group'} contributes again", group)

@@ -1,16 +1,18 @@
-"""Finds the causes of a run's incidents: injected faults, crashes, lighthouse outages, joins and leaves."""
+"""Finds the causes of a run's incidents: injected faults, crashes, outages, joins and leaves."""
 
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Literal
 
-from outlast.audit.records import Chaos, Died, Exit, Join, Leave, Lighthouse
+from outlast.audit.records import Bucket, Chaos, Died, Exit, Join, Leave, Lighthouse, Round
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.audit.timeline import Timeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.event_checks import group_number
 
-Kind = Literal["kill", "stop", "crash", "lighthouse", "join", "leave"]
+Kind = Literal["kill", "stop", "crash", "lost", "lighthouse", "bucket", "join", "leave"]
 
 
 @dataclass
@@ -18,7 +20,7 @@ class Disruption:
     """An interruption of training with a known cause: a fault, or a group joining or leaving.
 
     Attributes:
-        kind: `kill` or `stop` (injected faults), `crash`, `lighthouse`, `join` or `leave`.
+        kind: `kill` or `stop` (injected faults), `crash`, `lost`, `lighthouse`, `bucket`, `join` or `leave`.
         t: The Unix time at which it happened.
         group: The affected group.
         incarnation: The affected incarnation, if it had written any event.
@@ -38,7 +40,7 @@ class Disruption:
 
 
 def find_disruptions(run: RecordedRun) -> list[Disruption]:
-    """Return a run's injected faults, crashes, lighthouse outages, joins and leaves, in time order."""
+    """Return a run's injected faults, crashes, outages, joins and leaves, in time order."""
     out: list[Disruption] = []
     killed: set[int] = set()
     gone: set[str] = set()
@@ -82,6 +84,8 @@ def find_disruptions(run: RecordedRun) -> list[Disruption]:
             case _:
                 pass
     out += _unrecorded_crashes(run, gone)
+    out += _lost_groups(run, {d.incarnation.name for d in out if d.incarnation})
+    out += [Disruption("bucket", r.t, x.group) for x in run.incarnations for r in x.all(Bucket) if r.why]
     return sorted(out, key=lambda t: t.t)
 
 
@@ -113,3 +117,13 @@ def _unrecorded_crashes(run: RecordedRun, gone: set[str]) -> Iterator[Disruption
         followed = last[incarnation.group] is not incarnation
         if followed and incarnation.name not in gone and not incarnation.first(Exit):
             yield Disruption("crash", incarnation.last_t, incarnation.group, incarnation)
+
+
+def _lost_groups(run: RecordedRun, explained: set[str]) -> list[Disruption]:
+    """Return the groups that dropped out of the rounds without a recorded reason, as when their site has vanished."""
+    explained = explained | {x.name for x in run.incarnations if x.first(Exit)}
+    last_seen: dict[tuple[str, int], float] = {}
+    for before, after in (pair for x in run.incarnations for pair in pairwise(x.all(Round))):
+        for name in before.by.keys() - after.by.keys() - explained if after.round == before.round + 1 else ():
+            last_seen[name, before.round] = max(before.t, last_seen.get((name, before.round), 0.0))
+    return [Disruption("lost", t, group_number(name)) for (name, _), t in last_seen.items()]

@@ -23,8 +23,8 @@ class Incident:
     """A fault or membership change, and its cost. Durations are in seconds; None means not applicable or not observed.
 
     Attributes:
-        kind: `kill` or `stop` (injected faults), `crash`, `lighthouse`, `join`, `leave`, or `failed attempt` (a retry
-            that none of these explains).
+        kind: `kill` or `stop` (injected faults), `crash`, `lost` (missing from a round for no recorded reason),
+            `lighthouse`, `bucket`, `join`, `leave`, or `failed attempt` (a retry that none of these explains).
         group: The affected group.
         step: The step in progress.
         at_s: The time since the run's first event.
@@ -109,7 +109,7 @@ def _join_incident(timeline: Timeline, disruption: Disruption, began: float) -> 
 def _failure_incident(
     timeline: Timeline, disruption: Disruption, deaths: Sequence[float], began: float
 ) -> tuple[Incident, float]:
-    """Measure the cost of losing a group or the lighthouse.
+    """Measure the cost of losing a group, the lighthouse or the bucket.
 
     `deaths` are the times at which the affected group was killed or crashed, ascending. Returns the incident, and the
     time until which step retries are attributed to it.
@@ -121,8 +121,8 @@ def _failure_incident(
     if gap is None:  # no group survived, so the incident lasts until the next commit
         commit = timeline.earliest(disruption.t, lambda x: _first_after(x, Committed, disruption.t))
         until = commit.t if commit else math.inf
-    # After a leave, the next incarnation would be a join.
-    recovering = None if disruption.kind == "leave" else timeline.next_incarnation(disruption.group, disruption.t)
+    restarts = disruption.kind not in ("leave", "bucket")  # otherwise the next incarnation is unrelated
+    recovering = timeline.next_incarnation(disruption.group, disruption.t) if restarts else None
     if disruption.kind == "stop" and incarnation is not None:
         recovering = incarnation
         if disruption.ended_at < math.inf:
@@ -202,8 +202,8 @@ def _step_in_progress(timeline: Timeline, disruption: Disruption) -> int:
 
 
 def _others(timeline: Timeline, disruption: Disruption, begin: float, end: float) -> list[Incarnation]:
-    """Return the incarnations of the unaffected groups that ran between two times."""
-    return [x for x in timeline.running(begin, end) if x.group != disruption.group]
+    """Return the incarnations that ran between two times, except those of a group that failed, joined or left."""
+    return [x for x in timeline.running(begin, end) if x.group != disruption.group or disruption.kind == "bucket"]
 
 
 def _recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None, Plan | None]:

@@ -293,6 +293,13 @@ class HealFailed(Record):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Bucket(Record):
+    """Event: a group can't use the bucket for the reason `why`, or can again if that is empty."""
+
+    why: str = _validated(field_validators.string)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Refused(Record):
     """Event: a starting group was not allowed to join the run."""
 
@@ -360,6 +367,7 @@ GROUP_KINDS: dict[str, type[Record]] = {
     "retry": Retry,
     "heal": Heal,
     "heal_failed": HealFailed,
+    "bucket": Bucket,
     "refused": Refused,
 }
 LAUNCHER_KINDS: dict[str, type[Record]] = {

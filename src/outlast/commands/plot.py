@@ -35,6 +35,8 @@ MARKS = {
     "join": ("^", "joined"),
     "leave": ("v", "left"),
     "lighthouse": ("D", "lighthouse lost"),
+    "lost": ("x", "dropped out"),
+    "bucket": ("d", "bucket lost"),
     "failed attempt": ("|", "step retried"),
 }
 """The marker and legend label for each kind of incident."""

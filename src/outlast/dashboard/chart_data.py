@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from outlast.dashboard.incidents import NEAR_S, SETTLED_S, TimedIncident, incide
 from outlast.dashboard.run_model import DisruptionKey, RunFollower, RunState
 from outlast.dashboard.status import display_end_time, run_status
 from outlast.dashboard.step_series import Column, downsample
+from outlast.event_checks import group_number
 
 MAX_POINTS = 600
 """The maximum number of points in a curve."""
@@ -49,6 +51,7 @@ class RunView:
         self.run = run
         self._settled: dict[DisruptionKey, list[TimedIncident]] = {}
         """A cache of the incidents whose cost is final, by the disruption that caused them."""
+        self._num_incarnations = 0
 
     def full_update(self, step_range: StepRange) -> dict[str, Any]:
         """Return everything that the dashboard displays, as JSON-compatible data."""
@@ -58,10 +61,14 @@ class RunView:
             out = {"name": self.run.run_dir.name, "version": self.run.version, "read": self.run.fraction_read}
             out |= build_charts(state, step_range, now) | {"now": self._status(now)}
             edges = out["lanes"]["edges"] or [0.0]
-            disruptions = sorted(x for x in state.disruptions if edges[0] <= x[0] <= edges[-1])
-            newest = [
-                (disruption, state.steps.time_before(disruption[0], 3)) for disruption in disruptions[-MAX_INCIDENTS:]
-            ]
+            lost = [(t, group_number(name)) for (name, _), t in state.timeline.unexplained_absences().items()]
+            disruptions = sorted(
+                (x for x in state.disruptions + lost if edges[0] <= x[0] <= edges[-1]), key=itemgetter(0)
+            )
+            steps = state.steps
+            newest = [(x, steps.time_before(x[0], 3), steps.time_after(x[0])) for x in disruptions[-MAX_INCIDENTS:]]
+            if self._num_incarnations != len(state.timeline.incarnations):  # another site's events may have arrived
+                self._num_incarnations, self._settled = len(state.timeline.incarnations), {}
         return out | {"troubles": len(disruptions), "incidents": self._incidents(newest, now)}
 
     def status_update(self) -> dict[str, Any]:
@@ -86,21 +93,21 @@ class RunView:
             first, last = np.searchsorted(state.steps.times(steps), (since, until))
         return int(steps[min(first, len(steps) - 1)]), int(steps[min(last, len(steps) - 1)])
 
-    def _incidents(self, disruptions: Sequence[tuple[DisruptionKey, float]], now: float) -> list[dict[str, Any]]:
+    def _incidents(self, disruptions: Sequence[tuple[DisruptionKey, float, float]], now: float) -> list[dict[str, Any]]:
         """Return the incident list for the dashboard: each given fault, join or leave with its cost, in time order.
 
         Args:
-            disruptions: Each disruption, paired with a time a few steps before it.
+            disruptions: Each disruption, with a time a few steps before it, and that of the next commit.
             now: The current Unix time.
         """
         found: dict[tuple[str, int | None, int], dict[str, Any]] = {}
-        for disruption, before in disruptions:
+        for disruption, before, after in disruptions:
             t, group = disruption
             near = self._settled.get(disruption)
             if near is None:
-                candidates = incidents_between(self.run.run_dir, before, min(now, t + SETTLED_S))
+                candidates = incidents_between(self.run.run_dir, before, min(now, after + SETTLED_S))
                 near = [i for i in candidates if abs(i.t - t) < NEAR_S and i.incident.group == group]
-                if now > t + SETTLED_S:
+                if now > after + 3 * SETTLED_S:  # other sites' events arrive late
                     self._settled[disruption] = near
             for i in near:
                 found[i.incident.kind, group, round(i.t)] = asdict(i.incident) | {"t": i.t}

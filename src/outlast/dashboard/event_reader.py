@@ -5,19 +5,24 @@ Most of a run's events don't matter to the dashboard, so it can't afford `events
 
 import contextlib
 import math
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from outlast.dashboard import other_sites
 from outlast.events import MAX_TIME, iter_line_blocks
+
+
+def event_files(run_dir: Path) -> list[Path]:
+    """Return the event files of this site, and the copies of those of other sites."""
+    return sorted(file for name in ("events", other_sites.DIRECTORY) for file in (run_dir / name).glob("*.jsonl"))
 
 
 class EventChunkReader:
     """Reads the lines appended to a run's event files since the previous call."""
 
     def __init__(self, run_dir: Path) -> None:
-        self.events_dir = run_dir / "events"
-        self._offsets: dict[str, int] = {}
+        self._run_dir = run_dir
+        self._offsets: dict[Path, int] = {}
 
     def read(self) -> Iterator[tuple[str, list[bytes], float]]:
         """Yield the lines appended to the run's event files since the last call, in chunks.
@@ -25,20 +30,19 @@ class EventChunkReader:
         Yields:
             The file's name without its extension, complete lines in order, and the fraction of all bytes read so far.
         """
-        sizes: dict[str, int] = {}
-        with contextlib.suppress(OSError):  # the run hasn't started, or is being deleted
-            entries = os.scandir(self.events_dir)
-            sizes = {e.name: e.stat().st_size for e in entries if e.name.endswith(".jsonl") and e.is_file()}
+        sizes: dict[Path, int] = {}
+        with contextlib.suppress(OSError):  # the run is being deleted
+            sizes = {file: file.stat().st_size for file in event_files(self._run_dir)}
         total = max(sum(sizes.values()), 1)
-        done = sum(min(self._offsets.get(name, 0), size) for name, size in sizes.items())
-        for name, size in sorted(sizes.items()):
-            if self._offsets.get(name, 0) >= size:
+        done = sum(min(self._offsets.get(file, 0), size) for file, size in sizes.items())
+        for file, size in sizes.items():
+            if self._offsets.get(file, 0) >= size:
                 continue
             with contextlib.suppress(OSError):  # the next call tries again
-                for lines, offset in iter_line_blocks(self.events_dir / name, self._offsets.get(name, 0)):
-                    done += offset - self._offsets.get(name, 0)
-                    self._offsets[name] = offset
-                    yield name.removesuffix(".jsonl"), lines, min(done / total, 1.0)
+                for lines, offset in iter_line_blocks(file, self._offsets.get(file, 0)):
+                    done += offset - self._offsets.get(file, 0)
+                    self._offsets[file] = offset
+                    yield file.stem, lines, min(done / total, 1.0)
 
 
 def peek_kind(line: bytes) -> bytes:

@@ -13,12 +13,12 @@ from outlast.audit.incident_causes import find_disruptions
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.run_model import read_run
 from outlast.audit.semisync_history import round_history
-from outlast.dashboard.event_reader import peek_kind, peek_time
+from outlast.dashboard.event_reader import event_files, peek_kind, peek_time
 from outlast.event_checks import EventChecker
 from outlast.events import iter_line_blocks, parse_event
 
 SETTLED_S = 30.0
-"""The time after which an incident's cost is considered final."""
+"""The time from the commit that follows an incident until its cost is considered final."""
 NEAR_S = 1.0
 """Events that are at most this many seconds apart, and concern the same group, belong to the same incident."""
 _MAX_LINES_BEFORE_START = 5000
@@ -40,7 +40,7 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
         begin: A time a few steps before the first incident.
         end: The time at which the last incident is over, or the current time.
     """
-    files = sorted((run_dir / "events").glob("*.jsonl"))
+    files = event_files(run_dir)
     events = sorted((event for file in files for event in _events(file, begin, end)), key=lambda e: e["t"])
     run = read_run(events)
     if not run.records:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.audit.trainer_kind import TrainerKind, trainer_kind
+from outlast.dashboard import other_sites
 from outlast.dashboard.event_reader import EventChunkReader, peek_int, peek_kind, peek_string, peek_time
 from outlast.dashboard.step_series import MAX_STEPS, StepSeries
 from outlast.dashboard.timeline import GroupTimeline, IncarnationSpan
@@ -55,13 +56,16 @@ class RunState:
         """The launches whose hosts were lost, and which therefore write no `end` event."""
         self.disruptions: list[DisruptionKey] = []
         self.newest: dict[str, Event] = {}
-        """The newest event of each kind in `_NEWEST_ONLY`."""
+        """The newest event of each kind in `_NEWEST_ONLY`, and the newest `bucket` event."""
         self.rounds: list[Event] = []
         """The most recent commits of a semi-synchronous run."""
         self.suspect_steps = SuspectTracker()
         self.num_damaged = 0
         """The number of events that were skipped as damaged."""
         self.first_damage = ""
+        self.download_error = ""
+        """Why the events of other sites are out of date, if they are."""
+        self._last_round: dict[str, Event] = {}
         self._checker = EventChecker()
 
     def add_lines(self, source: str, lines: list[bytes]) -> None:
@@ -123,6 +127,16 @@ class RunState:
             incarnation.training_since = min(incarnation.training_since, event["t"])
         if "round" in event:
             self.rounds = [*self.rounds[-63:], event]
+            self._add_absences(self._last_round.get(source, event), event)
+            self._last_round[source] = event
+
+    def _add_absences(self, before: Event, after: Event) -> None:
+        """Record the members that took part in one round, but not in the next."""
+        absences, missed_at = self.timeline.absences, self.timeline.missed_at
+        if after["round"] == before["round"] + 1:
+            for name in {*(before.get("by") or ())} - {*(after.get("by") or ())}:
+                absences[name, before["round"]] = max(before["t"], absences.get((name, before["round"]), 0.0))
+                missed_at[group_number(name)] = max(after["t"], missed_at.get(group_number(name), 0.0))
 
     def _add_event(self, source: str, event: Event, line: bytes) -> None:
         match event["kind"]:
@@ -169,6 +183,9 @@ class RunState:
                     self.disruptions.append((t, number))
             case "lighthouse" if event["action"] == "died":
                 self.disruptions.append((t, None))
+            case "bucket":
+                self.newest["bucket"] = max(event, self.newest.get("bucket", event), key=lambda e: e["t"])
+                self.disruptions += [(t, event["group"])] if event["why"] else []
             case "join" | "leave":
                 self.disruptions += [(t, number) for number in event["groups"]]
             case _:
@@ -187,7 +204,7 @@ def _group_of(name: str, commit: Event) -> int:
 
 
 class RunFollower:
-    """Follows a run's event files in a background thread for the lifetime of the process."""
+    """Follows a run's event files in background threads for the lifetime of the process."""
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir = run_dir
@@ -198,8 +215,13 @@ class RunFollower:
         """Incremented after each update."""
         self.fraction_read = 0.0
         """The fraction of the existing events that has been loaded."""
-        self._thread = threading.Thread(target=self._follow, name=f"follow {run_dir.name}", daemon=True)
-        self._thread.start()
+        for target in (self._follow, self._download):
+            threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
+
+    def _download(self) -> None:
+        while True:
+            self.state.download_error = other_sites.download_new_events(self.run_dir)
+            time.sleep(other_sites.INTERVAL_S)
 
     def _follow(self) -> None:
         reader = EventChunkReader(self.run_dir)

@@ -11,6 +11,8 @@ from outlast.audit.trainer_kind import loss_unit, target_name
 from outlast.dashboard.run_model import Event, RunState
 from outlast.dashboard.timeline import STATES, GroupTimeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.events import describe_outage
+from outlast.storage.store_outage import SILENT_S
 
 WINDOW_S = 20.0
 """The window for rates. It is short enough that a loss of groups is visible."""
@@ -61,7 +63,8 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "groups": group_states(run.timeline, now) if running else {},
         "save": _checkpoint_status(run.checkpoint_events),
         "rounds": _round_status(run.rounds, run.last_event_at),
-        "damaged": run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
+        "damaged": run.download_error
+        or run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
         "suspect": [suspect.describe(run_dir) for suspect in run.suspect_steps.suspects()],
         "heard": run.last_event_at,
         "now": now,
@@ -103,6 +106,9 @@ def _state(run: RunState, now: float, step_s: float) -> tuple[str, str]:
         and all(x.exited_at < math.inf for x in run.timeline.incarnations.values())
     ):
         return "stopped", ""
+    outage = run.newest.get("bucket")
+    if outage and outage["why"] and silent < SILENT_S and run.steps.time_after(outage["t"]) == math.inf:
+        return "waiting", describe_outage(outage)
     if silent > max(DEAD_S, 10 * step_s):
         return "silent", "no recent events: the run was killed, or all of its processes hang"
     if not run.steps.last:

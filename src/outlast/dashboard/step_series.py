@@ -83,6 +83,11 @@ class StepSeries:
         index = int(np.searchsorted(times, t)) - count
         return float(times[index]) - 0.001 if index >= 0 else 0.0
 
+    def time_after(self, t: float) -> float:
+        """Return the Unix time of the first commit after time `t`, or infinity."""
+        times = self.times(self.between(1, self.last))
+        return float(times[times > t].min(initial=math.inf))
+
     def shares(self, steps: Column, edges: Column) -> dict[int, Column]:
         """Return each group's share of the microbatches in each time bin.
 

@@ -41,6 +41,16 @@ class GroupTimeline:
     """The time and pid of each process exit, by group."""
     pauses: dict[int, list[tuple[float, bool]]] = field(default_factory=dict)
     """The times at which each group was paused (True) or continued (False)."""
+    absences: dict[tuple[str, int], float] = field(default_factory=dict)
+    """For a member name and a round after which that member was missing, the time of that round."""
+    missed_at: dict[int | None, float] = field(default_factory=dict)
+    """The time of the latest round that each group dropped out of. A site that vanishes records no exit."""
+
+    def unexplained_absences(self) -> dict[tuple[str, int], float]:
+        """Return the `absences` of members whose exit nobody has recorded."""
+        pids = {(group, pid) for group, deaths in self.deaths.items() for _, pid in deaths}
+        ended = {name for name, x in self.incarnations.items() if x.exited_at < math.inf or (x.group, x.pid) in pids}
+        return {key: t for key, t in self.absences.items() if key[0].replace(":", ".") not in ended}
 
     def groups(self) -> list[int]:
         """Return the numbers of all groups that ever took part."""
@@ -92,6 +102,11 @@ class GroupTimeline:
         """Return when a group's process ended, or infinity if unknown. `following` is when the group next started."""
         deaths = self.deaths.get(incarnation.group, ())
         seen = [t for t, pid in deaths if incarnation.began <= t <= following and incarnation.pid in (0, pid)]
+        if (
+            incarnation.last_event_at < self.missed_at.get(incarnation.group, 0)
+            and incarnation.group not in self.pauses
+        ):
+            seen.append(self.missed_at[incarnation.group])
         return min([incarnation.exited_at, *seen, incarnation.last_event_at if following < math.inf else math.inf])
 
 

@@ -2,7 +2,9 @@
 
 import re
 import socket
+import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +24,14 @@ from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
 from outlast.events import last_commit
 from outlast.log import logger
+from outlast.storage.event_sync import upload_events
 from outlast.storage.shared_settings import SCRIPT, SharedSettings, read_settings, settings_to_share, write_settings
 from outlast.utils.sockets import is_loopback
 
 _INPUTS = ("data.path", "data.tokenizer", "validation.path", "model.path", "model.weights")
 """The settings that may name a file of the first site."""
 _MAX_NAME = 200
+_LAST_UPLOAD_S = 5.0
 
 
 def default_run_dir(args: Sequence[str]) -> str:
@@ -164,3 +168,23 @@ def share_settings(config: Config, run_dir: Path, *, is_script: bool) -> None:
         settings_to_share(config, SCRIPT if is_script else config.job.trainer, origin),
         lambda stored: bool(config.checkpoint.allow_change) or (stored.origin == origin and not last_commit(run_dir)),
     )
+
+
+def shared_event_store(config: Config) -> str:
+    """Return the bucket's absolute address if the run's sites upload their events to it, else ""."""
+    bucket = config.fault_tolerance.bucket
+    if not bucket or bucket != config.checkpoint.store:
+        return ""
+    return str(Path(bucket).expanduser().absolute()) if is_folder(bucket) else bucket
+
+
+def upload_last_events(config: Config, run_dir: Path) -> None:
+    """Try briefly to upload the events that tell other sites how this site's groups and launcher have ended."""
+
+    def upload() -> None:
+        with suppress(Exception):  # each driver has its own types; the next launch uploads what is missing
+            upload_events(run_dir, store)
+
+    if store := shared_event_store(config):
+        (thread := threading.Thread(target=upload, daemon=True)).start()
+        thread.join(_LAST_UPLOAD_S)

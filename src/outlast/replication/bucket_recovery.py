@@ -28,14 +28,16 @@ from outlast.replication.transfer.server import Payload, pack
 from outlast.replication.transfer.snapshot_cache import groups_of
 from outlast.semisync.fragment_sync import FragmentMean
 from outlast.semisync.strategy import RoundTotals, SemiSync
-from outlast.transport.bucket import directory_of, in_parallel
-from outlast.transport.bucket_store import PART_BYTES, BucketStore, Check, Part, part_in, pause
+from outlast.transport.bucket import BucketTransport, directory_of, in_parallel
+from outlast.transport.bucket_store import PART_BYTES, Check, Part, part_in, pause
 from outlast.transport.cross_group import TransportError
 
 BUCKET = "the bucket"
 """The donor that events name for replayed rounds."""
 PRUNE_EVERY = 4
 """The number of rounds between two deletions of expired objects."""
+TURN_S = 2.0
+"""How long each group has to log a round before the next one does. R2 allows one write per second to a key."""
 KEPT_AT_END = 2
 LAGGING_FACTOR = 4
 """How many times more rounds are kept while a group is catching up."""
@@ -73,7 +75,7 @@ class BucketRecovery(StateLoader):
         engine: The engine whose state is served or replaced.
         heartbeat: Its watchdog is told how long a transfer may take.
         timeouts: The job's timeouts.
-        store: The bucket's objects.
+        transport: Has the bucket's objects, and this group's index in the round.
         name: This incarnation's member name.
         missing: Describes one of the given members that has left, or returns "".
     """
@@ -83,12 +85,12 @@ class BucketRecovery(StateLoader):
         engine: Engine,
         heartbeat: Heartbeat,
         timeouts: Timeouts,
-        store: BucketStore,
+        transport: BucketTransport,
         name: str,
         missing: Callable[[Sequence[str]], str],
     ) -> None:
         super().__init__(engine, heartbeat, timeouts)
-        self._store, self._name, self._missing = store, name, missing
+        self._transport, self._store, self._name, self._missing = transport, transport.store, name, missing
         self._records, self._snapshots, self._pruning = (_Worker(engine.log) for _ in range(3))
         self.first_kept_step: int | None = None
         """The first step that the log is known to have. None unless this group has logged its last commit."""
@@ -151,8 +153,9 @@ class BucketRecovery(StateLoader):
         record |= {"weights": [each.weight for each in contributions], "chunks": mean.part_sizes}
         record["parts"] = [each.parts for each in contributions]
         if rank < lanes:
+            wait_s = TURN_S * self._transport.rank
             self._records.submit(
-                "logging a round", partial(self._store.create_message, commit.name(rank), record, _never)
+                "logging a round", partial(self._store.create_message, commit.name(rank), record, _never, wait_s)
             )
         self.first_kept_step = self.first_kept_step or previous_step + 1
         if rank == 0 and engine.is_leader() and previous_step % PRUNE_EVERY == 0 and self._pruning.is_idle:

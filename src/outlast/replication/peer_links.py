@@ -9,6 +9,7 @@ from outlast.config import host_and_port, host_port, job_token, lighthouse_addre
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.errors import ConfigError
+from outlast.events import describe_outage
 from outlast.lighthouse.heartbeat import Heartbeat
 from outlast.lighthouse.membership import MembershipWatcher
 from outlast.replication.all_reduce import PeerCollectives
@@ -73,7 +74,12 @@ def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> BucketStore:
             "fault_tolerance.bucket needs OUTLAST_TOKEN, which authenticates the objects in it: set the same secret "
             "at all sites"
         )
-    store = BucketStore(ft.bucket, job_token(), timeouts.phase, engine.log)
+
+    def on_outage(problem: str) -> None:
+        event = engine.events.emit("bucket", step=engine.step + 1, path=ft.bucket, why=problem)
+        engine.log(f"warning: {describe_outage(event)}" if problem else "the bucket is available again")
+
+    store = BucketStore(ft.bucket, job_token(), timeouts.phase, on_outage)
     engine.ranks.have_first(
         lambda: store.check_access(name.replace(":", ".")), lambda: engine.stop.requested, ft.bucket
     )
@@ -87,5 +93,5 @@ def bucket_links(
     lighthouse = lighthouse_address(engine.config.fault_tolerance)
     membership = MembershipWatcher(lighthouse, name, "", timeouts.heartbeat_interval, lambda _: None)
     transport = BucketTransport(store, step, engine.stop.must_abandon_step)
-    recovery = BucketRecovery(engine, heartbeat, timeouts, store, name, membership.missing)
+    recovery = BucketRecovery(engine, heartbeat, timeouts, transport, name, membership.missing)
     return PeerLinks(membership, PeerCollectives(engine, transport, membership, heartbeat, timeouts, set()), recovery)

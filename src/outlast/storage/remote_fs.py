@@ -29,7 +29,7 @@ CHUNK_BYTES = 8 << 20
 S3_MAX_PARTS = 10_000
 
 CONFLICT_WAITS_S = (0.1, 0.5, 2.0)
-"""Seconds to wait before each retry of a conditional write, when S3 reports another one in progress (HTTP 409)."""
+"""Seconds to wait before each retry of a conditional write, when another interferes (HTTP 409, or 429 on R2)."""
 
 T = TypeVar("T")
 
@@ -265,7 +265,7 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
             status = _http_status(error)
             if isinstance(error, FileExistsError) or status == 412:
                 return False
-            if status == 409 and wait_s is not None:
+            if status in (409, 429) and wait_s is not None:
                 time.sleep(wait_s)
                 continue
             if not _lacks_conditional_writes(error):
@@ -317,13 +317,20 @@ def is_permanent(error: Exception) -> bool:
 
 
 def _is_denied(error: Exception) -> bool:
+    return isinstance(error, PermissionError) or rejects_credentials(error)
+
+
+def rejects_credentials(error: Exception) -> bool:
+    """Return whether an error is a server's answer to credentials that are expired, wrong or insufficient."""
+    response = getattr(error.__cause__ or error, "response", None)
     return (
-        isinstance(error, PermissionError)
-        or _http_status(error) in (401, 403)
+        _http_status(error) in (401, 403)
+        or (isinstance(response, dict) and response.get("Error", {}).get("Code") in _TOKEN_ERRORS)
         or str(error).startswith("Forbidden: ")  # gcsfs raises a plain OSError for HTTP 403
     )
 
 
+_TOKEN_ERRORS = ("ExpiredToken", "InvalidToken", "TokenRefreshRequired")  # S3 sends these with HTTP 400
 _PERMANENT_MESSAGES = (
     "Bucket is requester pays",  # gcsfs
     "unable to connect to account for Must provide",  # adlfs, when no account is named
@@ -335,4 +342,5 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, UserError):
         return str(error)
     text = " ".join(str(error).split()) or type(error).__name__
-    return re.sub(r"\?\S+", "", text)[:300]
+    text = re.sub(r"\?\S+", "", text)[:300]
+    return f"the credentials have expired or lack permission ({text})" if rejects_credentials(error) else text

@@ -9,10 +9,11 @@ import hashlib
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 from outlast.errors import ConfigError
-from outlast.storage.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.storage.remote_fs import RemoteFS, describe_error, is_permanent, rejects_credentials
 from outlast.storage.signed_json import SignatureError, sign, verify
 from outlast.transport.cross_group import TransportError
 from outlast.utils.background import run_cancellable
@@ -23,6 +24,9 @@ PART_BYTES = 4 << 20
 """The size of a part, which is small enough that a slow link shows progress."""
 MAX_MESSAGE_BYTES = 64 << 20
 MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
+SILENCE_S, MIN_BYTES_PER_S = 30.0, 20_000
+"""A request that takes this long, plus the time of its bytes at this rate, is reported as an outage."""
+_RENEW = "; renew them in their file, or restart this site if they are in its environment"
 
 Check = Callable[[], None]
 """Called several times per second during an operation. It abandons the operation by raising `TransportError`."""
@@ -57,17 +61,19 @@ class BucketStore:
         address: The bucket: an fsspec URL or a directory.
         token: The job's token.
         outage_s: How long one operation is retried before it raises `TransportError`.
-        log: Receives a line when an outage begins and ends.
+        on_outage: Called with the problem when an outage begins, and with "" when it ends.
 
     Attributes:
         failed_at: When a request last failed, on the monotonic clock.
     """
 
-    def __init__(self, address: str, token: str, outage_s: float, log: Callable[[str], None]) -> None:
-        self._fs, self._token, self._outage_s, self._log = RemoteFS(address), token, outage_s, log
+    def __init__(self, address: str, token: str, outage_s: float, on_outage: Callable[[str], None]) -> None:
+        self._fs, self._token, self._outage_s, self._on_outage = RemoteFS(address), token, outage_s, on_outage
         self._lock = threading.Lock()
         self._sent = self._received = 0
-        self._outage_began_at: float | None = None
+        self._is_down = False
+        self._failing = set[object]()
+        """The requests that are overdue or being retried."""
         self.failed_at = -float("inf")
 
     def check_access(self, name: str) -> None:
@@ -117,8 +123,14 @@ class BucketStore:
         """Upload a JSON value. Nothing else may ever be written under its name."""
         self._put(name, sign(self._token, name, value), check)
 
-    def create_message(self, name: str, value: Any, check: Check) -> None:
-        """Upload a JSON value, unless another group has uploaded its own under that name."""
+    def create_message(self, name: str, value: Any, check: Check, wait_s: float = 0.0) -> None:
+        """Upload a JSON value, unless another group uploads its own under that name within `wait_s` seconds."""
+        began_at = time.monotonic()
+        while (waited_s := time.monotonic() - began_at) < wait_s:
+            pause(10 * waited_s, check)
+            with suppress(FileNotFoundError):
+                self._get(name, 1, check)
+                return
         data = sign(self._token, name, value)
         if self._retrying(lambda: self._fs.create(f"{ROOT}/{name}", data), check):
             self._count(len(data), 0)
@@ -145,7 +157,7 @@ class BucketStore:
         self._retrying(lambda: self._fs.remove(f"{ROOT}/{name}"), check)
 
     def _put(self, name: str, data: bytes, check: Check) -> None:
-        self._retrying(lambda: self._fs.publish(f"{ROOT}/{name}", data), check)
+        self._retrying(lambda: self._fs.publish(f"{ROOT}/{name}", data), check, len(data))
         self._count(len(data), 0)
 
     def _get(self, name: str, max_bytes: int, check: Check) -> bytes:
@@ -155,7 +167,7 @@ class BucketStore:
             except FileNotFoundError:
                 return None
 
-        if (data := self._retrying(read, check)) is None:
+        if (data := self._retrying(read, check, min(max_bytes, PART_BYTES))) is None:
             raise FileNotFoundError(f"{ROOT}/{name} is missing from the bucket")
         self._count(0, len(data))
         return data
@@ -164,8 +176,8 @@ class BucketStore:
         with self._lock:
             self._sent, self._received = self._sent + sent, self._received + received
 
-    def _retrying(self, request: Callable[[], T], check: Check) -> T:
-        """Make a request until it succeeds.
+    def _retrying(self, request: Callable[[], T], check: Check, num_bytes: int = 0) -> T:
+        """Make a request that transfers about `num_bytes` until it succeeds.
 
         Raises:
             TransportError: It hasn't succeeded within `outage_s`, or `check` has raised that.
@@ -174,33 +186,36 @@ class BucketStore:
 
         def check_all() -> None:
             check()
-            if time.monotonic() > began_at + self._outage_s:
+            if (waited_s := time.monotonic() - began_at) > SILENCE_S + num_bytes / MIN_BYTES_PER_S:
+                self._report(request, f"no answer for {waited_s:.0f} s")
+            if waited_s > self._outage_s:
                 message = f"the bucket {self._fs.address} has been unavailable for {self._outage_s:g} s: {problem}"
                 raise TransportError(message, unanswered=1)
 
-        while True:
-            try:
-                result = run_cancellable(request, check_all, "bucket")
-            except TransportError:
-                raise
-            except Exception as e:  # each driver has its own types
-                problem, self.failed_at = describe_error(e), time.monotonic()
-                self._set_outage(began_at, problem)
-                pause(5 * (time.monotonic() - began_at), check_all)
-            else:
-                if began_at > self.failed_at or problem != "no answer":
-                    self._set_outage(None)
-                return result
+        try:
+            while True:
+                try:
+                    result = run_cancellable(request, check_all, "bucket")
+                    break
+                except TransportError:
+                    raise
+                except Exception as e:  # each driver has its own types
+                    problem, self.failed_at = describe_error(e) + _RENEW * rejects_credentials(e), time.monotonic()
+                    self._report(request, problem)
+                    pause(5 * (time.monotonic() - began_at), check_all)
+        finally:
+            self._failing.discard(request)
+        self._report(request, "")
+        return result
 
-    def _set_outage(self, began_at: float | None, problem: str = "") -> None:
-        """Log the beginning or the end of an outage, once for all threads."""
+    def _report(self, request: object, problem: str) -> None:
+        """Record a request's problem, or "" for success. An outage lasts until one succeeds while none is failing."""
         with self._lock:
-            previous = self._outage_began_at
-            self._outage_began_at = began_at and (previous or began_at)
-        if began_at and not previous:
-            self._log(f"warning: the bucket {self._fs.address} is unavailable, so the round waits for it: {problem}")
-        elif previous and not began_at:
-            self._log(f"the bucket is available again after {time.monotonic() - previous:.0f} s")
+            if problem:
+                self._failing.add(request)
+            if self._is_down != bool(self._failing):
+                self._is_down = not self._is_down
+                self._on_outage(problem)
 
 
 def part_in(directory: str, data: bytes | memoryview) -> Part:

@@ -106,7 +106,7 @@ def test_a_partition_is_named_and_moves_the_lighthouse_once(network: Network, tm
     eventually(
         lambda: len([e for e in read_events(tmp_path / "run") if e["kind"] == "commit"][-1]["by"]) == 2, "they merge"
     )
-    assert sum(e["kind"] == "lighthouse" for e in read_events(tmp_path / "run")) == 2
+    assert len([*(tmp_path / "run/machines").glob("lighthouse-*")]) == 2
     assert [launch.output().count("network partition") for launch in launches] == [1, 1]
 
 

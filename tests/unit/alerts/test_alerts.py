@@ -147,6 +147,15 @@ def test_local_checkpoints_and_store_outages_are_independent(has_flag: bool) -> 
     assert alerts_until(1e5, [*events, checkpoint(105, "save")]) == [OUTAGE, ("unsaved", True), ("unsaved", False)]
 
 
+def test_a_bucket_outage_sends_one_alert_and_one_all_clear() -> None:
+    run, rules = started_run(), AlertRules(60, 0, 100.0)
+    for why, step in (("denied", 1), ("", 2)):  # a round may commit while only deletes fail
+        run.events.clear()
+        for group in (0, 1):
+            run.emit("bucket", group, step=step, path="s3://bucket/run", why=why)
+        assert alerts_for(run.run(step).events, rules) == [("bucket", bool(why))]
+
+
 def test_an_outage_ends_when_every_group_has_recovered() -> None:
     events = [upload_failure(101, 0), upload_failure(102, 1), checkpoint(103, "store_recovered", 0)]
     assert alerts_until(200, events) == [OUTAGE]

@@ -9,14 +9,16 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fake_run import FakeRounds, FakeRun, pick, with_trainer, write_run
+from fake_run import FakeRounds, FakeRun, killed_rounds, pick, with_trainer, write_run
+from runs import eventually
 from werkzeug.test import Client
 
 from outlast.audit import audit
-from outlast.dashboard.chart_data import StepRange, build_charts
+from outlast.dashboard.chart_data import RunView, StepRange, build_charts
 from outlast.dashboard.command import StatusLine
 from outlast.dashboard.event_reader import EventChunkReader
 from outlast.dashboard.incidents import incidents_between
+from outlast.dashboard.other_sites import download_new_events
 from outlast.dashboard.run_model import RunFollower, RunState
 from outlast.dashboard.server import DashboardApp
 from outlast.dashboard.status import run_status
@@ -25,6 +27,7 @@ from outlast.dashboard.timeline import STATES, mark_stragglers
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
+from outlast.storage import event_sync
 
 
 def run_with_kill() -> FakeRun:
@@ -228,6 +231,58 @@ def test_a_local_checkpoint_does_not_hide_a_store_outage(tmp_path: Path) -> None
     assert failures_after("save") == ("", "denied")
     assert failures_after("fail", why="disk full") == ("disk full", "denied")
     assert failures_after("store_recovered") == ("disk full", "")
+
+
+def incidents_shown(run_dir: Path) -> list[tuple[str, int, float]]:
+    """Return the kind, group and gap of each incident on a run's dashboard."""
+    follower = RunFollower(run_dir)
+    eventually(lambda: follower.fraction_read == 1, "the events are read")
+    return [(i["kind"], i["group"], i["gap_s"]) for i in RunView(follower).full_update(StepRange())["incidents"]]
+
+
+def test_a_bucket_outage_explains_the_wait_and_is_an_incident(tmp_path: Path) -> None:
+    run = FakeRounds()
+    run.start(0)
+    run.run(to=3).train()
+    run.emit("bucket", 0, step=3, path="s3://bucket/run", why="denied")
+    write_run(tmp_path / "during", run.events)
+    run.t += 300
+    status = run_status(load_state(tmp_path / "during"), run.t)
+    assert status["state"] == "waiting" and "s3://bucket/run is unavailable" in status["why"]
+    run.emit("bucket", 0, step=3, path="s3://bucket/run", why="")
+    run.commit_round()
+    write_run(tmp_path / "after", run.events)
+    assert run_status(load_state(tmp_path / "after"), run.t)["state"] == "training"
+    assert incidents_shown(tmp_path / "after") == [("bucket", 0, 302.0)]
+    assert [(i.kind, i.gap_s) for i in audit(run.events).incidents] == [("bucket", 302.0)]
+
+
+def test_a_site_that_vanishes_is_gone_and_an_incident(tmp_path: Path) -> None:
+    run = FakeRounds()
+    run.start(0, 1, 2)
+    run.run(to=3)
+    del run.life[2], run.held[2]
+    write_run(tmp_path, run.run(to=5).events)
+    assert run_status(load_state(tmp_path), run.t)["groups"] == {"g0": "training", "g1": "training", "g2": "gone"}
+    assert incidents_shown(tmp_path) == [("lost", 2, 2.0)]
+    assert [(i.kind, i.group) for i in audit(run.events).incidents] == [("lost", 2)]
+
+
+def test_other_sites_are_read_from_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_sync, "PART", 2000)
+    here, there, store, events = tmp_path / "here", tmp_path / "there", str(tmp_path / "store"), killed_rounds()
+    write_run(here, [{"v": 1, "t": 99.0, "kind": "launch", "store": store}])
+    (here / "events/launch.1.jsonl").rename(here / "events/launch.0.jsonl")
+    for part in (events[:30], events[30:]):
+        for site in (here, there):
+            write_run(site, [e for e in part if (e.get("group") == 0) == (site == here)])
+            event_sync.upload_events(site, store)
+        assert download_new_events(here) == ""
+    copies, originals = (
+        {f.name: f.read_bytes() for f in d.glob("*.jsonl")} for d in (here / "other_sites", there / "events")
+    )
+    assert copies == originals and load_state(here).timeline.groups() == [0, 1, 2]
+    assert incidents_shown(here) == [(i.kind, i.group, i.gap_s) for i in audit(events).incidents] != []
 
 
 def test_semi_synchronous_rounds_report_traffic_and_utilization(tmp_path: Path) -> None:

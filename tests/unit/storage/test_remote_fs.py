@@ -12,11 +12,13 @@ from typing import Any
 
 import fsspec
 import pytest
+from runs import Launch, end_all, eventually
 
+from outlast.audit import audit
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError
 from outlast.storage import remote_fs as remote_module
-from outlast.storage.remote_fs import RemoteFS, is_permanent
+from outlast.storage.remote_fs import RemoteFS, describe_error, is_permanent
 
 
 class S3Server:
@@ -153,12 +155,14 @@ def test_s3_errors_are_classified(s3: S3Server, monkeypatch: pytest.MonkeyPatch)
     for status, code, permanent in [
         (403, "AccessDenied", True),
         (401, "Unauthorized", True),
+        (400, "ExpiredToken", True),
+        (400, "InvalidToken", True),
         (409, "OperationAborted", False),
     ]:
         s3.hook = lambda _, status=status, code=code: s3_error(status, code)
         with pytest.raises(OSError, match=code) as caught:
             RemoteFS("s3://remote/run").files()
-        assert is_permanent(caught.value) == permanent
+        assert is_permanent(caught.value) == permanent == ("credentials" in describe_error(caught.value))
 
 
 def driver_error(**attributes: Any) -> Exception:
@@ -199,6 +203,39 @@ def test_rotated_credentials_are_picked_up(s3: S3Server, tmp_path: Path, monkeyp
     remote.write("file", b"data")
     rotate("dummy2")
     assert remote.read("file") == b"data"
+
+
+@pytest.mark.full
+def test_a_run_writes_each_record_once_and_outlasts_expired_credentials(s3: S3Server, tmp_path: Path):
+    records, expired = list[str](), threading.Event()
+
+    def hook(request: Any) -> Any:
+        if expired.is_set():
+            return s3_error(400, "ExpiredToken")
+        if request.method == "PUT" and "/rounds/log/" in request.path:
+            records.append(request.path)
+        return None
+
+    s3.hook, alerts = hook, tmp_path / "alerts"
+    alerts.touch()
+    (notify := tmp_path / "notify").write_text(f'#!/bin/sh\necho "$1" >> {alerts}\n')
+    notify.chmod(0o755)
+    ft = {"bucket": "s3://remote/run", "semi_sync_method": "diloco", "sync_steps": 2, "detection": 4.0}
+    settings: dict[str, Any] = {f"fault_tolerance__{key}": value for key, value in ft.items()}
+    settings |= {"training__steps": 40, "training__global_batch_size": 2, "alerts__to": f'["{notify}"]'}
+    try:
+        run = Launch(tmp_path / "run", 2, **settings)
+        eventually(lambda: len(records) >= 8, "some rounds")
+        assert len(records) == len({*records}), "R2 rejects a second write to a key within a second"
+        expired.set()
+        eventually(lambda: "credentials have expired" in alerts.read_text(), "an alert")
+        expired.clear()
+        assert "renew them" in run.end_in_order()
+    finally:
+        end_all()
+    assert "the bucket works again" in alerts.read_text()
+    report = audit(run.events())
+    assert report.broken == () and {incident.kind for incident in report.incidents} == {"bucket"}
 
 
 @pytest.mark.parametrize("store", ["folder", "s3"])

@@ -128,7 +128,28 @@ def test_an_outage_delays_an_upload_for_a_limited_time(tmp_path: Path) -> None:
     obstacle.unlink()
     upload.join()
     assert store.get_message("a/b", never) == 1
-    assert len(lines) == 2 and "unavailable" in lines[0] and "available again" in lines[1]
+    assert len(lines) == 2 and ROOT in lines[0] and lines[1] == ""
+
+
+def test_a_store_that_does_not_answer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.transport.bucket_store.SILENCE_S", 0.0)
+    answer = threading.Event()
+    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.rm_file", lambda *_: answer.wait(60))
+    store = open_store(tmp_path, lines=(lines := []))
+    (request := threading.Thread(target=store.remove, args=("a/b", never))).start()
+    eventually(lambda: lines, "a warning")
+    store.names("a", never)
+    assert len(lines) == 1 and "no answer" in lines[0], "another request's success doesn't end the outage"
+    answer.set()
+    request.join()
+    assert lines[1:] == [""]
+
+
+def test_a_group_logs_a_round_that_the_one_before_it_has_not(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    store.create_message("log/a", "second", never, wait_s=0.01)
+    store.create_message("log/a", "third", never, wait_s=3600)
+    assert store.get_message("log/a", never) == "second"
 
 
 @settings(max_examples=60, derandomize=True, deadline=None)

@@ -3,7 +3,7 @@
 
 const KINDS = {
   kill: "killed (injected fault)", crash: "died", stop: "paused (injected fault)", join: "joined", leave: "left",
-  lighthouse: "lighthouse lost", "failed attempt": "step retried",
+  lighthouse: "lighthouse lost", lost: "dropped out", bucket: "lost the bucket", "failed attempt": "step retried",
 };
 
 export const make = (tag, text = "", name = "") => {
