@@ -87,13 +87,7 @@ class RemoteFS:
 
     def read(self, name: str | Path, max_bytes: int | None = None) -> bytes:
         """Return the contents of a small file, truncated to `max_bytes` if that is given."""
-        byte_range = {} if max_bytes is None else {"start": 0, "end": max_bytes}
-        try:
-            return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", **byte_range))
-        except OSError as error:
-            if _http_status(error) == 416:  # no range of an empty object is satisfiable
-                return b""
-            raise
+        return self._call(lambda fs, root, _: _read(fs, f"{root}/{name}", max_bytes))
 
     def put(self, file: Path, name: str | Path) -> None:
         """Upload a local file."""
@@ -159,7 +153,9 @@ class RemoteFS:
 
         if is_folder(self.address):
             return fsspec.filesystem("file", auto_mkdir=True), str(Path(self.address).expanduser().absolute())
-        return fsspec.url_to_fs(self.address)
+        # s3fs reports an object as missing if a cached listing lacks it.
+        options = {"use_listings_cache": False} if self.address.startswith("s3") else {}
+        return fsspec.url_to_fs(self.address, **options)
 
     def _call(self, operation: Callable[[Any, str, _Progress], T]) -> T:
         """Run `operation(fs, root, progress)`. If the credentials are rejected, reload them and run it once more."""
@@ -179,6 +175,15 @@ class RemoteFS:
             if not isinstance(error, FileNotFoundError):
                 fs.clear_instance_cache()  # a cached client keeps the credentials that it was created with
             raise
+
+
+def _read(fs: Any, path: str, max_bytes: int | None) -> bytes:
+    try:
+        return fs.cat_file(path, **({} if max_bytes is None else {"start": 0, "end": max_bytes}))
+    except OSError as error:
+        if _http_status(error) == 416:  # no range of an empty object is satisfiable
+            return b""
+        raise
 
 
 def _upload(fs: Any, file: Path, path: str, callback: Any) -> None:
@@ -257,7 +262,7 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
     for wait_s in (*CONFLICT_WAITS_S, None):
         fs.invalidate_cache()
         with suppress(FileNotFoundError):
-            fs.cat_file(path)
+            _read(fs, path, 1)  # without a range, s3fs begins with a HEAD request, whose errors name no cause
             return False
         try:
             fs.pipe_file(path, data, mode="create")
@@ -272,7 +277,7 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
                 raise
             fs.pipe_file(path, data)
         break
-    return fs.cat_file(path) == data
+    return _read(fs, path, len(data) + 1) == data
 
 
 def _lacks_conditional_writes(error: Exception) -> bool:

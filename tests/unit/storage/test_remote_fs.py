@@ -165,6 +165,34 @@ def test_s3_errors_are_classified(s3: S3Server, monkeypatch: pytest.MonkeyPatch)
         assert is_permanent(caught.value) == permanent == ("credentials" in describe_error(caught.value))
 
 
+def test_an_earlier_listing_hides_no_object(s3: S3Server):
+    remote = RemoteFS("s3://remote/run")
+    remote.write("log/a", b"a")
+    remote.files()
+    fsspec.filesystem("s3", skip_instance_cache=True).pipe_file("remote/run/log/b", b"b")
+    assert remote.read("log/b") == b"b"
+
+
+def test_create_names_expired_credentials(s3: S3Server):
+    s3.hook = lambda _: s3_error(400, "ExpiredToken")
+    with pytest.raises(PermissionError, match="ExpiredToken"):
+        RemoteFS("s3://remote/run").create("owner", b"first")
+
+
+def test_a_create_that_is_throttled_by_another_write_has_lost(s3: S3Server):
+    other = fsspec.filesystem("s3", skip_instance_cache=True)
+
+    def hook(request: Any) -> Any:
+        if "If-None-Match" not in request.headers:
+            return None
+        s3.hook = lambda _: None
+        other.pipe_file("remote/run/owner", b"first")
+        return s3_error(429, "TooManyRequests")
+
+    s3.hook = hook
+    assert not RemoteFS("s3://remote/run").create("owner", b"second")
+
+
 def driver_error(**attributes: Any) -> Exception:
     """Return an error with the attributes that gcsfs (`code`) or Azure's SDK (`status_code`) set."""
     return type("DriverError", (Exception,), attributes)()
