@@ -2,14 +2,19 @@
 
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Any, TypedDict, Unpack
+from typing import Any, ClassVar, TypedDict, Unpack
+from weakref import WeakSet
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from outlast.data.custom_iteration import apply_iter, is_per_batch, overrides
 from outlast.data.dataset_snapshot import DatasetSnapshot
 from outlast.data.loader_workers import BatchLoader, BatchRequest, PrefetchPool, isolated_rng, pin_batch
-from outlast.data.sample_orders import SampleOrders
+from outlast.data.private_generators import PrivateGenerators
+from outlast.data.sample_orders import SampleOrders, derive_seed
 from outlast.errors import DataError, UserError, exit_for_error
+from outlast.log import logger
+from outlast.parallel import Ranks
 
 
 class LoaderOptions(TypedDict, total=False):
@@ -57,9 +62,12 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
         options: `DataLoader` arguments, if `data` is a dataset. Unlike there, `shuffle` defaults to True.
     """
     try:
-        return Batches(_loader(data, options), seed)
+        result = Batches(_loader(data, options), seed)
     except UserError as e:
         raise exit_for_error(e) from None
+    result.warn_of_bypass("pass the loader as outlast.run(data=…)")
+    Batches.numbered.add(result)
+    return result
 
 
 class Batches:
@@ -70,23 +78,34 @@ class Batches:
     Args:
         loader: Defines the batches and how they are loaded.
         seed: The seed of the sample orders and of random augmentation.
+        ranks: The ranks that construct this and enter each epoch together, if any do.
+
+    Attributes:
+        bypasses_iter: Whether the loader's class iterates in a way that reading by index can't reproduce.
+        added_length: See `SampleOrders`.
 
     Raises:
         DataError: The loader's batches can't be accessed by number.
     """
 
     __iter__ = None  # otherwise Python would iterate through __getitem__, and never stop
+    numbered: ClassVar[WeakSet["Batches"]] = WeakSet()
+    """The results of `outlast.batches`, which a run compares between its ranks."""
 
-    def __init__(self, loader: "DataLoader[Any]", seed: int = 0) -> None:
-        self._loader, self._seed = loader, seed % 2**64
-        self._orders = SampleOrders(loader, self._seed)
+    def __init__(self, loader: "DataLoader[Any]", seed: int = 0, ranks: Ranks | None = None) -> None:
+        self._loader, self._seed, ranks = loader, seed % 2**64, ranks or Ranks()
+        self._orders = SampleOrders(loader, self._seed, ranks)
         self._batches = BatchLoader(
-            loader, BatchRequest(self._seed, self._orders.example, loader.batch_sampler is not None)
+            loader, BatchRequest(self._seed, self._orders.example, loader.batch_sampler is not None), ranks
         )
         # Persistent workers start now, so that they have the initial dataset in a resumed process too.
         self._pool = PrefetchPool(loader, self._batches) if loader.num_workers and loader.persistent_workers else None
         self._epoch: int | None = None
         self._snapshot = DatasetSnapshot(loader)
+        self.added_length, self._applies_iter = self._orders.added_length, False
+        self._applies_iter = overrides(loader) and is_per_batch(loader, self.peek)
+        self.bypasses_iter = overrides(loader) and not self._applies_iter
+        PrivateGenerators.were_found |= self._applies_iter  # older numerics gave such a loader other batches too
 
     def __len__(self) -> int:
         return self._orders.first_length
@@ -120,10 +139,25 @@ class Batches:
 
         if self._loader.num_workers:
             self._pool, first = self._pool or PrefetchPool(self._loader, self._batches), epoch * order.length
-            return self._pool.get(first + index, lambda n: request(n - first), range(first, first + order.length))
-        with isolated_rng():
-            batch = self._batches[request(index)]
-        return pin_batch(batch) if self._loader.pin_memory else batch
+            batch = self._pool.get(first + index, lambda n: request(n - first), range(first, first + order.length))
+        else:
+            with isolated_rng():
+                batch = self._batches[request(index)]
+            batch = pin_batch(batch) if self._loader.pin_memory else batch
+        return apply_iter(self._loader, batch, derive_seed(order.batch_seed(index))) if self._applies_iter else batch
+
+    def peek(self, count: int) -> list[Any]:
+        """Return up to `count` of the first batches, without fixing the first epoch's order or workers."""
+        epoch, first = self._epoch, [self.read(0, index) for index in range(min(count, len(self)))]
+        self.refresh()
+        self._epoch = epoch
+        return first
+
+    def warn_of_bypass(self, remedy: str) -> None:
+        """Log a warning if the loader's own iteration has no effect."""
+        if self.bypasses_iter:
+            name = type(self._loader).__name__
+            logger.warning(f"warning: batches are read by index, so the way {name} iterates has no effect: {remedy}")
 
     def refresh(self) -> None:
         """Make a change to the dataset or sampler take effect with the next batch.

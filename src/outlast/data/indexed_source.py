@@ -15,17 +15,17 @@ class IndexedSource:
     Args:
         loader: The plain loader.
         prepared: What accelerate adds to the loader.
-        seed: The seed of the sample orders and of random augmentation.
+        batches: The loader's batches.
     """
 
     is_indexed = True
 
-    def __init__(self, loader: "DataLoader[Any]", prepared: PreparedLoader, seed: int) -> None:
-        self._loader, self._prepared, self._batches = loader, prepared, Batches(loader, seed)
+    def __init__(self, loader: "DataLoader[Any]", prepared: PreparedLoader, batches: Batches) -> None:
+        self._loader, self._prepared, self._batches = loader, prepared, batches
 
     @property
     def length(self) -> int:
-        return len(self._loader)
+        return len(self._loader) + self._batches.added_length
 
     def available(self, epoch: int, start: int, limit: int) -> int:
         self._prepared.enter(epoch)

@@ -20,11 +20,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data import DataLoader, Dataset, _DatasetKind, get_worker_info
+from torch.utils.data._utils.pin_memory import pin_memory
 
 from outlast.data.private_generators import PrivateGenerators
 from outlast.errors import DataError
 from outlast.numerics.rng import seed_all
+from outlast.parallel import Ranks
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals, shield_loader_workers
 
@@ -48,13 +50,11 @@ class BatchRequest(NamedTuple):
 
 
 def load_batch(dataset: Any, collate_fn: Callable[[Any], Any], request: BatchRequest) -> Any:
-    """Seed the global RNGs from a batch request, then fetch and collate its samples as `DataLoader` would."""
+    """Seed the global RNGs from a batch request, then load it with `DataLoader`'s fetcher, which may be patched."""
     seed_all(request.seed, CPU)
-    if not request.is_batch:
-        return collate_fn(dataset[request.indices])
-    if get_items := getattr(dataset, "__getitems__", None):
-        return collate_fn(get_items(request.indices))
-    return collate_fn([dataset[i] for i in request.indices])
+    return _DatasetKind.create_fetcher(_DatasetKind.Map, dataset, request.is_batch, collate_fn, False).fetch(
+        request.indices
+    )
 
 
 class BatchLoader(Dataset[Any]):
@@ -66,9 +66,10 @@ class BatchLoader(Dataset[Any]):
     Args:
         loader: Provides the dataset, the collate function and the worker options.
         first: The request for that batch, which must be the same in all processes.
+        ranks: The ranks that construct this together, and all take the seeds of rank 0.
     """
 
-    def __init__(self, loader: "DataLoader[Any]", first: BatchRequest) -> None:
+    def __init__(self, loader: "DataLoader[Any]", first: BatchRequest, ranks: Ranks) -> None:
         self.dataset, self._collate_fn, self._first = loader.dataset, [loader.collate_fn], first
         self._generators = PrivateGenerators(self.dataset, self._collate_fn)
         self._is_new_worker = bool(loader.num_workers)
@@ -85,6 +86,7 @@ class BatchLoader(Dataset[Any]):
         else:
             with isolated_rng():
                 self[None]
+        self._generators.user_seeds = ranks.first(self._generators.user_seeds)
         PrivateGenerators.were_found |= bool(self._generators.user_seeds)
 
     def set_collate_fn(self, collate_fn: Callable[[Any], Any]) -> None:
@@ -124,10 +126,8 @@ def isolated_rng() -> Iterator[None]:
 
 def pin_batch(batch: Any) -> Any:
     """Return a batch in pinned memory, as a loader with `pin_memory=True` would."""
-    if not torch.accelerator.is_available():
-        return batch
-    (batch,) = DataLoader([batch], None, collate_fn=identity, pin_memory=True, generator=torch.Generator())  # pyright: ignore
-    return batch
+    device = torch.accelerator.current_accelerator(check_available=True)
+    return pin_memory(batch) if device and device.type != "mps" else batch
 
 
 def identity(batch: Any) -> Any:
@@ -251,8 +251,7 @@ class _Reader:
         self._queue, self._requests, self._is_closed = queue, list[BatchRequest](), False
         self._options: dict[str, Any] = {
             "dataset": batches,
-            "batch_size": None,
-            "collate_fn": identity,
+            "collate_fn": iter,  # hides the finished batch from a patched fetcher, which has already seen it
             "num_workers": 1,
             "persistent_workers": True,
             "timeout": loader.timeout,
@@ -340,7 +339,7 @@ class _Reader:
 
     def _submit(self, request: BatchRequest) -> Any:
         self._requests[:] = [request]
-        (batch,) = self._worker
+        ((batch,),) = self._worker
         return batch
 
 

@@ -1,12 +1,15 @@
 """The choice of a `BatchSource` for a user's training data."""
 
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, IterDataPipe
 
 from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
+from outlast.data.custom_iteration import needs_own_iterator, overrides
+from outlast.data.indexed_loader import Batches
 from outlast.data.indexed_source import IndexedSource
 from outlast.data.loader_workers import pin_batch
 from outlast.data.prepared_loader import PreparedLoader, worker_options
@@ -17,15 +20,22 @@ from outlast.data.streams.sharded_source import ShardedSource
 from outlast.data.streams.source import StreamedSource
 from outlast.data.streams.worker import Stream, is_hf_stream
 from outlast.errors import DataError
+from outlast.parallel import Ranks
+from outlast.storage.checkpoint_files import checkpoint_steps, read_metadata
 
 
-def open_source(data: Any, seed: int, *, bypasses_iter: bool = True) -> BatchSource:
+def open_source(
+    data: Any, seed: int, *, bypasses_iter: bool = True, was_indexed: bool = False, ranks: Ranks | None = None
+) -> BatchSource:
     """Return the batches of a `DataLoader`, of a sequence of batches, or of anything else that can be iterated.
 
     Args:
         data: The training data.
         seed: The seed of the sample orders and of random augmentation.
-        bypasses_iter: Read a map-style loader by index even if its class overrides `__iter__`, instead of as a stream.
+        bypasses_iter: Read a map-style loader by index even if its class overrides `__iter__`, provided that the
+            method can be applied to each batch. Otherwise such a loader is a stream.
+        was_indexed: The stored run has read this loader by index, and so continues to.
+        ranks: The ranks that open the source and enter each epoch together, so that they can merge their shares.
 
     Raises:
         DataError: The data can't be read identically by all groups.
@@ -35,15 +45,24 @@ def open_source(data: Any, seed: int, *, bypasses_iter: bool = True) -> BatchSou
     is_loader = isinstance(data, DataLoader)
     dataset = data.dataset if is_loader else data
     is_map_style = is_loader and not isinstance(dataset, IterableDataset) and _length(data) is not None
-    if is_map_style and (bypasses_iter or not _overrides_iter(data)):
-        return IndexedSource(data, prepared, seed)
+    if (
+        is_map_style
+        and (bypasses_iter or not overrides(data, ["__iter__"]))
+        and (was_indexed or not needs_own_iterator(data))
+    ):
+        batches = Batches(data, seed, ranks)
+        if was_indexed or not batches.bypasses_iter:
+            batches.warn_of_bypass("start a new run, which uses its iterator")
+            return IndexedSource(data, prepared, batches)
+        batches.close()
     if isinstance(data, Mapping | str) or not (isinstance(data, Iterable) or _is_sequence(data)):
         raise DataError(
             f"the training data is a {type(data).__name__}: expected a DataLoader, or a sequence or iterable of batches"
         )
     if _is_sequence(data):
         sequence: Any = data
-        return IndexedSource(DataLoader(sequence, batch_size=None, collate_fn=copy_batch), prepared, seed)
+        loader = DataLoader(sequence, batch_size=None, collate_fn=copy_batch)
+        return IndexedSource(loader, prepared, Batches(loader, seed))
     loaders = [data, *(dataset.parts if isinstance(dataset, Shards) else ())]
     pins = any(getattr(loader, "pin_memory", False) is True for loader in loaders)
 
@@ -56,6 +75,12 @@ def open_source(data: Any, seed: int, *, bypasses_iter: bool = True) -> BatchSou
         return ShardedSource(readers, deliver, prepared.enter)
     _check_unsplit(dataset)
     return StreamedSource(_reader(data, seed), lambda: _length(data), deliver, prepared.enter)
+
+
+def was_read_by_index(run_dir: str | Path) -> bool:
+    """Return whether a run directory has a checkpoint, and that has no position in a stream."""
+    metadata = next(filter(None, (read_metadata(run_dir, step) for step in checkpoint_steps(run_dir))), None)
+    return metadata is not None and not any(key.endswith(".StreamedSource") for key in metadata.get("plain", ()))
 
 
 def _reader(data: Any, seed: int) -> StreamReader:
@@ -78,13 +103,9 @@ def _has_standard_iteration(data: Any) -> bool:
         isinstance(data, DataLoader)
         and isinstance(data.dataset, IterableDataset)
         and not isinstance(data.dataset, IterDataPipe)  # the loader configures its sharding and shuffling
-        and not _overrides_iter(data)
+        and not overrides(data)
         and getattr(data, "next_iter_state", None) is None  # a state that was loaded into a StatefulDataLoader
     )
-
-
-def _overrides_iter(loader: Any) -> bool:
-    return not type(loader).__iter__.__module__.startswith(("torch.", "torchdata."))
 
 
 def _check_unsplit(dataset: Any) -> None:

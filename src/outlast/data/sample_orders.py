@@ -3,9 +3,9 @@
 import bisect
 import itertools
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Sized
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -20,10 +20,13 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from outlast.data.batch_contents import hash_batch
 from outlast.data.loader_workers import CPU, isolated_rng
 from outlast.data.private_generators import PrivateGenerators
+from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import DataError
 from outlast.numerics.rng import seed_all
+from outlast.parallel import Ranks
 
 _EPOCH = -1
 """A marker mixed into the seed of each epoch's sample order, so that it differs from the seeds of batches."""
@@ -73,10 +76,11 @@ class SampleOrders:
     Args:
         loader: The loader whose sampler is used.
         seed: The seed from which each epoch's seed is derived.
+        ranks: The ranks that ask for each order together. If their samplers draw differently, they exchange the orders.
     """
 
-    def __init__(self, loader: "DataLoader[Any]", seed: int) -> None:
-        self._seed, self._dataset = seed, loader.dataset
+    def __init__(self, loader: "DataLoader[Any]", seed: int, ranks: Ranks) -> None:
+        self._seed, self._dataset, self._ranks = seed, loader.dataset, Ranks()
         self._sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         self._inner: Any = self._sampler
         self._batch_size = 0
@@ -96,11 +100,8 @@ class SampleOrders:
             raise DataError(
                 f"{self._name} has no length: expected a sampler with finite epochs; define its __len__"
             ) from None
-        if any(getattr(sampler, "num_replicas", 1) > 1 for sampler in _with_inner(self._sampler)):
-            raise DataError(
-                f"{self._name} gives each rank different samples: expected a sampler over the entire dataset, because "
-                "outlast divides the batches among groups and ranks itself; remove the sampler and use shuffle=True"
-            )
+        self.added_length = 0
+        """The number of batches that the other ranks' shares add to the loader's `len`."""
         self._generators = PrivateGenerators(self._sampler)
         if self._is_builtin:
             first = EpochOrder(seed, 0, 1, 1, range(len(self._inner.data_source)), self._batch_size)
@@ -111,7 +112,16 @@ class SampleOrders:
                     f"{self._name} gave two orders for the same epoch: expected a sampler that can be seeded; make the "
                     "order depend only on random number generators and `set_epoch`, and not on earlier iterations"
                 )
+            if ranks.size > 1 and len({*ranks.all(hash_batch(first.items))}) > 1:
+                self._ranks = ranks
+                first = self._sampled_order(0)
+                self.added_length = first.declared - len(self._sampler)
             self._declared, self.first_length = first.declared, first.length
+        if self._ranks.size == 1 and any(getattr(s, "num_replicas", 1) > 1 for s in _with_inner(self._sampler)):
+            raise DataError(  # the other shares are out of reach, perhaps in other groups
+                f"{self._name} gives each rank different samples: expected a sampler over the entire dataset, because "
+                "outlast divides the batches among groups and ranks itself; remove the sampler and use shuffle=True"
+            )
         if not self.first_length:
             raise DataError("the loader has no batch: expected at least one per epoch; check batch_size and drop_last")
         self.example = first[0]
@@ -169,7 +179,17 @@ class SampleOrders:
     def _sampled_order(self, epoch: int) -> EpochOrder:
         """Return one epoch's sample order from a custom sampler, by seeding the sampler and iterating over it."""
         seed = derive_seed(self._seed, _EPOCH, epoch)
-        return self._generators.call(lambda: self._iterate(epoch, seed), seed)
+        own = self._generators.call(lambda: self._iterate(epoch, seed), seed)
+        return own if self._ranks.size == 1 else self._merged(own)
+
+    def _merged(self, own: EpochOrder) -> EpochOrder:
+        """Return the batches of all ranks in turn, or only rank 0's if each rank draws about the entire dataset."""
+        gathered = self._ranks.all(encode_state([own.items, own.declared]).hex())
+        shares, lengths = zip(*(decode_state(bytes.fromhex(each)) for each in gathered), strict=True)
+        if isinstance(self._dataset, Sized) and min(map(_num_samples, shares)) > 0.75 * len(self._dataset):
+            shares, lengths = shares[:1], lengths[:1]
+        items = [batch for turn in itertools.zip_longest(*shares) for batch in turn if batch is not None]
+        return replace(own, length=len(items), declared=sum(lengths), items=items)
 
     def _iterate(self, epoch: int, seed: int) -> EpochOrder:
         with isolated_rng(), ExitStack() as cleanup:
@@ -180,7 +200,7 @@ class SampleOrders:
                     generator.manual_seed(seed)
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(epoch)
-            limit = 10 * self._declared + (len(self._dataset) if hasattr(self._dataset, "__len__") else 0)  # pyright: ignore
+            limit = 10 * self._declared + (len(self._dataset) if isinstance(self._dataset, Sized) else 0)
             drawn = itertools.islice(self._sampler, limit + 1)
             items = [batch.tolist() if hasattr(batch, "tolist") else batch for batch in drawn]
             declared = len(self._sampler)
@@ -200,6 +220,10 @@ def has_exact_length(loader: "DataLoader[Any]") -> bool:
     """Return whether a map-style loader's `len` is known to be the number of batches in every epoch."""
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     return type(sampler.sampler if type(sampler) is BatchSampler else sampler) in _EXACT_SAMPLERS
+
+
+def _num_samples(indices: Any) -> int:
+    return sum(map(_num_samples, indices)) if isinstance(indices, list) else 1
 
 
 def _changed_length(epoch: int, found: int, expected: int) -> DataError:

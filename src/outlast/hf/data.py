@@ -45,6 +45,7 @@ class StepLoader:
         loader: The trainer's loader.
         num_microbatches: The number of batches in a full step.
         seed: The seed of the sample orders and of random augmentation.
+        options: Passed to `open_source`.
     """
 
     prior_steps = 0
@@ -58,25 +59,24 @@ class StepLoader:
     leftover: Leftover | None = None
     """The batches that the next step trains on in addition to its own."""
 
-    def __init__(self, loader: "DataLoader[Any]", num_microbatches: int, seed: int) -> None:
+    def __init__(self, loader: "DataLoader[Any]", num_microbatches: int, seed: int, **options: Any) -> None:
         self.loader, self.num_microbatches = loader, num_microbatches
         self.dataset: Any = getattr(loader, "dataset", loader)
         if getattr(loader, "persistent_workers", False):  # they start now and keep their copy of the dataset
             self._forward_epoch(0)
         self._prepared = PreparedLoader(loader)
-        self.source = open_source(self._prepared.plain, seed)  # `set_epoch` is called here, in order with the hooks
+        self.source = open_source(self._prepared.plain, seed, **options)  # `start_epoch` calls `set_epoch`
         self.is_sized = has_length(loader)
-        self.length = len(loader) if self.is_sized else UNSIZED_EPOCH_STEPS * num_microbatches
+        self.length = len(self) if self.is_sized else UNSIZED_EPOCH_STEPS * num_microbatches
         self.is_waiting = False
         """Whether the current step has yet to be yielded to the trainer."""
-        """Returns the context manager for calls that may advance a stream."""
         self._is_consumed = False
         """Whether the source has moved past the current step's batches."""
         self._leftover_batches: tuple[Leftover | None, list[Any]] = (None, [])
 
     def __len__(self) -> int:
         """Return the declared number of batches in an epoch. Like the loader, raise `TypeError` if there is none."""
-        return len(self.loader)
+        return (self.source.is_indexed and self.source.length) or len(self.loader)
 
     def reseeded_sampler(self) -> str:
         """Return the class name of a sampler whose order differs from the plain trainer's, or an empty string.

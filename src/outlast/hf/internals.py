@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import transformers
@@ -19,6 +20,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
+from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
 
 METHODS = (
@@ -95,7 +97,7 @@ class TrainerOverrides(Trainer):
             self._session.best.save()
             state.best_model_checkpoint = str(output_dir / f"checkpoint-{state.global_step}")
         is_leader = self.is_world_process_zero()
-        if not (is_leader or (self._sharding and self._is_leader_group())):
+        if not (is_leader or self._is_leader_group()):
             return
         marker = output_dir / f"{INCOMPLETE_PREFIX}checkpoint-{state.global_step}"
         if is_leader:
@@ -107,12 +109,20 @@ class TrainerOverrides(Trainer):
                 shutil.rmtree(output_dir / incomplete.name.removeprefix(INCOMPLETE_PREFIX), ignore_errors=True)
                 incomplete.unlink(missing_ok=True)
             marker.touch()
+        ranks = self._session.run._ranks if self._session and self._session.run else Ranks()
         with self._on_ranks():
-            self.accelerator.wait_for_everyone()
+            ranks.any(False)  # a barrier
             super()._save_checkpoint(*args, **kwargs)
-            self.accelerator.wait_for_everyone()
+            ranks.any(False)
         if is_leader:
             marker.unlink()
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        """Save the RNG state. The ranks of a replicated model would all write one file, so only rank 0's is kept."""
+        with (
+            nullcontext(output_dir) if self._sharding or self.is_world_process_zero() else TemporaryDirectory() as path
+        ):
+            super()._save_rng_state(path)
 
     def _is_leader_group(self) -> bool:
         """Return whether this process belongs to the leader group."""

@@ -141,7 +141,8 @@ class MicrobatchRunner:
             self._compute(model, unit)
             if unit.is_repeat:
                 continue
-            if unit.number == number - index + self._applied:  # all before it are applied, as in one process
+            # All before it are applied, as in one process. Several ranks must call `Trainer.log` together, later.
+            if unit.number == number - index + self._applied and self._trainer._session.ranks.size == 1:
                 self._apply(unit.values)
             if unit.number == number:
                 return

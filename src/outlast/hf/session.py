@@ -11,8 +11,10 @@ from typing import Any
 import torch
 
 import outlast
+from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.run import Run
 from outlast.api.step import Step
+from outlast.data.open_source import was_read_by_index
 from outlast.errors import ConfigError, UserError
 from outlast.hf import fingerprint, fused_backward, gradient_access, trl
 from outlast.hf.attributes import TrainerAttributes
@@ -23,9 +25,11 @@ from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.integrations.folding import OPTION, FoldingPolicy
 from outlast.log import logger
+from outlast.parallel import Ranks
 from outlast.parallel.parallelize import reshard
 from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.rank_env import RankEnv
 
 
 class Session:
@@ -59,6 +63,8 @@ class Session:
         # Restored afterwards, because the script may use the same arguments for another trainer or another call.
         stack.callback(setattr, trainer.args, "gradient_accumulation_steps", trainer.args.gradient_accumulation_steps)
         trainer.args.gradient_accumulation_steps *= batch_multiplier()
+        self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
+        trainer.args.seed = self.ranks.first(trainer.args.seed)
 
     def _replace(self, owner: Any, name: str, replacement: Callable[..., Any]) -> Callable[..., Any]:
         """Replace a method on one object until `Trainer.train` returns, and return the original method."""
@@ -73,7 +79,11 @@ class Session:
     def wrap(self, loader: Any) -> StepLoader:
         """Wrap the trainer's DataLoader in a `StepLoader`, which yields training steps instead of batches."""
         args, self.wants_loader = self._trainer.args, False
-        self.steps = StepLoader(loader, args.gradient_accumulation_steps, args.seed)
+        ranks = Ranks() if self._is_semi_sync else self.ranks  # semi-synchronous ranks may be in different epochs
+        was_indexed = self.ranks.first(was_read_by_index(self._starting_point.run_dir))
+        self.steps = StepLoader(
+            loader, args.gradient_accumulation_steps, args.seed, ranks=ranks, was_indexed=was_indexed
+        )
         self._stack.callback(self.steps.source.close)
         if self._is_semi_sync and not self.steps.source.is_indexed:
             raise ConfigError(
@@ -97,6 +107,7 @@ class Session:
         if t.args.ignore_data_skip and not steps.source.is_indexed:
             steps.restart_epoch()
         t.callback_handler.train_dataloader = steps.loader
+        broadcast_weights([t.model], self.ranks)  # before `BestWeights` copies them
         objects = self._stateful_objects()
         find_obstacle = partial(gradient_access.find_obstacle, t, t.accelerator.backward)
         self._folding = FoldingPolicy(t._run_options.get(OPTION), t.model, steps.num_microbatches, find_obstacle)

@@ -8,7 +8,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
 from outlast.errors import ConfigError
-from outlast.lightning.custom_iteration import check_iteration
 from outlast.lightning.loader_sources import open_loaders
 
 
@@ -32,8 +31,6 @@ class TrainingData:
         self.loaders = [_as_loader(loader) for loader in loop._combined_loader.flattened]
         self.loader, self.batches = self.loaders[0], self
         self._open()
-        for loader in filter(_is_map_style, self.loaders):
-            check_iteration(loader)
         self.source.refresh()
 
     def _open(self) -> None:

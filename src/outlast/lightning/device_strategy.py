@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from outlast.api.rank_agreement import broadcast_weights
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded
@@ -146,10 +147,7 @@ class DeviceStrategy(ABC):
             )
         self._base("Strategy").setup(self, trainer)
         if self.rank_env.size > 1 and is_fitting:
-            for tensor in (*module.parameters(), *module.buffers()):
-                if not nn.parameter.is_lazy(tensor):
-                    dist.broadcast(received := tensor.detach().contiguous(), 0)
-                    tensor.detach().copy_(received)
+            broadcast_weights([module], self._ranks)
 
     def _setup_model(self, model: nn.Module) -> nn.Module:
         return model

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Generator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -83,6 +84,18 @@ class StreamCursor:
                 pass
             at = replace(at, requests=self._requests if self._reader.has_changed else 0)
         return at.epoch_start(epoch)
+
+    def start_workers(self, first_hash: int) -> None:
+        """Start a wrapped loader's persistent workers now, if that gives the run's first batch.
+
+        They must copy the dataset as it was in the first epoch, and not as the script prepares it for a later one.
+        """
+        if first_hash and self._marked_epoch < 0:
+            with suppress(Exception):  # the dataset may need the script's preparation; any other error recurs
+                self.look(StreamPosition(), 1)
+            if self._first_hashes.pop(0, None) != first_hash:
+                self._reset()
+                self._marked_epoch = -1
 
     def refresh(self) -> None:
         """Drop the batches that were read ahead at an epoch's start, unless another pass would give other ones."""

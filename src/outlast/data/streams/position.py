@@ -43,6 +43,7 @@ class StreamPosition:
         snapshots: The last two encoded snapshots. The older is restored, and the batches since then verify it.
         carried: The earlier epochs that changed the dataset, each with how often a batch was requested in it.
         requests: The same for this epoch so far, or 0 if it is known not to change the dataset.
+        first_hash: The hash of the run's first batch if the stream wraps persistent workers, or else 0.
     """
 
     epoch: int = 0
@@ -51,6 +52,7 @@ class StreamPosition:
     snapshots: tuple[Tensor, ...] = ()
     carried: tuple[tuple[int, int], ...] = ()
     requests: int = 0
+    first_hash: int = 0
 
     def after(self, batch_hash: int, snapshot: Tensor | None) -> "StreamPosition":
         """Return the position after one more batch, given its hash and any snapshot from just before it."""
@@ -60,7 +62,9 @@ class StreamPosition:
     def epoch_start(self, epoch: int) -> "StreamPosition":
         """Return the start of any epoch. For a later one, this position must be where the current epoch was left."""
         carried = (*self.carried, (self.epoch, self.requests)) if self.requests else self.carried
-        return StreamPosition(epoch, snapshots=self.snapshots, carried=tuple(c for c in carried if c[0] < epoch))
+        return replace(
+            self, epoch=epoch, index=0, hash=0, requests=0, carried=tuple(c for c in carried if c[0] < epoch)
+        )
 
     def snapshot(self) -> Snapshot | None:
         """Return the snapshot from which to reach this position, if there is one that can be verified."""
@@ -73,13 +77,21 @@ class StreamPosition:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position as plain values and tensors."""
-        return dict(vars(self))
+        return {name: value for name, value in vars(self).items() if value or name != "first_hash"}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any]) -> "StreamPosition":
         """Rebuild a position. Its tensors are copied, because they may be receive buffers."""
         snapshots, carried = tuple(t.clone() for t in state["snapshots"]), tuple(map(tuple, state["carried"]))
-        return cls(state["epoch"], state["index"], state["hash"], snapshots, carried, state["requests"])
+        return cls(
+            state["epoch"],
+            state["index"],
+            state["hash"],
+            snapshots,
+            carried,
+            state["requests"],
+            state.get("first_hash", 0),
+        )
 
 
 def extend_hash(chain: int, batch_hash: int) -> int:

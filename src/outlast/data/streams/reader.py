@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from outlast.data.loader_workers import CPU, identity, isolated_rng
 from outlast.data.sample_orders import derive_seed
-from outlast.data.streams.hidden_state import generator_states, global_generators, load_generator_states
+from outlast.data.streams.hidden_state import generator_states, global_generators, load_generator_states, reachable
 from outlast.data.streams.worker import (
     Stream,
     WorkerOutput,
@@ -53,6 +53,9 @@ class StreamReader:
         """Whether an epoch can depend on what earlier passes have done to the dataset."""
         self.may_change_at_end = self.can_carry_over and not is_hf_stream(dataset)
         """Whether a pass that hasn't changed the dataset yet may do so when it ends."""
+        inner = (value for _, value in reachable(dataset) if isinstance(value, DataLoader) and not self.num_workers)
+        self.persistent_loaders = [loader for loader in inner if loader.persistent_workers and loader._iterator is None]
+        """The wrapped loaders whose workers start with the first pass, and keep their copy of the dataset."""
         self._changed = dict[int, bool]()
         self._loader: DataLoader[Any] | None = None
         self._outputs: Any = None
@@ -108,6 +111,8 @@ class StreamReader:
         self.close()
         if self.num_workers:
             return
+        for loader in self.persistent_loaders:
+            loader._iterator = None  # this stops its workers
         generators, states = self._saved
         for state in states:
             self._stream.dataset.load_state_dict(deepcopy(state))

@@ -16,7 +16,7 @@ RECORD_KEY = "stream"
 class StreamedSource:
     """The batches of anything that can be iterated once per epoch. See `BatchSource` for the methods.
 
-    Loading a state reads nothing: the next `available` moves the stream, after the script has called `set_epoch`.
+    Loading a state doesn't move the stream: the next `available` does, after the script has called `set_epoch`.
 
     Args:
         reader: Makes the passes over the stream.
@@ -35,7 +35,7 @@ class StreamedSource:
         deliver: Callable[[Any], Any],
         enter: Callable[[int], None],
     ) -> None:
-        self._name, self._cursor = reader.name, StreamCursor(reader)
+        self._reader, self._cursor = reader, StreamCursor(reader)
         self._length, self._deliver, self._enter = length, deliver, enter
         self._committed = self._at = StreamPosition()
 
@@ -69,7 +69,9 @@ class StreamedSource:
         at = self._at
         for entry in self._cursor.look(at, stop - start):
             if 0 <= (i := at.index - stop + len(records)) < len(records):
-                check_hash(self._name, at, entry.hash, records[i].get(RECORD_KEY, entry.hash))
+                check_hash(self._reader.name, at, entry.hash, records[i].get(RECORD_KEY, entry.hash))
+            if self._reader.persistent_loaders and not (at.epoch or at.index):
+                at = replace(at, first_hash=entry.hash)
             at = at.after(entry.hash, entry.snapshot)
         self._committed = self._at = at
         self.available(epoch, stop, 0)
@@ -82,6 +84,7 @@ class StreamedSource:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._committed = self._at = StreamPosition.from_state_dict(state)
+        self._cursor.start_workers(self._at.first_hash)
 
     def close(self) -> None:
         self._cursor.close()

@@ -5,8 +5,11 @@ A loader without worker processes counts as one worker.
 
 import sys
 from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from torch.utils.data import _DatasetKind
 
 from outlast.data.batch_contents import hash_batch
 from outlast.data.loader_workers import identity
@@ -128,17 +131,12 @@ def forget_loaded_states(dataset: Any) -> None:
 
 def _batches(stream: Stream, samples: Iterator[Any]) -> Iterator[tuple[Any, bool]]:
     """Yield each batch, and whether it is full. After a short one, the dataset may have reset its state."""
-    size, collate = stream.batch_size or 1, stream.collate_fn
-    while True:
-        chunk = list[Any]()
-        try:
-            for _ in range(size):
-                chunk.append(next(samples))
-        except StopIteration:
-            if chunk and not stream.drop_last:
-                yield collate(chunk), False
-            return
-        yield collate(chunk if stream.batch_size else chunk[0]), True
+    size, kind = stream.batch_size, _DatasetKind.Iterable
+    fetcher: Any = _DatasetKind.create_fetcher(kind, (), bool(size), stream.collate_fn, stream.drop_last)
+    fetcher.dataset, fetcher.dataset_iter = stream.dataset, samples
+    with suppress(StopIteration):
+        while True:
+            yield fetcher.fetch([None] * size if size else None), not fetcher.ended
 
 
 def _save(dataset: Any, samples: Any, generators: dict[str, Any]) -> bytes:

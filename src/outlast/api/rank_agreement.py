@@ -1,0 +1,83 @@
+"""What the ranks of a group without a mesh must have in common: initial weights, data and optimizer state.
+
+All ranks call these functions together.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from torch import Tensor, nn, strided
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from outlast.data.batch_contents import hash_batch
+from outlast.data.indexed_loader import Batches
+from outlast.fingerprint.entries import FingerprintEntries
+from outlast.fingerprint.initial_state import leaves
+from outlast.numerics.tensor_hash import device_hash
+from outlast.parallel import Ranks
+from outlast.parallel.full_tensors import distribute_
+from outlast.state.stateful_objects import StatefulObjects
+from outlast.storage.run_identity import BATCH_KEYS
+
+SPLIT_OPTIMIZER = (
+    "the optimizer {} splits its state among the ranks, as ZeRO does: expected the same state on all ranks, or "
+    "DTensors, because only rank 0's plain tensors are saved; use its single-device version, with fully_shard if needed"
+)
+
+
+def weights_of(objects: Sequence[Any]) -> dict[str, Tensor]:
+    """Return the parameters of modules and optimizers, and then the modules' buffers."""
+    modules = [(str(i), o) for i, o in enumerate(objects) if isinstance(o, nn.Module)]
+    optimized = [group["params"] for o in objects if isinstance(o, Optimizer) for group in o.param_groups]
+    named = [*(item for i, m in modules for item in m.named_parameters(i)), *leaves(optimized, "optimized")]
+    unique = dict[Tensor, str]()
+    for name, t in (*named, *(item for i, m in modules for item in m.named_buffers(i))):
+        unique.setdefault(t, name)
+    return {name: t for t, name in unique.items()}
+
+
+def broadcast_weights(objects: Sequence[Any], ranks: Ranks) -> None:
+    """Give all ranks the unsharded parameters and buffers of rank 0, as DDP does. Equal ones aren't written."""
+    weights = weights_of(objects)
+    for name in _unequal(weights, ranks):
+        if len({*ranks.all(str(weights[name].shape) if name in weights else "")}) == 1:
+            distribute_(weights[name].detach(), weights[name].detach(), ranks)
+
+
+def describe_split_data(objects: StatefulObjects, ranks: Ranks) -> str:
+    """Return a message if a rank has loaded another batch than rank 0, which may have further loaders, or else ""."""
+    if ranks.size == 1 or ranks.layout:
+        return ""
+    entries = [o.entries for o in objects.others if isinstance(o, FingerprintEntries)]
+    for batches in Batches.numbered:
+        with suppress(Exception):  # the loop may have yet to prepare the dataset
+            entries.append(FingerprintEntries({"data": batches.peek(1)}).entries)
+    hashes = ranks.all([each[key] for each in entries for key in BATCH_KEYS if key in each])
+    if not (odd := next((rank for rank, own in enumerate(hashes) if {*own} - {*hashes[0]}), 0)):
+        return ""
+    return (
+        f"ranks 0 and {odd} load different data for the same batch: expected the same, because outlast divides the "
+        "batches among the ranks itself, and would skip samples; don't split or seed the dataset or sampler by rank"
+    )
+
+
+def describe_split_optimizer(objects: StatefulObjects, ranks: Ranks) -> str:
+    """Return a message if the ranks have equal weights, but other plain tensors in an optimizer, or else ""."""
+    for optimizer in objects.optimizers if ranks.size > 1 else ():
+        if _unequal(dict(leaves(optimizer.state_dict(), "")), ranks) and not _unequal(objects.parameters(), ranks):
+            return SPLIT_OPTIMIZER.format(type(optimizer).__name__)
+    return ""
+
+
+def _unequal(values: Mapping[str, Any], ranks: Ranks) -> list[str]:
+    """Return the names of the unsharded tensors that differ between the ranks, or that only some have."""
+    if ranks.size == 1 or ranks.layout:
+        return []
+    plain = {name: t for name, t in values.items() if isinstance(t, Tensor) and not isinstance(t, DTensor)}
+    plain = {name: t for name, t in plain.items() if not (nn.parameter.is_lazy(t) or t.is_meta)}
+    hashes = ranks.all(
+        {k: hash_batch(t if t.is_cpu or t.layout != strided else device_hash(t)) for k, t in plain.items()}
+    )
+    return sorted({name for own in hashes for name, _ in own.items() ^ hashes[0].items()})
