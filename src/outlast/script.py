@@ -227,11 +227,11 @@ def _read_program(args: Sequence[str]) -> tuple[Program, list[str]]:
     Raises:
         UserError: The program doesn't exist.
     """
-    program, settings, program_args = split_program(args)
-    if program is None:  # here, a script's name needn't end in .py
-        program = Program(settings.pop(0) if settings else "", program_args or ())
-    if not program.module_root and not Path(program.target).is_file():
-        raise UserError(f"{program.target or 'script'} not found: expected a Python script")
+    program, settings, _ = split_program(args)
+    if program is None:
+        raise UserError("script not found: expected a Python script, an installed Python command or -m MODULE")
+    if not program.module_root:
+        program = dataclasses.replace(program, target=str(program.find_script()))
     return program, settings
 
 

@@ -40,7 +40,7 @@ See `outlast docs replay`.
 
 def replay_command(args: Sequence[str]) -> int:
     """Run `outlast replay`, and return the exit code."""
-    program, args, program_args = split_program(args)
+    program, args, program_args = split_program(args, is_first=False)
     overrides, args = _take_settings(args)
     given = _parse(args)
     ranks, tokenizer = given.ranks_per_group or 0, _absolute(given.tokenizer)

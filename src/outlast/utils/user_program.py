@@ -3,7 +3,9 @@
 import importlib.util
 import json
 import runpy
+import shutil
 import sys
+import sysconfig
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -48,6 +50,26 @@ class Program:
     def to_json(self) -> str:
         """Return the program as JSON, for the environment variable through which the launcher passes it to ranks."""
         return json.dumps(self.to_dict())
+
+    def find_script(self) -> Path:
+        """Return the file of a script or an installed command. This environment's commands precede those in `PATH`.
+
+        Raises:
+            ConfigError: There is no such file, or it isn't written in Python.
+        """
+        name, expected = self.target, "expected a Python script or an installed Python command"
+        if not (file := Path(name)).is_file():
+            file = Path(shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name) or "")
+        if not file.is_file():
+            raise ConfigError(f"{name} not found: {expected}")
+        if file.suffix == ".toml":  # which is often valid Python
+            raise ConfigError(f"{name} is a config file: {expected}; use --config {name}")
+        if file.suffix not in (".py", ".pyc", ".pyz"):
+            try:
+                compile(file.read_bytes(), file, "exec")
+            except (OSError, SyntaxError, ValueError):
+                raise ConfigError(f"cannot read {file} as Python: {expected}; launch the one that it runs") from None
+        return file
 
     def check_module(self) -> None:
         """Check that `python -m` would find the module. Imports its parent packages into this process.
@@ -122,8 +144,14 @@ def running_program() -> tuple[Program | None, str]:
     return Program(str(file), args), directory
 
 
-def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple[str, ...] | None]:
+def split_program(
+    args: Sequence[str], *, is_first: bool = True
+) -> tuple[Program | None, list[str], tuple[str, ...] | None]:
     """Split a command line of the form `[SCRIPT.py | -m MODULE] [OPTIONS] [-- PROGRAM_ARGS]`.
+
+    Args:
+        args: The command line.
+        is_first: Whether a first argument other than an option is the program, even if it doesn't end in `.py`.
 
     Returns:
         The program if one is named, the options, and the arguments after `--` (None without a `--`).
@@ -135,6 +163,8 @@ def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple
     options, program_args = list(args[:separator]), tuple(args[separator + 1 :])
     module = _pop_module(options)
     script = next((arg for arg in options if arg.endswith(".py") and not arg.startswith("-")), None)
+    if is_first and options and not options[0].startswith("-"):
+        script = options[0]
     program = None
     if module and script:
         raise ConfigError(

@@ -38,7 +38,8 @@ def train(on_step=lambda step: None, steps=6):
 
 def launch(directory: Path, *args: str) -> tuple[int, str]:
     """Run `outlast launch` with the run directory `directory/run`, and return its exit code and output."""
-    done = outlast("launch", "--run-dir", directory / "run", "--page=off", *args, cwd=directory)
+    end = args.index("--") if "--" in args else len(args)
+    done = outlast("launch", *args[:end], "--run-dir", directory / "run", "--page=off", *args[end:], cwd=directory)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -111,6 +112,28 @@ def test_module_runs_under_the_torchrun_entry_point(package: Path) -> None:
     out = package / "out"
     process = Forked(["-P", "-m", "outlast.script", "-m", "project", "--", "x"], out, None, os.environ, package)
     assert process.wait(120.0) == EXIT_OK and '__main__.py", "x"]' in out.read_text(), out.read_text()
+
+
+# Commands ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.full
+def test_command_is_found_by_name_and_resumes_without_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (command := tmp_path / "bin/finetune").parent.mkdir()
+    command.write_text(f"#!{sys.executable}{TRAINING}print(sys.argv)\nsys.exit(train())")
+    command.chmod(0o755)
+    with monkeypatch.context() as patch:
+        patch.setenv("PATH", str(command.parent), prepend=os.pathsep)
+        first = launch(tmp_path, "finetune", "--groups=1", "--", "train", "my.yaml")
+    for code, out in (first, launch(tmp_path)):
+        assert code == EXIT_OK and str([str(command), "train", "my.yaml"]) in out, out
+
+
+@pytest.mark.parametrize(("name", "message"), [("sh", "as Python"), ("absent", "not found"), ("a.toml", "--config")])
+def test_other_command_is_rejected_in_one_line(tmp_path: Path, name: str, message: str) -> None:
+    (tmp_path / "a.toml").touch()
+    code, out = launch(tmp_path, name)
+    assert code == EXIT_REFUSED and message in out and out.count("\n") == 1, out
 
 
 # The built-in trainer's settings -------------------------------------------------------------------
