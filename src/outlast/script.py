@@ -5,6 +5,7 @@
     python -m outlast.script SCRIPT.py|-m MODULE [--section.key=value …] [-- the script's own arguments]
 """
 
+import atexit
 import dataclasses
 import functools
 import json
@@ -40,14 +41,14 @@ from outlast.parallel import first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
 from outlast.storage import checkpoint_files
 from outlast.storage.script_start import fix_options
-from outlast.unmodified import plain_loop
 from outlast.unmodified.after_training import AfterTraining
 from outlast.unmodified.supervision import prepare_script
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.rank_env import STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, torchrun_variables
-from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
+from outlast.utils.safe_stdout import ignore_output_errors
+from outlast.utils.shutdown import flush_files, shut_down
 from outlast.utils.signals import SignalRelay, exit_on_stop_signal
 from outlast.utils.sockets import listen, serve_store
 from outlast.utils.user_program import PROGRAM, Program, split_program
@@ -55,12 +56,19 @@ from outlast.worker import configure_network, is_collective_error, new_incarnati
 
 GROUP_ENV = "REPLICA_GROUP_ID"
 """Environment variable with this group's number. A command-line flag overrides it."""
+_stores: list[object] = []
+"""The rendezvous store, which serves for as long as it is referenced."""
 
 
 def run_script(config: Config, incarnation: str) -> int:
     """Run the program that `outlast launch` was given, and return the exit code. `SystemExit` propagates."""
     Run.occupied = True
-    return _run(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
+    try:
+        return _run(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
+    except SystemExit as e:
+        if Run.finished and e.code == EXIT_STOPPED:
+            return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script
+        raise
 
 
 def _run(config: Config, incarnation: str, program: Program) -> int:
@@ -77,15 +85,14 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
     torch.set_num_threads(config.training.threads or 1)
     retain_freed_memory()
     Run.launched = (configure_network(config, rank_env), incarnation)
-    store = None
     if UNDER_TORCHRUN not in os.environ:
         if rank_env.size == 1:
             restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance))
         elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
             pick_device("auto", rank_env.local_rank)
-        store = _set_up_rendezvous(rank_env, config)
+        _set_up_rendezvous(rank_env, config)
     try:
-        code = _complete(program, prepare())
+        code = _complete(program, prepare(), config.checkpoint.stop_grace_s)
     except (Exception, SystemExit) as e:
         is_explained = isinstance(e.__context__ or e, UserError) or getattr(e, "code", None) == EXIT_STOPPED
         if not (Run.begun or is_explained) and config.job.run_dir and stored_fingerprint(Path(config.job.run_dir)):
@@ -93,24 +100,24 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
                 f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
                 "at each restart, so it must accept what it has written, such as a non-empty output directory"
             )
-            if isinstance(e, SystemExit) and not e.code and not checkpoint_files.done_marker(config.job.run_dir):
+            if isinstance(e, SystemExit) and not e.code:
+                if checkpoint_files.done_marker(config.job.run_dir):
+                    raise
                 raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
-        raise
-    finally:
-        del store  # the rendezvous store had to stay alive until here
+        if Run.begun or not isinstance(e, SystemExit) or e.code:
+            raise
+        code = EXIT_OK
     if not Run.begun:
         raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
     return code
 
 
-def _complete(program: Program, after_training: AfterTraining) -> int:
+def _complete(program: Program, after_training: AfterTraining, grace_s: float) -> int:
     """Run a program, and return the exit code, which tells a failure after training from one during it."""
     code = EXIT_OK
     try:
         _run_with_threads(program)
     except SystemExit as e:
-        if plain_loop.has_warned and not (e.code or Run.begun):
-            return code  # the caller reports that there was no run
         if not after_training.is_chosen or e.code == EXIT_STOPPED:
             raise
         if isinstance(e.code, str):
@@ -127,7 +134,9 @@ def _complete(program: Program, after_training: AfterTraining) -> int:
         if message := nondeterminism_message(e):
             report_exit(message)
         code = EXIT_FAILED_AFTER_TRAINING
-    after_training.finish()
+    if after_training.is_chosen:
+        shut_down(code, grace_s)  # first, so that another group takes over if this one dies while a thread saves
+        after_training.finish()
     return code
 
 
@@ -136,7 +145,7 @@ def _run_with_threads(program: Program) -> None:
 
     Python discards what a thread raises, so a failed or stopped run would otherwise exit with 0 and count as finished.
     """
-    relay, errors = SignalRelay(), list[BaseException]()
+    relay, errors = SignalRelay(lambda: Run.finished), list[BaseException]()
     relay.install()
     print_error = threading.excepthook
 
@@ -179,21 +188,18 @@ def _wait_for_threads() -> None:
         return not (thread.daemon or thread is threading.current_thread() or module.startswith("concurrent.futures"))
 
     while thread := next(filter(is_awaited, threading.enumerate()), None):
+        logger.info(f"outlast: the main module has ended; waiting for thread {thread.name}")
         thread.join()
     # Executors' workers end only here. It comes last because it makes all executors reject work, the run's too.
     getattr(threading, "_shutdown")()  # noqa: B009
 
 
-def _set_up_rendezvous(rank_env: RankEnv, config: Config) -> object:
-    """Give the program torchrun's environment, so that `init_process_group()` finds the ranks of this group.
-
-    Returns:
-        On rank 0, the store, which serves for as long as it is referenced.
-    """
-    store = None
+def _set_up_rendezvous(rank_env: RankEnv, config: Config) -> None:
+    """Give the program torchrun's environment, so that `init_process_group()` finds the ranks of this group."""
     if rank_env.rank == 0:
         store_fd = os.environ.pop(STORE_FD, "")
         store = serve_store(socket.socket(fileno=int(store_fd)) if store_fd else listen(config.fault_tolerance.host))
+        _stores.append(store)
         local_rank = rank_env.local_rank if rank_env.size > 1 else 0  # a single rank sees only its own GPU
         os.environ |= torchrun_variables(0, rank_env.size, local_rank, store.host, store.port, rank_env.nodes)
     os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
@@ -202,7 +208,6 @@ def _set_up_rendezvous(rank_env: RankEnv, config: Config) -> object:
     os.environ.setdefault("OMP_NUM_THREADS", str(torch.get_num_threads()))
     if rank_env.size == 1:
         when_imported("accelerate.state", _keep_accelerate_single_process)
-    return store
 
 
 def _keep_accelerate_single_process(module: Any) -> None:
@@ -259,6 +264,7 @@ def main(args: Sequence[str]) -> int:
     """Run a program under torchrun: as a replica group if fault tolerance is enabled, otherwise standalone."""
     ignore_output_errors()
     exit_on_stop_signal()
+    atexit.register(flush_files)
     if UNDER_TORCHRUN in os.environ:
         die_with_parent(os.getppid(), signal.SIGKILL if STORE in os.environ else signal.SIGTERM)
     try:
@@ -285,4 +291,4 @@ def main(args: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    fast_exit(main(sys.argv[1:]))
+    sys.exit(main(sys.argv[1:]))

@@ -15,14 +15,17 @@ Messages to the launcher:
     {"is": "ready", "seconds"}                           preloading is complete
     {"is": "forked", "group", "rank", "life", "pid", "started"}     the arguments of a `ProcessHandle`
     {"is": "failed", "group", "rank", "life", "why"}     the fork failed
-    {"is": "exited", "group", "rank", "life", "code"}    a negative code is a signal number
+    {"is": "exited", "group", "rank", "life", "code", "why"}    a negative code is a signal number
 
 Ranks die with the fork server, and the fork server dies with the launcher.
 """
 
 import contextlib
+import ctypes
 import gc
 import importlib
+import io
+import mmap
 import os
 import select
 import signal
@@ -31,19 +34,22 @@ import sys
 import time
 import traceback
 import typing
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from outlast import trainer_loader
 from outlast.config import DEFAULT_TRAINER, Config, custom_sections
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
+from outlast.launch.forkserver_client import ENTRY
 from outlast.log import logger
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import start_time
 from outlast.utils.rank_env import STORE_FD
+from outlast.utils.safe_stdout import fast_exit
+from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import reset_stop_signals
 
 _NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
@@ -54,6 +60,12 @@ def config_from_dict(values: dict[str, Any]) -> Config:
     trainer = values["job"]["trainer"]
     cls = Config if trainer == DEFAULT_TRAINER else trainer_loader.config_class(trainer_loader.load_trainer(trainer))
     return custom_sections.config_from_dict(cls, values)
+
+
+class _Result(ctypes.Structure):
+    """How a rank's program ended, in memory that the fork server shares. It survives a crash or hang at shutdown."""
+
+    _fields_ = (("is_final", ctypes.c_bool), ("code", ctypes.c_int), ("why", ctypes.c_wchar * 200))
 
 
 class ForkServer:
@@ -67,6 +79,7 @@ class ForkServer:
         self.sock = sock
         self.ranks: dict[int, dict[str, Any]] = {}
         """The group, rank and incarnation of each child process, by pid. A pid isn't reused until it is reaped here."""
+        self._results: dict[int, _Result] = {}
         # SIGCHLD reports exits on every kernel, and without the thread that a `ProcessHandle` may need.
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(self._wakeup_write, warn_on_full_buffer=False)
@@ -98,22 +111,30 @@ class ForkServer:
             return False
         assert message["do"] == "fork", message
         identity = {key: message[key] for key in ("group", "rank", "life")}
+        parent, result = os.getpid(), _Result.from_buffer(mmap.mmap(-1, ctypes.sizeof(_Result)))
+        sys.stdout.flush()
+        sys.stderr.flush()
         try:
-            pid = _fork(message, fds, self._release_in_child)
+            pid = os.fork()
         except OSError as e:
             ipc.send(self.sock, {"is": "failed", **identity, "why": f"fork failed: {e.strerror}"})
         else:
-            self.ranks[pid] = identity
+            if not pid:
+                self._release_in_child()
+                _set_up_rank(message, fds, parent)
+                _run_rank(message, result)
+            self.ranks[pid], self._results[pid] = identity, result
             ipc.send(self.sock, {"is": "forked", **identity, "pid": pid, "started": start_time(pid)})
-        finally:
-            for fd in fds:
-                os.close(fd)
+        for fd in fds:
+            os.close(fd)
         return True
 
     def _release_in_child(self) -> None:
+        self.ranks.clear()  # the rank exits through `serve`, which would kill them
+        self.sock.close()
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._previous_handler or signal.SIG_DFL)
-        for fd in (self.sock.fileno(), self._wakeup_read, self._wakeup_write):
+        for fd in (self._wakeup_read, self._wakeup_write):
             os.close(fd)
 
     def _reap_exited(self) -> None:
@@ -122,68 +143,69 @@ class ForkServer:
                 self._reap(pid)
 
     def _reap(self, pid: int) -> None:
-        identity = self.ranks.pop(pid)
+        identity, result = self.ranks.pop(pid), self._results.pop(pid)
         # Kill the rank's descendants before reaping it, while its process id can't be reused.
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
         _, status = os.waitpid(pid, 0)
-        ipc.send(self.sock, {"is": "exited", **identity, "code": os.waitstatus_to_exitcode(status)})
+        code, why = os.waitstatus_to_exitcode(status), result.why
+        if result.is_final and code != -signal.SIGKILL:
+            if code < 0 and not why:
+                why = f"its shutdown {'timed out' if code == -signal.SIGALRM else 'crashed'}"
+            code = result.code
+        ipc.send(self.sock, {"is": "exited", **identity, "code": code, "why": why})
 
 
-def _fork(message: dict[str, Any], fds: list[int], release: Callable[[], None]) -> int:
-    sys.stdout.flush()
-    sys.stderr.flush()
-    parent = os.getpid()
-    pid = os.fork()
-    if pid:
-        return pid
-    code = EXIT_FAILED
-    try:
-        die_with_parent(parent)
-        os.setsid()  # so that its descendants can be killed as a process group
-        reset_stop_signals()
-        rank = f".{message['rank']}" if int(message["env"].get("WORLD_SIZE", 1)) > 1 else ""
-        with contextlib.suppress(OSError):  # lets ps, top and pkill distinguish the ranks
-            Path("/proc/self/comm").write_text(f"outlast g{message['group']}{rank}")
-        release()
-        output, *store = fds
-        for fd in (1, 2):
-            os.dup2(output, fd)
-        os.close(output)
-        os.environ.update(message["env"])
-        if store:
-            os.environ[STORE_FD] = str(store[0])
-        code = _run_rank(message)
-    finally:
-        os._exit(code)  # never return into the fork server's loop
-
-
-def _run_rank(message: dict[str, Any]) -> int:
+def _set_up_rank(message: dict[str, Any], fds: list[int], parent: int) -> None:
+    die_with_parent(parent)
+    os.setsid()  # so that its descendants can be killed as a process group
+    reset_stop_signals()
+    rank = f".{message['rank']}" if int(message["env"].get("WORLD_SIZE", 1)) > 1 else ""
+    with contextlib.suppress(OSError):  # lets ps, top and pkill distinguish the ranks
+        Path("/proc/self/comm").write_text(f"outlast g{message['group']}{rank}")
+    output, *store = fds
+    for fd in (1, 2):
+        os.dup2(output, fd)
+    os.close(output)
+    os.environ.update(message["env"])
+    if store:
+        os.environ[STORE_FD] = str(store[0])
     # Write complete lines, even under PYTHONUNBUFFERED, in the UTF-8 that the launcher expects.
     for stream in (sys.stdout, sys.stderr):
         typing.cast(Any, stream).reconfigure(
             encoding="utf-8", errors="backslashreplace", line_buffering=True, write_through=False
         )
-    code = EXIT_FAILED
+
+
+def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
+    """Call a rank's entry point, and then let the interpreter shut down."""
+    code, why, pid = EXIT_FAILED, "", os.getpid()
     try:
         module, _, name = message["entry"].partition(":")
         entry = getattr(importlib.import_module(module), name)
         code = entry(config_from_dict(message["config"]), message["life"])
     except UserError as e:
         print(error_line(str(e)), flush=True)
-        code = e.exit_code
+        code, why = e.exit_code, str(e)
     except SystemExit as e:
-        code = e.code if isinstance(e.code, int) else EXIT_FAILED if e.code else 0
+        if isinstance(e.code, int | None):
+            code = (e.code or 0) % 256
+        else:
+            print(why := str(e.code), file=sys.stderr)
     except BaseException as e:
-        traceback.print_exc()
-        # The launcher quotes the last line as the cause, and the last line of a CUDA error is only a hint.
-        if len(lines := str(e).splitlines()) > 1:
-            print(f"outlast: {type(e).__name__}: {lines[0]}", flush=True)
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-    return code
+        traceback.print_exc()  # the launcher parses this format, so the program's hook runs without its output
+        with contextlib.suppress(BaseException), contextlib.redirect_stderr(io.StringIO()):
+            sys.excepthook(type(e), e, e.__traceback__)
+        why = f"{type(e).__name__}: {e}"
+    if os.getpid() == pid:  # not a fork that the program made
+        result.why = why.partition("\n")[0][:200] * (code == EXIT_FAILED)  # a CUDA error's other lines are only hints
+        result.code, result.is_final = code, bool(code)
+        shut_down(code, message["config"]["checkpoint"]["stop_grace_s"])
+        result.is_final = True
+    if message["entry"] == ENTRY:
+        fast_exit(code)
+    sys.exit(code)
 
 
 def preload_modules(modules: Sequence[str]) -> str | None:

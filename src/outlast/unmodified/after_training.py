@@ -10,16 +10,16 @@ import contextlib
 import json
 import os
 import random
-import sys
 import time
 from pathlib import Path
 from typing import Literal
 
 from outlast.engine.core import Engine
-from outlast.errors import EXIT_FAILED, EXIT_OK, ConfigError, StorageError, report_exit
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, StorageError, report_exit
 from outlast.storage.run_lock import LockHolder, RunLock
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import refresh, write_atomic
+from outlast.utils.shutdown import flush_files
 
 LEADER_HEAD_START_S = 10.0
 """How long the other groups leave the lock to the leader, whose loggers are open."""
@@ -54,7 +54,11 @@ class AfterTraining:
             except (OSError, StorageError):  # the script may write to a disk that isn't full
                 return "chosen" if is_leader else "done"
 
-        outcome = engine.ranks.wait_first(wait)
+        flush_files()  # now, so that this group's buffers don't overwrite what the chosen one writes
+        try:
+            outcome = engine.ranks.wait_first(wait)
+        except SystemExit:  # a stop signal
+            os._exit(EXIT_STOPPED)
         if outcome == "chosen" and has_weights:
             if not is_leader:
                 engine.log("taking over the rest of the script from the leader")
@@ -62,9 +66,9 @@ class AfterTraining:
             return True
         if outcome == "chosen":
             report_exit("no group has finished the script, and this one must load the final checkpoint to do so")
-        for stream in (sys.stdout, sys.stderr):
-            stream.flush()
-        os._exit(EXIT_OK if outcome == "done" else EXIT_FAILED)  # the script's `finally` blocks may save the model too
+        flush_files()
+        # The script's `finally` blocks and `atexit` handlers may save the model too.
+        os._exit(EXIT_OK if outcome == "done" else EXIT_FAILED)
 
     def finish(self) -> None:
         """Record that this group has reached the end of the script, or an error that the others would repeat."""

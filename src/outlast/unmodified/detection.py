@@ -18,7 +18,7 @@ def imports_outlast() -> bool:
         return Run.begun
     packages = _PACKAGES["shards" in outlast._used :]  # `import outlast` may be for `outlast.shards`
     scopes = [(name, getattr(module, "__dict__", {})) for name, module in [*sys.modules.items()]]
-    for frame, _ in traceback.walk_stack(sys._getframe(1)):
+    for frame, _ in (each for top in sys._current_frames().values() for each in traceback.walk_stack(top)):
         scopes += [(frame.f_globals.get("__name__", ""), scope) for scope in (frame.f_globals, frame.f_locals)]
     return any(
         (type(value) is FunctionType and (value.__module__, value.__name__) in _ENTRY_POINTS)

@@ -9,11 +9,13 @@ from outlast.api.run import Run
 from outlast.config import Config
 from outlast.config.script_options import ScriptOptions
 from outlast.config.torchtitan_args import is_torchtitan_train
+from outlast.integrations.resume_check import stored_fingerprint
 from outlast.log import logger
 from outlast.unmodified.after_training import AfterTraining
 from outlast.unmodified.default_seed import use_default_seed
+from outlast.unmodified.detection import imports_outlast
 from outlast.unmodified.output_dirs import OutputDirs
-from outlast.unmodified.plain_loop import warn_at_plain_step
+from outlast.unmodified.plain_loop import supervise_training
 from outlast.unmodified.trainer_hooks import TrainerHooks
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 from outlast.utils.user_program import LAUNCHED_AT, Program
@@ -49,6 +51,7 @@ def prepare_script(program: Program, config: Config, options: ScriptOptions) -> 
             Run.choose_final_leader = after_training.choose
 
     TrainerHooks(config, arguments, announces, before_training).install()
-    if is_replicated and is_first_rank:
-        warn_at_plain_step(Path(program.target).name)
+    if Run.launched and Run.launched[0].fault_tolerance.enable:  # not in a replay
+        run_dir = Path(config.job.run_dir).absolute()
+        supervise_training(may_warm_up=lambda: imports_outlast() or bool(stored_fingerprint(run_dir)))
     return after_training

@@ -63,11 +63,15 @@ class SignalRelay:
 
     Only code that owns the process installs a relay. An application that calls outlast from a worker thread keeps
     its own signal handling. While no such run is active, signals have the effect that they had before.
+
+    Args:
+        has_finished: Returns whether the run has finished. A stop signal then raises `SystemExit`.
     """
 
     installed: ClassVar["SignalRelay | None"] = None
 
-    def __init__(self) -> None:
+    def __init__(self, has_finished: Callable[[], bool] = lambda: False) -> None:
+        self._has_finished = has_finished
         self.thread: threading.Thread | None = None
         """The thread that last subscribed."""
         self.has_relayed = False
@@ -96,6 +100,8 @@ class SignalRelay:
         if handler := self._handler:
             self.has_relayed = True
             handler(number, frame)
+        elif self._has_finished():
+            raise SystemExit(EXIT_STOPPED)
         elif callable(previous):
             previous(number, frame)
         else:

@@ -1,5 +1,7 @@
 """The user's training program: a script or a module, run as `python` would run it. Imports no torch."""
 
+import atexit
+import builtins
 import importlib.util
 import json
 import runpy
@@ -9,7 +11,9 @@ import sysconfig
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from outlast.errors import ConfigError
@@ -109,15 +113,27 @@ class Program:
             ConfigError: The module doesn't exist.
         """
         note_start(self)
+        # runpy's public functions restore `__main__` when they return, but threads may still pickle its classes.
+        main = vars(module := ModuleType("__main__"))
+        sys.modules["__main__"] = sys.modules["__mp_main__"] = module  # the latter is multiprocessing's alias
+        main["__builtins__"] = builtins
+        # At exit, Python clears the modules that are still referenced, last to first. A gzip file that the program has
+        # left open is complete only if that happens to `__main__`, and before it happens to `gzip`.
+        vars(sys)["_outlast_main"] = module
+        atexit.register(lambda: sys.modules.update(__main__=sys.modules.pop("__main__")))
         if self.module_root:
             sys.argv = ["-m", *self.args]  # runpy replaces "-m" with the module's file
             self.check_module()
             sys.path.insert(0, self.module_root)
-            runpy.run_module(self.target, run_name="__main__", alter_sys=True)
+            getattr(runpy, "_run_module_as_main")(self.target)  # noqa: B009 (what `python -m` calls)
         else:
             sys.argv = [self.target, *self.args]
             sys.path.insert(0, str(Path(self.target).resolve().parent))
-            runpy.run_path(self.target, run_name="__main__")
+            if self.target.endswith((".pyc", ".pyz")):
+                runpy.run_path(self.target, run_name="__main__")
+                return
+            main.update(__file__=self.target, __cached__=None, __loader__=SourceFileLoader("__main__", self.target))
+            exec(compile(Path(self.target).read_bytes(), self.target, "exec"), main)
 
 
 def note_start(program: Program | None = None) -> None:

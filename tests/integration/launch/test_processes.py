@@ -225,7 +225,8 @@ def forks(stand_in: Path) -> Iterator[ForkServerFixture]:
 def test_fork_server_forks_ranks_and_reports_their_exits(forks: ForkServerFixture) -> None:
     for seed, code in [(0, 0), (3, 3), (7, -signal.SIGKILL), (8, 1)]:
         pid, _, pipe = forks.fork(seed)
-        assert forks.receive() == {"is": "exited", "group": 4, "rank": 1, "life": f"life{seed}", "code": code}
+        result = {"code": code, "why": "ValueError: a mishap" * (seed == 8)}
+        assert forks.receive() == {"is": "exited", "group": 4, "rank": 1, "life": f"life{seed}", **result}
         output = os.read(pipe, 1 << 16).decode()
         assert output.startswith(f"life life{seed} s3cret {forks.client.process and forks.client.process.pid} ")
         assert ("to stderr" in output) and (("ValueError: a mishap" in output) == (seed == 8))

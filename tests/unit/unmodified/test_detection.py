@@ -22,7 +22,8 @@ from outlast.unmodified import detection
 def test_only_an_import_that_has_run_counts(monkeypatch: pytest.MonkeyPatch, line: str, expected: bool) -> None:
     monkeypatch.setattr("outlast._used", set())
     monkeypatch.setattr(Run, "begun", False)
-    monkeypatch.setattr(detection, "sys", SimpleNamespace(modules={}, _getframe=sys._getframe))  # without other tests
+    isolated = SimpleNamespace(modules={}, _current_frames=lambda: {0: sys._getframe(1)})  # without other tests
+    monkeypatch.setattr(detection, "sys", isolated)
     for source in (f"{line}\nfound = check()", f"def main():\n  {line}\n  return check()\nfound = main()"):
         exec(source, scope := {"check": detection.imports_outlast})
         assert scope["found"] is expected
