@@ -114,7 +114,7 @@ class Program:
         """
         note_start(self)
         # runpy's public functions restore `__main__` when they return, but threads may still pickle its classes.
-        main = vars(module := ModuleType("__main__"))
+        main = (module := ModuleType("__main__")).__dict__
         sys.modules["__main__"] = sys.modules["__mp_main__"] = module  # the latter is multiprocessing's alias
         main["__builtins__"] = builtins
         # At exit, Python clears the modules that are still referenced, last to first. A gzip file that the program has
