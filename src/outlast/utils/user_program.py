@@ -1,13 +1,19 @@
 """The user's training program: a script or a module, run as `python` would run it. Imports no torch."""
 
+import atexit
+import builtins
 import importlib.util
 import json
 import runpy
+import shutil
 import sys
+import sysconfig
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from outlast.errors import ConfigError
@@ -49,6 +55,26 @@ class Program:
         """Return the program as JSON, for the environment variable through which the launcher passes it to ranks."""
         return json.dumps(self.to_dict())
 
+    def find_script(self) -> Path:
+        """Return the file of a script or an installed command. This environment's commands precede those in `PATH`.
+
+        Raises:
+            ConfigError: There is no such file, or it isn't written in Python.
+        """
+        name, expected = self.target, "expected a Python script or an installed Python command"
+        if not (file := Path(name)).is_file():
+            file = Path(shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name) or "")
+        if not file.is_file():
+            raise ConfigError(f"{name} not found: {expected}")
+        if file.suffix == ".toml":  # which is often valid Python
+            raise ConfigError(f"{name} is a config file: {expected}; use --config {name}")
+        if file.suffix not in (".py", ".pyc", ".pyz"):
+            try:
+                compile(file.read_bytes(), file, "exec")
+            except (OSError, SyntaxError, ValueError):
+                raise ConfigError(f"cannot read {file} as Python: {expected}; launch the one that it runs") from None
+        return file
+
     def check_module(self) -> None:
         """Check that `python -m` would find the module. Imports its parent packages into this process.
 
@@ -87,15 +113,27 @@ class Program:
             ConfigError: The module doesn't exist.
         """
         note_start(self)
+        # runpy's public functions restore `__main__` when they return, but threads may still pickle its classes.
+        main = (module := ModuleType("__main__")).__dict__
+        sys.modules["__main__"] = sys.modules["__mp_main__"] = module  # the latter is multiprocessing's alias
+        main["__builtins__"] = builtins
+        # At exit, Python clears the modules that are still referenced, last to first. A gzip file that the program has
+        # left open is complete only if that happens to `__main__`, and before it happens to `gzip`.
+        vars(sys)["_outlast_main"] = module
+        atexit.register(lambda: sys.modules.update(__main__=sys.modules.pop("__main__")))
         if self.module_root:
             sys.argv = ["-m", *self.args]  # runpy replaces "-m" with the module's file
             self.check_module()
             sys.path.insert(0, self.module_root)
-            runpy.run_module(self.target, run_name="__main__", alter_sys=True)
+            getattr(runpy, "_run_module_as_main")(self.target)  # noqa: B009 (what `python -m` calls)
         else:
             sys.argv = [self.target, *self.args]
             sys.path.insert(0, str(Path(self.target).resolve().parent))
-            runpy.run_path(self.target, run_name="__main__")
+            if self.target.endswith((".pyc", ".pyz")):
+                runpy.run_path(self.target, run_name="__main__")
+                return
+            main.update(__file__=self.target, __cached__=None, __loader__=SourceFileLoader("__main__", self.target))
+            exec(compile(Path(self.target).read_bytes(), self.target, "exec"), main)
 
 
 def note_start(program: Program | None = None) -> None:
@@ -122,8 +160,14 @@ def running_program() -> tuple[Program | None, str]:
     return Program(str(file), args), directory
 
 
-def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple[str, ...] | None]:
+def split_program(
+    args: Sequence[str], *, is_first: bool = True
+) -> tuple[Program | None, list[str], tuple[str, ...] | None]:
     """Split a command line of the form `[SCRIPT.py | -m MODULE] [OPTIONS] [-- PROGRAM_ARGS]`.
+
+    Args:
+        args: The command line.
+        is_first: Whether a first argument other than an option is the program, even if it doesn't end in `.py`.
 
     Returns:
         The program if one is named, the options, and the arguments after `--` (None without a `--`).
@@ -135,6 +179,8 @@ def split_program(args: Sequence[str]) -> tuple[Program | None, list[str], tuple
     options, program_args = list(args[:separator]), tuple(args[separator + 1 :])
     module = _pop_module(options)
     script = next((arg for arg in options if arg.endswith(".py") and not arg.startswith("-")), None)
+    if is_first and options and not options[0].startswith("-"):
+        script = options[0]
     program = None
     if module and script:
         raise ConfigError(
