@@ -11,7 +11,8 @@ from torch import nn
 import outlast
 
 STEPS, MICROBATCHES = 3, 2
-device, width = ("cuda", 2048) if torch.cuda.is_available() else ("cpu", 256)
+# The model must dwarf the scratch buffers for one chunk of the sums, which take 5 MB on a CPU however small it is.
+device, width = ("cuda", 2048) if torch.cuda.is_available() else ("cpu", 512)
 
 
 def train(is_plain: bool, run_dir: str) -> int:
