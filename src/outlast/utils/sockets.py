@@ -100,7 +100,7 @@ def wait_for_listener(address: tuple[str, int], wait_s: float, pause_s: float) -
 def serve_store(listener: socket.socket, wait_s: float = 60.0) -> "TCPStore":
     """Start a rendezvous `TCPStore` that takes ownership of a listening socket.
 
-    It uses the non-libuv backend, the only one that accepts a socket. Without one, a store listens on every interface.
+    Without such a socket, a store listens on every interface.
     """
     from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
@@ -112,7 +112,6 @@ def serve_store(listener: socket.socket, wait_s: float = 60.0) -> "TCPStore":
         wait_for_workers=False,
         timeout=timedelta(seconds=wait_s),
         master_listen_fd=listener.detach(),
-        use_libuv=False,
     )
 
 
