@@ -56,6 +56,8 @@ class Peer:
             "PEER_WORKLOAD": json.dumps(asdict(work)),
             "OMP_NUM_THREADS": str(work.threads),
             "PYTHONPATH": os.pathsep.join(str(path) for path in paths if path),
+            "HF_HUB_OFFLINE": "1",
+            "TORCHDYNAMO_DISABLE": "1",
             "OUTLAST_PRELOAD": "job_config,torchtitan.experiments.torchft.llama3.config_registry",
         } | ({"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{lighthouse_port}"} if lighthouse_port else {})
 

@@ -1,16 +1,14 @@
-"""Patches that let torchtitan 0.3.0 train on CPU: the tests' (tests/support/titan_cpu.py), and two for benchmarks.
+"""Patches that let torchtitan 0.3.0 train on CPU: those of examples/titan/cpu.py, and two for benchmarks."""
 
-Import this module before torchtitan's trainer.
-"""
-
-import titan_cpu
 import torch.nn.functional as F
 from torchtitan.components.checkpointer.base import ModelWrapper
 from torchtitan.models.common.decoder import Decoder
 
+from outlast.examples.titan import cpu as titan_cpu
+
 
 def causal_attention(self, *qkv, scale=None, enable_gqa=False, **unused):
-    """Use the causal SDPA kernel, as outlast's model does, instead of the tests' slow dense masks."""
+    """Use the causal SDPA kernel, as outlast's model does, instead of the example's slow dense masks."""
     heads_first = [tensor.transpose(1, 2) for tensor in qkv]
     out = F.scaled_dot_product_attention(*heads_first, is_causal=True, scale=scale, enable_gqa=enable_gqa)
     return out.transpose(1, 2)

@@ -5,7 +5,7 @@ import os
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 
-import cpu_patches  # noqa: F401 (it must precede torchtitan)
+import cpu_patches  # noqa: F401
 import torch
 from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.loss import CrossEntropyLoss

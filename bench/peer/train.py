@@ -2,7 +2,7 @@
 
     PEER_WORKLOAD=JSON torchrun ... train.py DIRECTORY GROUP
 
-The files in this directory import nothing from outlast.
+The files in this directory import nothing from outlast but its example's CPU workarounds.
 """
 
 import json

@@ -183,3 +183,23 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
     outlast("sample", "killed", "--prompt", "The")
     outlast("plot", "killed")
     assert outlast("docs", "launch") == (ROOT / "docs/launch.md").read_text()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("version", ["0.3", "0.4"])
+def test_the_wheel_runs_the_example_of_the_torchtitan_page(
+    version: str, venv: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    block = (ROOT / "docs/torchtitan.md").read_text().split("```")[1].replace("\\\n", "")
+    install, *commands = (shlex.split(line, comments=True) for line in block.splitlines()[1:])
+    wheel = f"{build_wheel(venv / 'pip', tmp_path)}{install.pop().removeprefix('.')}"
+    uv = pytest.importorskip("uv").find_uv_bin()  # it links the gigabytes from its cache
+    run(uv, *install, "--python", venv / "python", wheel, f"torchtitan=={version}.*", cwd=tmp_path)
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    for program, *args in commands:
+        run(venv / program, *args, cwd=tmp_path)
+    report = audit(events := read_events(tmp_path / commands[-1][-1]))
+    assert report.finished and not report.broken and "kill" in [incident.kind for incident in report.incidents]
+    assert any(event["kind"] == "heal" for event in events)

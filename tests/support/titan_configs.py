@@ -11,9 +11,10 @@ from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
-import titan_cpu
 import torch
 from titan_jobs import VOCAB_SIZE
+
+from outlast.examples.titan import cpu as titan_cpu
 
 DEFAULTS = {
     **dict.fromkeys(("dp", "replicate", "tp", "pp", "cp", "ep"), 1),  # degrees; dp is data_parallel_shard_degree

@@ -15,13 +15,15 @@ from pathlib import Path
 
 from paths import ROOT, SUPPORT
 
+from outlast.examples.titan import assets
+
 VOCAB_SIZE = 320
 OVERLAYS = (ROOT / ".venv/titan", ROOT / ".venv/triton")
 """torchtitan 0.3 and what it needs besides the pinned packages. `scripts/_titan` installs them."""
 VENV_04 = Path(os.environ.get("OUTLAST_TITAN_VENV") or ROOT / ".venv/titan-0.4")
 """The environment with torchtitan 0.4 and a newer torch. `scripts/check --full` installs it."""
 PRELOAD = (
-    *("titan_cpu", "titan_configs", "outlast.titan.trainer", "outlast.script"),
+    *("titan_configs", "torchtitan.train", "outlast.titan.trainer", "outlast.script"),
     *(f"torchtitan.models.{name}.config_registry" for name in ("llama3", "deepseek_v3")),
     *(f"torchtitan_recipes.tests.models.{name}" for name in ("llama3", "deepseek_v3")),
 )
@@ -40,26 +42,18 @@ def interpreter(version: str) -> tuple[str, dict[str, str]]:
     """
     paths = [ROOT / "src", SUPPORT, *{"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": ()}[version]]
     env = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}  # a forked job doesn't keep what titan_cpu has set
+    env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
     return sys.executable if version == "0.3" else str(VENV_04 / "bin/python"), os.environ | env
 
 
 def write_assets(directory: Path, documents: int = 400, seed: int = 0) -> None:
     """Write a text and a tokenizer to the relative paths that torchtitan's debug configs read."""
-    from tokenizers import ByteLevelBPETokenizer
-
     rng = random.Random(seed)
     words = ["".join(rng.choices("abcdefgh", k=rng.randint(1, 5))) for _ in range(60)]
     texts = [" ".join(rng.choices(words, k=rng.randint(3, 30))) for _ in range(documents)]
-    data, vocabulary = directory / "tests/assets/c4_test", directory / "tests/assets/tokenizer"
-    for folder in (data, vocabulary):
-        folder.mkdir(parents=True, exist_ok=True)
-    (data / "data.json").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    (data / "README.md").write_text("---\nconfigs:\n- config_name: en\n  data_files: data.json\n---\n")
-    tokenizer = ByteLevelBPETokenizer()
-    tokenizer.train_from_iterator(texts, VOCAB_SIZE, special_tokens=["<s>", "</s>"], show_progress=False)
-    tokenizer.save(str(vocabulary / "tokenizer.json"))
-    (vocabulary / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
+    assets.write_assets(directory / "tests/assets", texts, VOCAB_SIZE)
+    card = "---\nconfigs:\n- config_name: en\n  data_files: data.json\n---\n"
+    (directory / "tests/assets/c4_test/README.md").write_text(card)
 
 
 class TitanServer:
@@ -67,7 +61,7 @@ class TitanServer:
 
     def __init__(self, version: str, cache: Path) -> None:
         python, env = interpreter(version)
-        self.version, self._env = version, env | {"HF_HOME": str(cache), "OUTLAST_PRELOAD": "titan_cpu"}
+        self.version, self._env = version, env | {"HF_HOME": str(cache)}
         pipe = subprocess.PIPE
         self._process = subprocess.Popen([python, __file__], stdin=pipe, stdout=pipe, env=self._env, text=True)
 

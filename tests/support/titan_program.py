@@ -33,10 +33,10 @@ from typing import Any
 import titan_configs
 import torch
 import torchtitan.trainer
-from titan_cpu import IS_03
 from titan_jobs import VOCAB_SIZE
 
 import outlast.titan
+from outlast.examples.titan.cpu import IS_03
 
 
 def configure(case: str, words: dict[str, int], output: str) -> Any:

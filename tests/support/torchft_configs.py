@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import Any
 
 import titan_configs
-import titan_cpu
 import torchft
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torchtitan.experiments.torchft import optimizer
 from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
+
+from outlast.examples.titan import cpu as titan_cpu
 
 # By default, torchft's first step heals all groups from one, and so drops the others' first microbatch.
 torchft.Manager.__init__ = functools.partialmethod(torchft.Manager.__init__, init_sync=False)

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import torch
+from torchtitan.tools import utils
 
 import outlast
 from outlast.errors import ConfigError, UserError, exit_for_error
@@ -79,6 +80,9 @@ def building(config: Any) -> Iterator[None]:
     It sets a missing `debug.seed` to 0, so that all groups build the same model, and turns CUDA graphs off. It also
     keeps the constructor from opening a TensorBoard directory and a Weights & Biases run in every process.
     """
+    if utils.device_module is torch.cuda and not torch.cuda.is_available():  # torch's own error would blame the fork
+        remedy = "to train on the CPU, import outlast.examples.titan.cpu in the config's module"
+        raise exit_for_error(ConfigError(f"torch sees no GPU, but torchtitan needs one: {remedy}"))
     if config.debug.seed is None:
         config.debug.seed = 0
     _disable_cuda_graphs(config)

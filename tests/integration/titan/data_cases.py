@@ -22,7 +22,6 @@ from unittest import TestCase, mock
 
 import titan_configs
 import torch
-from titan_cpu import IS_03
 from titan_jobs import write_assets
 
 import outlast
@@ -30,6 +29,7 @@ from outlast.api.run import Run
 from outlast.config import Config
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
+from outlast.examples.titan.cpu import IS_03
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.protocol.assignment import assign_units
 from outlast.titan import internals

@@ -1,11 +1,12 @@
 """`outlast launch` for `torchtitan.train`, and for a script that builds a torchtitan trainer."""
 
 import json
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from titan_jobs import TitanServer
+from titan_jobs import TitanServer, interpreter, is_installed
 
 from outlast.audit import Audit, audit
 from outlast.events import read_events
@@ -78,3 +79,20 @@ def test_script_with_a_torchft_config_is_told_the_launchers_flags(titan: Titan, 
 def test_invalid_config_is_reported_once(titan: Titan, tmp_path: Path) -> None:
     output = launch(titan("0.3"), tmp_path, "-m", "torchtitan.train", *TINY[:-1], "tinny", code=2)
     assert output.count("'tinny' not found") == 1 and not (tmp_path / "runs").exists()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("version", "module"), [("0.3", "llama3"), ("0.4", "torchtitan_recipes.tests.models.llama3")])
+def test_config_without_a_gpu_is_told_the_workarounds(tmp_path: Path, version: str, module: str) -> None:
+    if not is_installed(version):
+        pytest.skip(f"torchtitan {version} is not installed: run scripts/check --full")
+    python, env = interpreter(version)  # the server has imported the workarounds
+    program = ("-m", "torchtitan.train", "--groups=2", "--", "--module", module, "--config", "llama3_debugmodel")
+    env |= {"CUDA_VISIBLE_DEVICES": ""}
+    result = subprocess.run(
+        [python, *LAUNCH, *program], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500
+    )
+    output = result.stdout + result.stderr
+    assert result.returncode == 2 and "import outlast.examples.titan.cpu" in output and "Traceback" not in output, (
+        output
+    )

@@ -1,15 +1,13 @@
-"""Workarounds that let torchtitan 0.3 and 0.4 train on CPUs over Gloo. Import this module before torchtitan's trainer.
+"""Workarounds that let torchtitan 0.3 and 0.4 train on CPUs over Gloo. Import this module in a config's module.
 
 Only kernels and device queries are replaced. The attention masks are torchtitan's, which context parallelism needs.
 """
 
-import os
+import sys
 from importlib import import_module
 from importlib.metadata import version
 from types import SimpleNamespace
 from typing import Any
-
-os.environ |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
 
 import torch
 import torch.distributed as dist
@@ -59,7 +57,18 @@ def uneven_all_to_all(outputs: list[Tensor], inputs: list[Tensor], group: Any = 
         output.copy_(part.view_as(output))
 
 
-utils.device_type, utils.device_module, utils.get_local_device = "cpu", CpuModule(), lambda: torch.device("cpu")
+def replace_everywhere(name: str, value: Any) -> None:
+    """Replace a name in torchtitan's `utils`, and in those of its modules that have already imported it from there."""
+    original = getattr(utils, name)
+    for module_name, module in [*sys.modules.items()]:
+        if module_name.startswith("torchtitan.") and vars(module).get(name) is original:
+            setattr(module, name, value)
+
+
+replace_everywhere("device_type", "cpu")
+replace_everywhere("device_module", CpuModule())
+replace_everywhere("get_local_device", lambda: torch.device("cpu"))
+torch.compiler.set_stance("force_eager")  # compiling for a CPU is slow, and needs a C++ compiler
 FSDPModule.set_gradient_divide_factor = set_divide_factor
 if not IS_03:
     dist.all_to_all = uneven_all_to_all
@@ -67,4 +76,3 @@ import_module("torchtitan.distributed.utils").set_pg_timeouts = lambda **_: dist
 attention = import_module("torchtitan.models.common.attention")
 FLEX_ATTENTION = getattr(attention, "FlexAttention" if IS_03 else "FlexInnerAttention")
 FLEX_ATTENTION.compiled_flex_attn = staticmethod(dense_attention)
-import_module("torchtitan.train")  # so that a fork server that preloads this module has all of torchtitan

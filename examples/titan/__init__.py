@@ -1,0 +1,1 @@
+"""A torchtitan config that trains without a GPU or a download."""
