@@ -7,6 +7,7 @@ from outlast.api.batch_feed import BatchFeed
 from outlast.api.data_check import DataCheck
 from outlast.api.step import Step, Unit
 from outlast.api.step_driver import END, StepDriver
+from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.step_plan import StepPlan
@@ -104,6 +105,7 @@ class StepSequence:
             elif feed and epoch is not None and tracker.loaded:
                 feed.enter(epoch)
                 tracker.restore()
+        follow_leader(self._engine, self._engine.is_leader())
         tracker.open_step(has_peers=not isinstance(self._engine.coordinator, LocalCoordinator))
 
     def _commit_tracked(self, step: int) -> None:
@@ -142,6 +144,7 @@ class StepSequence:
             self._loop.tracker.state()  # for the last checkpoint, before the code after the loop runs
             raise Ended(self._exit_code())
         self._loop.tracker.begin_update()
+        follow_leader(self._engine, self._engine.is_leader())
         step.skipped = plan.skipped or None
         if plan.is_idle:
             self._driver.begin_idle_update(step)

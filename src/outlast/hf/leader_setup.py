@@ -1,0 +1,76 @@
+"""Sets up the callbacks of a process that began training as a follower, when it becomes the leader."""
+
+import copy
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch.utils.hooks import RemovableHandle
+
+from outlast.api.run import Run
+from outlast.hf.hook_replay import RngState
+from outlast.integrations.callback_setup import RECORDS, SetupHook
+from outlast.state.tracking.objects import holds_resource
+from outlast.utils.patching import replaced
+
+
+class LeaderSetup:
+    """Repeats `on_train_begin` for the callbacks in which it did more in the first leader than in this process.
+
+    Args:
+        trainer: The trainer, before `on_train_begin`.
+        run: Its run.
+        notify: Calls the callbacks' hook of a given name.
+    """
+
+    def __init__(self, trainer: Any, run: Run, notify: Callable[[str], Any]) -> None:
+        self._trainer, self._run, self._notify, self._is_pending = trainer, run, notify, False
+        record = run._engine.run_dir / RECORDS / "on_train_begin"
+        self._hook = SetupHook(trainer.callback_handler, "on_train_begin", record)
+        self._initial = {name: dict(vars(callback)) for name, callback in self._hook.callbacks.items()}
+
+    def begin(self) -> None:
+        """Call `on_train_begin` for the first time in this process."""
+        with self._hook.observed():
+            self._notify("on_train_begin")
+        self._hook.first_effects(is_main=bool(Run.launched) and self._run.is_leader)
+        self._is_pending = not self._run.is_leader_group
+
+    def update(self, preserving: Callable[[], Any]) -> None:
+        """Set up a group that leads for the first time, within `preserving()`. All ranks call this."""
+        if not (self._is_pending and self._run.is_leader_group):
+            return
+        t, first, self._is_pending = self._trainer, self._hook.first_effects(), False
+        lacking = {name: dict(first.get(name, {}).items() - own.items()) for name, own in self._hook.effects.items()}
+        for name, keys in self._run._ranks.first(lacking).items():
+            if keys and self._hook.callbacks.get(name) in t.callback_handler.callbacks:
+                with self._run._engine.coordinator.busy(), preserving(), self._undone(keys):
+                    self._repeat(name, keys)
+
+    def _repeat(self, name: str, keys: Collection[str]) -> None:
+        """Call a callback's hook with its initial attributes, and keep those of `keys` that the hook assigns."""
+        callback, initial = self._hook.callbacks[name], self._initial[name]
+        current, callback.__dict__ = vars(callback), dict(initial)  # it may have noted that it is initialized
+        with replaced(self._trainer.callback_handler, "callbacks", [callback]):
+            self._notify("on_train_begin")
+        current |= {k: value for k, value in vars(callback).items() if k in keys and value is not initial.get(k)}
+        callback.__dict__ = current
+
+    @contextmanager
+    def _undone(self, kept: Collection[str]) -> Iterator[None]:
+        """Context manager that removes new torch hooks, and undoes changes except to resources and the `kept` names."""
+        t, program, initialize = self._trainer, self._run._loop.tracker.program, RemovableHandle.__init__
+        before, rng = program.snapshot(), RngState(t.args.device)
+
+        def remove_later(handle: RemovableHandle, *args: Any, **kwargs: Any) -> None:
+            initialize(handle, *args, **kwargs)
+            stack.enter_context(handle)
+
+        with ExitStack() as stack, replaced(RemovableHandle, "__init__", remove_later):
+            with replaced(t, "control", copy.copy(t.control)):
+                yield
+        for change in program.changes(before):
+            if change.key not in kept and not holds_resource(change.value):
+                change.undo()
+        program.frames.write()
+        rng.restore()
