@@ -118,16 +118,16 @@ class MicrobatchRunner:
                 samples = list[torch.Tensor | None]()
                 first = yield from self.trial(slot, number, before, samples)
                 second = yield from self.trial(slot, number, before, samples)
-                if self._engine.ranks.any(repr(first) != repr(second)):  # by repr, so that NaN equals NaN
+                if repr(first) != repr(second):  # by repr, so that NaN equals NaN
                     changed = summarize(sorted(self._loop.side_effects.accumulated))
                     is_drift = bool(changed) and first[0] != second[0]  # such as a slow warm-up by a counter
                     is_rounding = not is_drift and differ_by_rounding([first[0], second[0]], samples)
-                    if repr(first) != repr(second) and not is_rounding:
+                    if not is_rounding:
                         raise impure_error(number, first, second, changed)
-                    self.note_irreproducible("a kernel rounds differently each time")
+                    self.note_irreproducible()
         return before
 
-    def note_irreproducible(self, reason: str) -> None:
+    def note_irreproducible(self, reason: str = "a kernel rounds differently each time") -> None:
         """Stop comparing recomputed microbatches, and say so once in the run."""
         if self._loop.state.is_reproducible:
             self._engine.log(

@@ -318,6 +318,8 @@ class StepDriver:
     def report(self, step: Step, plan: StepPlan, totals: Totals) -> None:
         """Record a step's loss, and emit its `commit` event unless it is an inner step or a replay of a peer's step."""
         state, engine = self._loop.state, self._engine
+        if engine.ranks.any(not state.is_reproducible):  # a rank without a microbatch hasn't checked
+            self.runner.note_irreproducible()
         if not totals.bad_units:
             state.replayed_losses, state.evaluation_losses = list(totals.evaluated), []
         state.loss = totals.loss
