@@ -115,7 +115,7 @@ class StepSequence:
     def _record_next_step(self) -> Iterator[Step]:
         """Write a stopped run's checkpoint, and then yield the next step as far as its first microbatch."""
         engine = self._engine
-        if engine.ranks.any(not (self._loop.verifier.is_enabled and self._loop.state.is_reproducible)):
+        if not (self._loop.verifier.is_enabled and self._loop.state.is_reproducible):
             return
         engine.discard()
         engine.finish(mark_done=False)
