@@ -36,6 +36,7 @@ class BatchFeed:
         seed: The seed of the sample orders and of random augmentation.
         microbatches: The number of batches in a full step.
         is_semi_sync: Whether step numbers only measure progress, and microbatch numbers select the batches.
+        options: Passed to `open_source`.
 
     Attributes:
         span: The batches of the current step.
@@ -49,8 +50,8 @@ class BatchFeed:
     _outlast_label = "DataPosition"
     key = "outlast.data"
 
-    def __init__(self, data: Any, seed: int, microbatches: int, is_semi_sync: bool) -> None:
-        self.source: BatchSource = open_source(data, seed, bypasses_iter=False)
+    def __init__(self, data: Any, seed: int, microbatches: int, is_semi_sync: bool, **options: Any) -> None:
+        self.source: BatchSource = open_source(data, seed, bypasses_iter=False, **options)
         self.data, self.microbatches, self._is_semi_sync = data, microbatches, is_semi_sync
         loader, length = PreparedLoader(data).plain, self.source.length or 0
         sampler = getattr(loader, "batch_sampler", None)

@@ -12,6 +12,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.api.gradients import GradientManager
+from outlast.api.rank_agreement import describe_split_optimizer
 from outlast.api.reopen import reopen
 from outlast.api.resume_verification import ResumeVerifier
 from outlast.api.unseeded_resume import UnseededResume
@@ -115,8 +116,8 @@ class CustomLoopState:
         self.gradients.accumulator.clear()
         self._captured = self.objects.capture()
         if not self._has_updated:
-            self._has_updated = True
             self._check_replicas()
+            self._has_updated = True
         self._engine.sync.check_trained(self._captured.structure["trained"])
         if self._is_restorable and (change := self.objects.unrestorable_change(self._captured)):
             self._is_restorable = False
@@ -127,12 +128,23 @@ class CustomLoopState:
             )
 
     def _check_replicas(self) -> None:
-        """Check that a mesh's replicated parameters are still equal.
+        """Check that a mesh's replicated parameters are still equal, or without a mesh, the optimizers' state.
 
         The check is skipped with nondeterministic kernels, which let replicas drift apart in plain PyTorch too.
         """
-        if self._ranks.layout and self._engine.config.training.deterministic:
+        if not self._engine.config.training.deterministic:
+            return
+        if self._ranks.layout:
             check_replicas(self.objects.trained_parameters(), self._ranks, is_initial=False)
+        elif not self._has_updated or (self._is_sharded and not self._is_loaded):  # `hash_update` skips sharded models
+            self.reject_if_new(describe_split_optimizer(self.objects, self._captured.shared, self._ranks))
+
+    def reject_if_new(self, problem: str, only_warns: bool = False) -> None:
+        """Raise a `UserError` if there is a problem. A stored run continues with a warning instead."""
+        if problem and not (self._is_loaded or only_warns):
+            raise UserError(problem)
+        if problem:
+            self._engine.log(f"warning: {problem}")
 
     def hash_update(self, plan: StepPlan) -> None:
         """Store a hash of the updated state in `plan`, covering all non-tensor values and a slice of the tensors.

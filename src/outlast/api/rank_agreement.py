@@ -3,6 +3,7 @@
 All ranks call these functions together.
 """
 
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -13,17 +14,18 @@ from torch.optim import Optimizer
 
 from outlast.data.batch_contents import hash_batch
 from outlast.data.indexed_loader import Batches
+from outlast.errors import ConfigError
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.fingerprint.initial_state import leaves
 from outlast.numerics.tensor_hash import device_hash
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
-from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.stateful_objects import StatefulObjects, display_name
 from outlast.storage.run_identity import BATCH_KEYS
 
-SPLIT_OPTIMIZER = (
-    "the optimizer {} splits its state among the ranks, as ZeRO does: expected the same state on all ranks, or "
-    "DTensors, because only rank 0's plain tensors are saved; use its single-device version, with fully_shard if needed"
+_SPLIT_OPTIMIZER = (
+    "an optimizer splits its state among the ranks ({}): expected equal tensors or DTensors, because only rank 0's "
+    "plain tensors are saved; use its single-device version, and fully_shard to save memory"
 )
 
 
@@ -63,20 +65,25 @@ def describe_split_data(objects: StatefulObjects, ranks: Ranks) -> str:
     )
 
 
-def describe_split_optimizer(objects: StatefulObjects, ranks: Ranks) -> str:
-    """Return a message if the ranks have equal weights, but other plain tensors in an optimizer, or else ""."""
-    for optimizer in objects.optimizers if ranks.size > 1 else ():
-        if _unequal(dict(leaves(optimizer.state_dict(), "")), ranks) and not _unequal(objects.parameters(), ranks):
-            return SPLIT_OPTIMIZER.format(type(optimizer).__name__)
-    return ""
+def check_unsharded_optimizers(objects: Sequence[Any]) -> None:
+    """Raise a `ConfigError` for PyTorch's ZeRO optimizer, which has no `state_dict()` that could be compared."""
+    zero = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
+    if any(isinstance(getattr(o, "optimizer", o), zero) for o in objects):
+        raise ConfigError(_SPLIT_OPTIMIZER.format("ZeroRedundancyOptimizer"))
 
 
-def _unequal(values: Mapping[str, Any], ranks: Ranks) -> list[str]:
+def describe_split_optimizer(objects: StatefulObjects, tensors: Mapping[str, Tensor], ranks: Ranks) -> str:
+    """Return a message if only optimizers' plain tensors differ between the ranks, or else ""."""
+    unequal, keys = _unequal(tensors, ranks), tuple(f"{key}." for key in objects.named_optimizers)
+    is_split = unequal and all(name.startswith(keys) for name in unequal)
+    return _SPLIT_OPTIMIZER.format(display_name(unequal[0])) if is_split else ""
+
+
+def _unequal(tensors: Mapping[str, Tensor], ranks: Ranks) -> list[str]:
     """Return the names of the unsharded tensors that differ between the ranks, or that only some have."""
     if ranks.size == 1 or ranks.layout:
         return []
-    plain = {name: t for name, t in values.items() if isinstance(t, Tensor) and not isinstance(t, DTensor)}
-    plain = {name: t for name, t in plain.items() if not (nn.parameter.is_lazy(t) or t.is_meta)}
+    plain = {k: t for k, t in tensors.items() if not (isinstance(t, DTensor) or nn.parameter.is_lazy(t) or t.is_meta)}
     hashes = ranks.all(
         {k: hash_batch(t if t.is_cpu or t.layout != strided else device_hash(t)) for k, t in plain.items()}
     )

@@ -80,7 +80,9 @@ def open_source(
 def was_read_by_index(run_dir: str | Path) -> bool:
     """Return whether a run directory has a checkpoint, and that has no position in a stream."""
     metadata = next(filter(None, (read_metadata(run_dir, step) for step in checkpoint_steps(run_dir))), None)
-    return metadata is not None and not any(key.endswith(".StreamedSource") for key in metadata.get("plain", ()))
+    return metadata is not None and not any(
+        key.endswith((".StreamedSource", ".Stream")) for key in metadata.get("plain", ())
+    )
 
 
 def _reader(data: Any, seed: int) -> StreamReader:

@@ -4,15 +4,17 @@ import copy
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from itertools import islice
+from pathlib import Path
 from typing import Any, cast
 
 import torch
 import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from outlast.api.run import Run
 from outlast.data.batch_source import BatchSource
 from outlast.data.loader_workers import CPU, isolated_rng
-from outlast.data.open_source import open_source
+from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import ConfigError
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.hooks import inherits
@@ -38,6 +40,9 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
             f"{', '.join(MODES)}"
         )
     strategy, cycles = loop.trainer.strategy, combined._mode == "max_size_cycle" and len(loaders) > 1
+    root, launched = Path(loop.trainer.default_root_dir), Run.launched and Run.launched[0].job.run_dir
+    # The default directory holds the runs of many experiments.
+    was_indexed = bool(launched or root.resolve() != Path.cwd()) and was_read_by_index(launched or root / "_outlast")
 
     def open_loader(i: int, device: int | None) -> BatchSource:
         loader, own_seed = loaders[i], seed + (i << 32)
@@ -45,7 +50,7 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
             loader = _with_sampler(loader, _EpochSampler(_sampler(loader), own_seed, device))
         if device is not None:  # or each process would start the workers of all devices, and not only of those it reads
             vars(loader)["persistent_workers"] = False
-        return open_source(loader, own_seed + ((device or 0) << 48))
+        return open_source(loader, own_seed + ((device or 0) << 48), was_indexed=was_indexed)
 
     def open_device(device: int | None) -> BatchSource:
         sources = [open_loader(i, device) for i in range(len(loaders))]
@@ -168,7 +173,8 @@ class _DeviceSources:
         if not all(source.is_indexed for source in sources):
             raise ConfigError(
                 f"a training loader can only be read in order, but the trainer has {len(sources)} devices: expected a "
-                "sampler with an exact length; or set devices=1 and use more groups with --batch-multiplier"
+                "sampler with an exact length, and no custom __iter__ that keeps state; or set devices=1 and use more "
+                "groups with --batch-multiplier"
             )
         self._sources, self._strategy, first = sources, strategy, sources[0]
         self.length, self.available, self.commit = first.length, first.available, first.commit

@@ -16,7 +16,7 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, ModelPruning
 from lightning.pytorch.cli import SaveConfigCallback
-from lightning.pytorch.utilities import CombinedLoader, rank_zero_only, rank_zero_warn
+from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
 from parity.healing import InProcessHeal
 from paths import SUPPORT
@@ -24,9 +24,8 @@ from torch.utils.data import DataLoader
 
 from outlast.api import gradients
 from outlast.api.run import Run
-from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, ConfigError
+from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
-from outlast.lightning.data import TrainingData
 from outlast.lightning.leader import LeaderRole
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -212,24 +211,17 @@ def test_a_module_without_an_optimizer_is_fitted(tmp_path: Path, caplog: pytest.
     assert_same(found, outcome(fit(Untrained, tmp_path, 1, plain, max_steps=2)))
 
 
-def test_a_custom_iter_is_accepted_only_if_it_changes_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    def data(change: Any) -> TrainingData:
-        class Loader(DataLoader[Any]):
-            def __iter__(self) -> Any:
-                return (change(self, batch) for batch in super().__iter__())
+@pytest.mark.parametrize("growth", [0, 1], ids=["per batch", "stateful"])
+def test_a_loaders_custom_iter_takes_effect(tmp_path: Path, growth: int) -> None:
+    class Loader(DataLoader[Any]):
+        def __iter__(self) -> Any:
+            return ([x / (2 + growth * i), *rest] for i, (x, *rest) in enumerate(super().__iter__()))
 
-        loop = Mock(_combined_loader=CombinedLoader(Loader(Rows(), 4, shuffle=True)))
-        return TrainingData(loop, seed=0)
+    class Scaled(Plain):
+        def loader(self) -> Any:
+            return Loader(Rows(), 4)
 
-    assert len(data(lambda _, batch: [t.clone() for t in batch]).batches) == 7
-    assert "Loader.__iter__ left the first batches unchanged" in capsys.readouterr().out
-    for change in (
-        lambda _, batch: [2 * t for t in batch],
-        lambda _, batch: None if torch.rand(()) < 1e-9 else batch,
-        lambda loader, batch: setattr(loader.dataset, "epoch", object()) or batch,
-    ):
-        with pytest.raises(ConfigError, match=r"Loader\.__iter__ changes"):
-            data(change)
+    assert_same(outcome(fit(Scaled, tmp_path, 1, max_steps=9)), outcome(fit(Scaled, tmp_path, 1, plain, max_steps=9)))
 
 
 def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch) -> None:

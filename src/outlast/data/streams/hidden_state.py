@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import DataLoader
 
 from outlast.data.batch_contents import hash_batch
 
@@ -77,12 +78,14 @@ def hash_attributes(dataset: Any) -> int | None:
     while pending and len(seen) < MAX_OBJECTS:
         if isinstance(owner := pending.pop(), Iterator):
             return None
-        for _, value in children_of(owner):
+        for name, value in children_of(owner):
             if isinstance(value, torch.Tensor | np.ndarray):
                 values.append(value[:MAX_ITEMS] if value.ndim == 1 else value if value.ndim == 0 else value.shape)
             elif isinstance(value, _SCALARS):
                 values.append(value[:1000] if isinstance(value, str | bytes) else value)
-            elif hasattr(type(value), "__iter__") and id(value) not in seen:
+            elif (hasattr(type(value), "__iter__") or (name == "dataset" and isinstance(owner, DataLoader))) and id(
+                value
+            ) not in seen:
                 seen.add(id(value))
                 pending.append(value)
                 values.append(len(value) if isinstance(value, list | dict | set | deque) else None)
