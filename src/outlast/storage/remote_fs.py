@@ -29,7 +29,7 @@ CHUNK_BYTES = 8 << 20
 S3_MAX_PARTS = 10_000
 
 CONFLICT_WAITS_S = (0.1, 0.5, 2.0)
-"""Seconds to wait before each retry of a conditional write, when S3 reports another one in progress (HTTP 409)."""
+"""Seconds to wait before each retry of a conditional write, when another interferes (HTTP 409, or 429 on R2)."""
 
 T = TypeVar("T")
 
@@ -87,13 +87,7 @@ class RemoteFS:
 
     def read(self, name: str | Path, max_bytes: int | None = None) -> bytes:
         """Return the contents of a small file, truncated to `max_bytes` if that is given."""
-        byte_range = {} if max_bytes is None else {"start": 0, "end": max_bytes}
-        try:
-            return self._call(lambda fs, root, _: fs.cat_file(f"{root}/{name}", **byte_range))
-        except OSError as error:
-            if _http_status(error) == 416:  # no range of an empty object is satisfiable
-                return b""
-            raise
+        return self._call(lambda fs, root, _: _read(fs, f"{root}/{name}", max_bytes))
 
     def put(self, file: Path, name: str | Path) -> None:
         """Upload a local file."""
@@ -159,7 +153,9 @@ class RemoteFS:
 
         if is_folder(self.address):
             return fsspec.filesystem("file", auto_mkdir=True), str(Path(self.address).expanduser().absolute())
-        return fsspec.url_to_fs(self.address)
+        # s3fs reports an object as missing if a cached listing lacks it.
+        options = {"use_listings_cache": False} if self.address.startswith("s3") else {}
+        return fsspec.url_to_fs(self.address, **options)
 
     def _call(self, operation: Callable[[Any, str, _Progress], T]) -> T:
         """Run `operation(fs, root, progress)`. If the credentials are rejected, reload them and run it once more."""
@@ -179,6 +175,15 @@ class RemoteFS:
             if not isinstance(error, FileNotFoundError):
                 fs.clear_instance_cache()  # a cached client keeps the credentials that it was created with
             raise
+
+
+def _read(fs: Any, path: str, max_bytes: int | None) -> bytes:
+    try:
+        return fs.cat_file(path, **({} if max_bytes is None else {"start": 0, "end": max_bytes}))
+    except OSError as error:
+        if _http_status(error) == 416:  # no range of an empty object is satisfiable
+            return b""
+        raise
 
 
 def _upload(fs: Any, file: Path, path: str, callback: Any) -> None:
@@ -257,7 +262,7 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
     for wait_s in (*CONFLICT_WAITS_S, None):
         fs.invalidate_cache()
         with suppress(FileNotFoundError):
-            fs.cat_file(path)
+            _read(fs, path, 1)  # without a range, s3fs begins with a HEAD request, whose errors name no cause
             return False
         try:
             fs.pipe_file(path, data, mode="create")
@@ -265,14 +270,14 @@ def _create_object(fs: Any, path: str, data: bytes) -> bool:
             status = _http_status(error)
             if isinstance(error, FileExistsError) or status == 412:
                 return False
-            if status == 409 and wait_s is not None:
+            if status in (409, 429) and wait_s is not None:
                 time.sleep(wait_s)
                 continue
             if not _lacks_conditional_writes(error):
                 raise
             fs.pipe_file(path, data)
         break
-    return fs.cat_file(path) == data
+    return _read(fs, path, len(data) + 1) == data
 
 
 def _lacks_conditional_writes(error: Exception) -> bool:
@@ -317,13 +322,20 @@ def is_permanent(error: Exception) -> bool:
 
 
 def _is_denied(error: Exception) -> bool:
+    return isinstance(error, PermissionError) or rejects_credentials(error)
+
+
+def rejects_credentials(error: Exception) -> bool:
+    """Return whether an error is a server's answer to credentials that are expired, wrong or insufficient."""
+    response = getattr(error.__cause__ or error, "response", None)
     return (
-        isinstance(error, PermissionError)
-        or _http_status(error) in (401, 403)
+        _http_status(error) in (401, 403)
+        or (isinstance(response, dict) and response.get("Error", {}).get("Code") in _TOKEN_ERRORS)
         or str(error).startswith("Forbidden: ")  # gcsfs raises a plain OSError for HTTP 403
     )
 
 
+_TOKEN_ERRORS = ("ExpiredToken", "InvalidToken", "TokenRefreshRequired")  # S3 sends these with HTTP 400
 _PERMANENT_MESSAGES = (
     "Bucket is requester pays",  # gcsfs
     "unable to connect to account for Must provide",  # adlfs, when no account is named
@@ -335,4 +347,5 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, UserError):
         return str(error)
     text = " ".join(str(error).split()) or type(error).__name__
-    return re.sub(r"\?\S+", "", text)[:300]
+    text = re.sub(r"\?\S+", "", text)[:300]
+    return f"the credentials have expired or lack permission ({text})" if rejects_credentials(error) else text
