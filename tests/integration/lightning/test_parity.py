@@ -230,7 +230,7 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
     leading = LeaderRole(Mock(loggers=[]), "lightning.pytorch")
     with pytest.warns(UserWarning) as caught, leading.during_fit():
         rank_zero_warn("before")
-        leading.update(Mock(is_leader=False, leads=False))
+        leading.update(Mock(is_leader=False, is_leader_group=False))
         rank_zero_warn("after")
     assert [str(warning.message) for warning in caught] == ["before"]
 

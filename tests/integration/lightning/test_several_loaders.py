@@ -60,7 +60,7 @@ def loader(data: Any, **options: Any) -> "DataLoader[Any]":
 
 
 def source_of(loaders: Any, mode: Any) -> Any:
-    loop = Mock(_combined_loader=CombinedLoader(loaders, mode), trainer=Mock(world_size=1))
+    loop = Mock(_combined_loader=CombinedLoader(loaders, mode), trainer=Mock(world_size=1, default_root_dir="."))
     return TrainingData(loop, seed=0).source
 
 
