@@ -95,7 +95,7 @@ class Run:
     choose_final_leader: ClassVar[Callable[[Engine, bool], bool] | None] = None
     """Set for an unmodified script. Given the engine and whether this group led the finished run, it returns whether
     the group leads the rest of the script."""
-    before_start: ClassVar[Callable[[], None]] = staticmethod(lambda: None)
+    before_start: ClassVar[Callable[[], None] | None] = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
     _threads: ClassVar[list[threading.Thread]] = []
     """The threads that are inside a run now."""
@@ -584,7 +584,8 @@ def _loop_objects(
 
 def _process_config(run_dir: str) -> tuple[Config, str]:
     """Return the launcher's config and incarnation id, or set up a process that runs on its own."""
-    Run.before_start()
+    if Run.before_start:
+        Run.before_start()
     if Run.launched:
         if Run.begun:
             raise ConfigError(

@@ -114,12 +114,12 @@ class Program:
         """
         note_start(self)
         # runpy's public functions restore `__main__` when they return, but threads may still pickle its classes.
-        main = (module := ModuleType("__main__")).__dict__
+        main = vars(module := ModuleType("__main__"))
         sys.modules["__main__"] = sys.modules["__mp_main__"] = module  # the latter is multiprocessing's alias
         main["__builtins__"] = builtins
         # At exit, Python clears the modules that are still referenced, last to first. A gzip file that the program has
         # left open is complete only if that happens to `__main__`, and before it happens to `gzip`.
-        vars(sys)["_outlast_main"] = module
+        setattr(sys, "_outlast_main", module)  # noqa: B010
         atexit.register(lambda: sys.modules.update(__main__=sys.modules.pop("__main__")))
         if self.module_root:
             sys.argv = ["-m", *self.args]  # runpy replaces "-m" with the module's file
