@@ -37,7 +37,8 @@ def corpus() -> Iterator[Path]:
 
 
 def pytest_unconfigure() -> None:
-    """Remove the corpus."""
+    """Remove the corpus, and let the libraries be freed, or Triton would report leaks."""
+    gc.unfreeze()
     if tiny_corpus.cache_info().currsize:
         shutil.rmtree(tiny_corpus().parent, ignore_errors=True)
 
