@@ -14,6 +14,7 @@ from paths import ROOT
 from runs import Process, corpus, end_all, eventually, groups_of, settings
 
 from outlast.audit import audit_command
+from outlast.dashboard.run_model import RunFollower
 from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
 
@@ -41,6 +42,8 @@ def test_a_site_joins_without_a_config(tmp_path: Path, capsys: pytest.CaptureFix
         end_all()
     assert f"to verify: outlast audit {bucket}" in second.output()
     assert {frozenset(groups_of(e)) for e in read_events(bucket) if e["kind"] == "commit"} == {frozenset({0, 100})}
+    shown = RunFollower(tmp_path / "a").state
+    eventually(lambda: len(shown.launches) == 2 and shown.end, "the dashboard shows that both sites have ended")
     assert audit_command([str(bucket)]) == 0
     assert audit_command([str(tmp_path / "a"), "--with", str(tmp_path / "b")]) == 0
     capsys.readouterr()
