@@ -2,6 +2,7 @@
 
 import copy
 import math
+import textwrap
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -107,7 +108,7 @@ class CustomLoopState:
         else:
             self._unseeded.begin()
             if self._omitted:
-                self._engine.log(f"{OMITTED_SETTINGS} {', '.join(self._omitted)}")
+                self._engine.log(f"{OMITTED_SETTINGS} {textwrap.shorten(', '.join(self._omitted), 300)}")
         self._captured = self.objects.capture()
         self.tracker.program.begin()
 

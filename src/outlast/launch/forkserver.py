@@ -203,6 +203,7 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
         result.code, result.is_final = code, bool(code)
         shut_down(code, message["config"]["checkpoint"]["stop_grace_s"])
         result.is_final = True
+        gc.unfreeze()  # otherwise the preloaded modules are never freed, which Triton reports as leaks
     if message["entry"] == ENTRY:
         fast_exit(code)
     sys.exit(code)
@@ -267,4 +268,4 @@ def main(args: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    fast_exit(main(sys.argv[1:]))

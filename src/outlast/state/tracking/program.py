@@ -182,5 +182,6 @@ class TrackedProgram:
 
 def _may_omit_state(o: Any) -> bool:
     """Return whether to look for state that a stateful object's `state_dict()` lacks."""
-    is_complete = type(o).__module__.startswith(("torch.", "outlast.")) and not isinstance(o, nn.Module | Optimizer)
+    is_known = type(o).__module__.startswith(("torch.", "torchtitan.", "outlast."))
+    is_complete = is_known and not isinstance(o, nn.Module | Optimizer)
     return not is_complete and getattr(o, "compared", True) and getattr(o, "verified", True)
