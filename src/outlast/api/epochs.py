@@ -78,7 +78,6 @@ class EpochLoop:
         feed, sequence = self._feed, self._sequence
         tracker = self._loop.tracker
         tracker.restores_itself = False
-        self._loop.side_effects.watch_loop()
         step = sequence.advance()
         while step is not None:
             previous, (self._number, index) = self._number, feed.position(step)

@@ -39,17 +39,20 @@ from outlast.api.data_check import DataCheck
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
+from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimizers, describe_split_data, weights_of
 from outlast.api.resume_verification import DATA
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
 from outlast.api.step_sequence import Ended, StepSequence
 from outlast.api.unregistered_objects import warning_of_unregistered
 from outlast.api.variables import ScriptVariables
+from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.config import Config, with_run_dir
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
 from outlast.config.validation import check_load_step
+from outlast.data.open_source import was_read_by_index
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
@@ -286,6 +289,7 @@ class Run:
             if self._changes:  # an integration may restore a finished run's values after it
                 until_exit.callback(self._loop.tracker.close)
             engine.resume()
+            self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
             self._loop.verifier.is_enabled = (
                 self._verifies and engine.sync.is_synchronous and not engine.checkpoints.is_read_only
             )
@@ -363,6 +367,8 @@ class Run:
         self._close(code, reason)
         if code == EXIT_OK and Run.choose_final_leader:
             self._leads_after_end = Run.choose_final_leader(engine, self.is_leader_group)
+        if code == EXIT_OK:
+            follow_leader(engine, self.is_leader_group)
         if kind is None and isinstance(error, Ended):
             raise error
 
@@ -501,18 +507,35 @@ def run(
         allow_change += ["steps"] * ("epochs" in allow_change)
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
-        feed = None if data is None else BatchFeed(data, seed, microbatches, is_semi_sync)
+        is_deterministic = config.training.deterministic if deterministic is None else deterministic
+        device = next(iter(weights_of([model, *others]).values())).device
+        use_script_device(device, is_deterministic)
+        ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)
+        if mesh is not None:
+            ranks.layout = MeshLayout.of(mesh, ranks.rank, ranks.size)
+        if ranks.layout:
+            check_mesh_options(ranks.layout, others, has_data=data is not None)
+        elif ranks.size > 1:
+            seed = ranks.first(int(seed))
+        incarnation, run_dir = ranks.first([incarnation, config.job.run_dir])
+        config = with_run_dir(config, run_dir)
+        check_unsharded_optimizers(others)
+        broadcast_weights([model, *others], ranks)
+
+        feed = None
+        if data is not None:
+            readers, was_indexed = None if is_semi_sync else ranks, ranks.first(was_read_by_index(run_dir))
+            feed = BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
         if feed and epochs:
             steps = min(total := feed.total_steps(epochs), steps or total)
         training: dict[str, Any] = {
             "global_batch_size": microbatches,
             "local_batch_size": 1,
             "seq_len": NOMINAL_TARGETS,
+            "deterministic": is_deterministic,
         }
         if exact is not None:
             training["accumulation"] = "exact" if exact else "float"
-        if deterministic is not None:
-            training["deterministic"] = deterministic
         config = replace(
             config,
             training=replace(config.training, steps=steps, seed=seed, **training),
@@ -528,6 +551,8 @@ def run(
         check_store("store", store)
         check_load_step(config.checkpoint)
         recheck = recheck_rate(recheck, config.fault_tolerance)
+        if device.type != "cpu" and not is_deterministic:
+            check, recheck = False, 0.0
 
         changes = None if is_integration else StructureChanges([model, *others], STRUCTURE in allow_change)
         floats, attributes, omitted = earlier_formats(model, others)
@@ -537,18 +562,6 @@ def run(
             *_loop_objects(feed, epochs, variables, check_data),
         ]
         objects = StatefulObjects(model, [*others, *built_in])
-        device = next(iter(objects.parameters().values())).device
-        use_script_device(device, config.training.deterministic)
-        if device.type != "cpu" and not config.training.deterministic:
-            check, recheck = False, 0.0
-
-        ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)
-        if mesh is not None:
-            ranks.layout = MeshLayout.of(mesh, ranks.rank, ranks.size)
-        if ranks.layout:
-            check_mesh_options(ranks.layout, others, has_data=data is not None)
-        incarnation, run_dir = ranks.first([incarnation, config.job.run_dir])
-        config = with_run_dir(config, run_dir)
         events = _open_events(config, incarnation, ranks)
         loop = CustomLoop(
             config,

@@ -63,6 +63,7 @@ class StepSequence:
     def _generate(self) -> Generator[Step, None, None]:
         engine, state, data_check = self._engine, self._loop.state, self._data_check
         tracker = self._loop.tracker
+        self._loop.side_effects.watch_loop()
         state.begin()
         self._loop.side_effects.watch_signals()
         state.gradients.keep_flat_buffers()
@@ -117,7 +118,7 @@ class StepSequence:
     def _record_next_step(self) -> Iterator[Step]:
         """Write a stopped run's checkpoint, and then yield the next step as far as its first microbatch."""
         engine = self._engine
-        if not (self._loop.verifier.is_enabled and self._loop.state.is_reproducible):
+        if engine.ranks.any(not (self._loop.verifier.is_enabled and self._loop.state.is_reproducible)):
             return
         engine.discard()
         engine.finish(mark_done=False)

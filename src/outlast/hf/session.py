@@ -20,6 +20,7 @@ from outlast.hf import fingerprint, fused_backward, gradient_access, trl
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import StepLoader
 from outlast.hf.epochs import EpochHooks
+from outlast.hf.leader_setup import LeaderSetup
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
@@ -179,6 +180,8 @@ class Session:
         t, is_leader = self._trainer, self.run.is_leader
         t._set_process_index(int(not is_leader))
         t.state.is_world_process_zero = t.state.is_local_process_zero = is_leader
+        if self._has_begun:
+            self._leader_setup.update(lambda: self._epochs.repeating("on_train_begin", self._num_groups))
         if is_leader and not self._was_leader and self._has_begun:
             t._start_reporting()
         self._was_leader = is_leader
@@ -281,8 +284,10 @@ class Session:
 
     def _begin_training(self) -> Any:
         t = self._trainer
-        num_groups = len(t.optimizer.param_groups)
+        num_groups = self._num_groups = len(t.optimizer.param_groups)
         self._start()
+        assert self.run
+        self._leader_setup = LeaderSetup(t, self.run, self._notify)
         is_resumed = t.state.global_step > self.steps.prior_steps
         if is_resumed and self.steps.current:
             fused_backward.check_resume(t.args, t.state.global_step)
@@ -295,7 +300,7 @@ class Session:
                 self._counters.load_callbacks(self._fresh_callbacks)
         with self._epochs.repeating("on_train_begin", num_groups) if is_resumed else nullcontext():
             with self._attributes.tracker.opening_code():
-                self._notify("on_train_begin")
+                self._leader_setup.begin()
         self._has_begun = True
         if is_resumed:
             t.args.eval_on_start = False  # until the first epoch begins

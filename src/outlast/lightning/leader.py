@@ -51,6 +51,7 @@ class LeaderRole:
         self._new_dirs: dict[int, Path] = {}
         """Logger index -> the directory that this `fit` creates for it."""
         self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
+        self._is_leader_group = not Run.launched
         self._until_elected = ExitStack()
 
     @contextmanager
@@ -127,11 +128,12 @@ class LeaderRole:
             self._save_cli_config()
             for log in self._buffered:
                 log()
+        was_leader_group, self._is_leader_group = self._is_leader_group, run.is_leader_group
+        if run.is_leader_group and not was_leader_group:  # on all ranks, because checkpoint hooks may communicate
             for callback in self._trainer.checkpoint_callbacks:
                 path = getattr(callback, "_last_checkpoint_saved", "")
                 if path and callback._last_global_step_saved == self._trainer.global_step:
-                    with replaced(self._trainer.strategy, "barrier", lambda *_: None):  # the other ranks don't save
-                        self._trainer.save_checkpoint(path, callback.save_weights_only)
+                    self._trainer.save_checkpoint(path, callback.save_weights_only)
         self._buffered.clear()
 
     def _save_cli_config(self) -> None:

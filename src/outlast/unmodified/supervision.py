@@ -2,13 +2,16 @@
 
 import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from outlast.api.run import Run
+from outlast.api.wandb_runs import share_runs
 from outlast.config import Config
 from outlast.config.script_options import ScriptOptions
 from outlast.config.torchtitan_args import is_torchtitan_train
+from outlast.integrations.callback_setup import RECORDS, initialize_once
 from outlast.integrations.resume_check import stored_fingerprint
 from outlast.log import logger
 from outlast.unmodified.after_training import AfterTraining
@@ -17,6 +20,7 @@ from outlast.unmodified.detection import imports_outlast
 from outlast.unmodified.output_dirs import OutputDirs
 from outlast.unmodified.plain_loop import supervise_training
 from outlast.unmodified.trainer_hooks import TrainerHooks
+from outlast.utils.import_hooks import when_imported
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 from outlast.utils.user_program import LAUNCHED_AT, Program
 
@@ -35,6 +39,10 @@ def prepare_script(program: Program, config: Config, options: ScriptOptions) -> 
     if arguments is None:
         return after_training
     output_dirs = OutputDirs(Path(config.job.run_dir).absolute()) if is_replicated and config.job.run_dir else None
+    if output_dirs:
+        records = Path(config.job.run_dir, RECORDS).absolute()
+        when_imported("wandb", partial(share_runs, records))
+        when_imported("transformers.trainer_callback", partial(initialize_once, records))
 
     # The notices name options that the drop-in's command line doesn't have.
     announces = is_first_rank and not (is_torchtitan_train(program) and UNDER_TORCHRUN in os.environ)

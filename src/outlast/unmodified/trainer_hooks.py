@@ -11,18 +11,12 @@ from outlast.config import Checkpoint, Config, remedies
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.log import logger
 from outlast.unmodified.detection import imports_outlast
+from outlast.unmodified.plain_loop import TRAINER_MODULES
 from outlast.unmodified.titan_builds import TitanBuilds
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.startup_notices import SURVIVE_APPLIED
 
 _HF, _LIGHTNING, _TITAN = "outlast.hf", "outlast.lightning", "outlast.titan"
-TRAINER_MODULES = {
-    "transformers.trainer": _HF,
-    "lightning.pytorch.trainer.trainer": _LIGHTNING,
-    "pytorch_lightning.trainer.trainer": _LIGHTNING,
-    "torchtitan.trainer": _TITAN,
-}
-"""A module that defines a class `Trainer` -> the package whose `survive` supports it."""
 _TRAINING_METHODS = {_HF: ("train", "hyperparameter_search"), _LIGHTNING: ("fit",), _TITAN: ("train",)}
 
 

@@ -79,13 +79,12 @@ def hash_attributes(dataset: Any) -> int | None:
         if isinstance(owner := pending.pop(), Iterator):
             return None
         for name, value in children_of(owner):
+            is_data = hasattr(type(value), "__iter__") or (name == "dataset" and isinstance(owner, DataLoader))
             if isinstance(value, torch.Tensor | np.ndarray):
                 values.append(value[:MAX_ITEMS] if value.ndim == 1 else value if value.ndim == 0 else value.shape)
             elif isinstance(value, _SCALARS):
                 values.append(value[:1000] if isinstance(value, str | bytes) else value)
-            elif (hasattr(type(value), "__iter__") or (name == "dataset" and isinstance(owner, DataLoader))) and id(
-                value
-            ) not in seen:
+            elif is_data and id(value) not in seen:
                 seen.add(id(value))
                 pending.append(value)
                 values.append(len(value) if isinstance(value, list | dict | set | deque) else None)
