@@ -262,8 +262,7 @@ def _check_checkpoint(c: Config) -> None:
     for key in c.checkpoint.allow_change:
         if is_fixed(key):
             raise ConfigError(f"checkpoint.allow_change: {key} can't change when resuming; start a new run")
-        section, dot, _ = key.partition(".")
-        if dot and hasattr(c, section) and key not in known:  # other keys describe the data, or a script's objects
+        if "." in key and key not in known:  # keys without a dot describe the data; the trainer checks those
             near = difflib.get_close_matches(key, known, 1, 0.0)[0]
             raise ConfigError(
                 f"checkpoint.allow_change: {key} is not a setting that is compared on resume; did you mean {near}?"

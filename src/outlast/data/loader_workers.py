@@ -20,8 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, _DatasetKind, get_worker_info
-from torch.utils.data._utils.pin_memory import pin_memory
+from torch.utils.data import DataLoader, Dataset, IterableDataset, _DatasetKind, get_worker_info
 
 from outlast.data.private_generators import PrivateGenerators
 from outlast.errors import DataError
@@ -126,8 +125,19 @@ def isolated_rng() -> Iterator[None]:
 
 def pin_batch(batch: Any) -> Any:
     """Return a batch in pinned memory, as a loader with `pin_memory=True` would."""
-    device = torch.accelerator.current_accelerator(check_available=True)
-    return pin_memory(batch) if device and device.type != "mps" else batch
+    if torch.accelerator.is_available():
+        (batch,) = DataLoader(_OneBatch(batch), None, collate_fn=identity, pin_memory=True, generator=torch.Generator())
+    return batch
+
+
+class _OneBatch(IterableDataset[Any]):
+    """A finished batch as a stream, so that a replaced fetcher of map-style datasets doesn't process it again."""
+
+    def __init__(self, batch: Any) -> None:
+        self._batch = batch
+
+    def __iter__(self) -> Iterator[Any]:
+        yield self._batch
 
 
 def identity(batch: Any) -> Any:

@@ -1,6 +1,7 @@
 """The choice of a `BatchSource` for a user's training data."""
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from outlast.data.streams.worker import Stream, is_hf_stream
 from outlast.errors import DataError
 from outlast.parallel import Ranks
 from outlast.storage.checkpoint_files import checkpoint_steps, read_metadata
+from outlast.storage.checkpoint_store import CheckpointStore
 
 
 def open_source(
@@ -34,7 +36,7 @@ def open_source(
         seed: The seed of the sample orders and of random augmentation.
         bypasses_iter: Read a map-style loader by index even if its class overrides `__iter__`, provided that the
             method can be applied to each batch. Otherwise such a loader is a stream.
-        was_indexed: The stored run has read this loader by index, and so continues to.
+        was_indexed: Read a map-style loader by index in any case, as a stored run must that has done so.
         ranks: The ranks that open the source and enter each epoch together, so that they can merge their shares.
 
     Raises:
@@ -52,7 +54,7 @@ def open_source(
     ):
         batches = Batches(data, seed, ranks)
         if was_indexed or not batches.bypasses_iter:
-            batches.warn_of_bypass("start a new run, which uses its iterator")
+            batches.warn_of_bypass("start a new run, on one device in Lightning, to use its iterator")
             return IndexedSource(data, prepared, batches)
         batches.close()
     if isinstance(data, Mapping | str) or not (isinstance(data, Iterable) or _is_sequence(data)):
@@ -77,9 +79,12 @@ def open_source(
     return StreamedSource(_reader(data, seed), lambda: _length(data), deliver, prepared.enter)
 
 
-def was_read_by_index(run_dir: str | Path) -> bool:
-    """Return whether a run directory has a checkpoint, and that has no position in a stream."""
+def was_read_by_index(run_dir: str | Path, store: str = "") -> bool:
+    """Return whether a run directory, or else a store, has a checkpoint, and that has no position in a stream."""
     metadata = next(filter(None, (read_metadata(run_dir, step) for step in checkpoint_steps(run_dir))), None)
+    if store and not metadata:
+        with suppress(Exception):  # each driver has its own types; the run reports an unusable store
+            metadata = next(filter(None, CheckpointStore(store).steps().values()), None)
     return metadata is not None and not any(
         key.endswith((".StreamedSource", ".Stream")) for key in metadata.get("plain", ())
     )

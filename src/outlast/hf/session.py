@@ -9,12 +9,15 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 import outlast
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.run import Run
 from outlast.api.step import Step
+from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import was_read_by_index
+from outlast.data.prepared_loader import PreparedLoader
 from outlast.errors import ConfigError, UserError
 from outlast.hf import fingerprint, fused_backward, gradient_access, trl
 from outlast.hf.attributes import TrainerAttributes
@@ -81,7 +84,9 @@ class Session:
         """Wrap the trainer's DataLoader in a `StepLoader`, which yields training steps instead of batches."""
         args, self.wants_loader = self._trainer.args, False
         ranks = Ranks() if self._is_semi_sync else self.ranks  # semi-synchronous ranks may be in different epochs
-        was_indexed = self.ranks.first(was_read_by_index(self._starting_point.run_dir))
+        store = self._trainer._run_options.get("store") or (Run.launched[0].checkpoint.store if Run.launched else "")
+        is_custom = isinstance(plain := PreparedLoader(loader).plain, DataLoader) and overrides(plain)
+        was_indexed = self.ranks.first(is_custom and was_read_by_index(self._starting_point.run_dir, store))
         self.steps = StepLoader(
             loader, args.gradient_accumulation_steps, args.seed, ranks=ranks, was_indexed=was_indexed
         )

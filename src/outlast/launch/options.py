@@ -250,7 +250,8 @@ def _build_options(
     config = trainer.config_class(**sections)
     if for_script:  # one microbatch per group suits every layout
         config = _with_placeholders(config, microbatches=max(expected, 1), ranks=ranks, steps=2**31 - 1)
-    check_config(config, ranks)
+    unnamed = dataclasses.replace(config.checkpoint, allow_change=())  # only a script knows the names of its settings
+    check_config(dataclasses.replace(config, checkpoint=unnamed) if for_script else config, ranks)
     trainer.check(config)
     if for_script:  # unknown: no group is reported as a spare, and no step as out of reach
         config = _with_placeholders(config, microbatches=MAX_UNITS, ranks=ranks, steps=sys.maxsize)

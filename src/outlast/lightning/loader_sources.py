@@ -50,7 +50,7 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
             loader = _with_sampler(loader, _EpochSampler(_sampler(loader), own_seed, device))
         if device is not None:  # or each process would start the workers of all devices, and not only of those it reads
             vars(loader)["persistent_workers"] = False
-        return open_source(loader, own_seed + ((device or 0) << 48), was_indexed=was_indexed)
+        return open_source(loader, own_seed + ((device or 0) << 48), was_indexed=was_indexed or device is not None)
 
     def open_device(device: int | None) -> BatchSource:
         sources = [open_loader(i, device) for i in range(len(loaders))]
@@ -173,8 +173,7 @@ class _DeviceSources:
         if not all(source.is_indexed for source in sources):
             raise ConfigError(
                 f"a training loader can only be read in order, but the trainer has {len(sources)} devices: expected a "
-                "sampler with an exact length, and no custom __iter__ that keeps state; or set devices=1 and use more "
-                "groups with --batch-multiplier"
+                "sampler with an exact length; or set devices=1 and use more groups with --batch-multiplier"
             )
         self._sources, self._strategy, first = sources, strategy, sources[0]
         self.length, self.available, self.commit = first.length, first.available, first.commit

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data._utils import fetch
 
 import outlast
-from outlast.data.open_source import open_source
+from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import DataError
 
 
@@ -162,3 +162,12 @@ def test_wrapped_persistent_workers_keep_the_first_epochs_dataset_after_a_restar
         return (data := Wrapper()), open_source(data, 0)
 
     assert train(make, 3, restarts=lambda step: step > 3) == plain_epochs(Wrapper(), 3)
+
+
+def test_a_run_that_is_only_in_a_store_is_known_to_have_read_by_index(tmp_path):
+    model, store = torch.nn.Linear(1, 1), str(tmp_path / "store")
+    with outlast.run(tmp_path / "run", model, data=[torch.ones(1)], steps=1, store=store) as run:
+        for step in run:
+            for x in step:
+                model(x).sum().backward()
+    assert was_read_by_index(tmp_path / "other host", store) and not was_read_by_index(tmp_path / "other host")

@@ -70,7 +70,10 @@ class TrackedProgram:
         """Context manager for the calls of `load_state_dict`, whose changes belong to training too."""
         before = Snapshot(self._passed, dataclasses.replace(self.scope, follows_code=False, tracks_modes=False))
         yield
-        self._before_load = {id(c.entry.value): c.entry for c in before.changes(exact=True)} | self._before_load
+        for change in before.changes(exact=True):
+            if change.action == "set" and change.is_equal:  # a process that hasn't loaded a state would see no change
+                change.entry.contents[change.key] = change.value
+            self._before_load.setdefault(id(change.entry.value), change.entry)
 
     def begin(self) -> None:
         """Take the initial snapshot."""
