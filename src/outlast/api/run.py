@@ -95,7 +95,7 @@ class Run:
     choose_final_leader: ClassVar[Callable[[Engine, bool], bool] | None] = None
     """Set for an unmodified script. Given the engine and whether this group led the finished run, it returns whether
     the group leads the rest of the script."""
-    before_start: ClassVar[Callable[[], None] | None] = None
+    before_start: ClassVar[Callable[..., None] | None] = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
     _threads: ClassVar[list[threading.Thread]] = []
     """The threads that are inside a run now."""
