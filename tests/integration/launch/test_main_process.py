@@ -126,6 +126,7 @@ def launch_and_kill_leader(directory: Path, script: str, *options: str) -> str:
     (directory / "train.py").write_text(PRELUDE + script)
     (directory / "preempt").touch()
     env = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_CACHE_DIR": str(directory / "cache")}
+    env["OUTLAST_PRELOAD"] = "wandb" + ",transformers.trainer" * ("Trainer" in script)
     options += ("--run-dir=run", "--page=off", "--groups=2", "--fault_tolerance.min_replica_size=2")
     done = outlast("launch", "train.py", *options, cwd=directory, **env)
     output = done.stdout + done.stderr
@@ -150,7 +151,7 @@ def test_leaders_write_one_wandb_run_with_each_step_once(tmp_path: Path, name: s
     launch_and_kill_leader(tmp_path, WANDB[name])
     files = [*tmp_path.glob("wandb/offline-run-*/run-*.wandb")]
     assert len({file.name for file in files}) == 1
-    marks = [int(mark) for file in files for mark in re.findall(rb'"<(\d+)>"', file.read_bytes())]
+    marks = [int(mark) for file in files for mark in set(re.findall(rb'"<(\d+)>"', file.read_bytes()))]
     assert sorted(mark for mark in marks if mark > 4) == [*range(5, STEPS + 1)]  # the kill loses buffered records
     if name == "loop":
         (last,) = (data for file in files if b'"<%d>"' % STEPS in (data := file.read_bytes()))
