@@ -62,9 +62,9 @@ from outlast.optim.optimizer import norm_by_rows
 from outlast.parallel import Ranks
 from outlast.parallel.devices import nondeterminism_message, use_script_device
 from outlast.parallel.mesh import MeshLayout
+from outlast.state.earlier_attributes import earlier_formats
 from outlast.state.stateful_objects import StatefulObjects, UserValues
 from outlast.state.structure_changes import STRUCTURE, StructureChanges
-from outlast.state.tracking.stored import earlier_formats
 from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.storage import checkpoint_files
 from outlast.storage.run_lock import RunLock, lock_holder_for

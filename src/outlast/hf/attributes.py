@@ -7,7 +7,7 @@ from transformers import Trainer, TrainerControl, TrainerState, TrainingArgument
 
 from outlast.fingerprint.hyperparameters import unique_labels
 from outlast.integrations.subclasses import is_tracked_attribute
-from outlast.state.tracking.stored import EarlierFormat
+from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.tracking.tracker import StateTracker
 
 

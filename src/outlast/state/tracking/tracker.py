@@ -11,13 +11,14 @@ from torch import Tensor, nn
 
 from outlast.checkpoint.state_dict import StoredState
 from outlast.config import remedies
+from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
 from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_same
-from outlast.state.tracking.stored import EarlierFormat, TrackedState
+from outlast.state.tracking.stored import TrackedState
 from outlast.utils.startup_notices import SEE_STATE
 
 PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
