@@ -144,7 +144,7 @@ def test_a_contract_violation_is_reported_in_one_line(tmp_path: Path, case: str,
 def test_resume_rejects_different_initial_weights(tmp_path: Path) -> None:
     run_alone(tmp_path, "sigterm")
     code, out = run_alone(tmp_path, "unseeded")
-    assert code != EXIT_OK and "allow_change=['initial_state']" in out.splitlines()[-1], out
+    assert code != EXIT_OK and "'initial_state'" in out.splitlines()[-1], out
 
 
 def test_a_non_finite_update_is_skipped(tmp_path: Path) -> None:

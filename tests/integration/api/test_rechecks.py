@@ -39,7 +39,7 @@ def expected(tmp_path_factory):
 @pytest.mark.timing
 def test_unregistered_state_stops_the_healed_group_before_it_affects_the_run(tmp_path, expected):
     _, out = launch(tmp_path, "unregistered", moments="1:6:top")
-    assert "after healing, microbatch" in out and "run.state" in out, out
+    assert "after healing, microbatch" in out and "the step number" in out, out
     assert digest(tmp_path) == expected
 
 

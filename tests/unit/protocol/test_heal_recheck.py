@@ -22,7 +22,7 @@ def test_a_mismatch_stops_the_healed_group_and_drops_its_microbatches():
     peer = make_member("g0:a", 5, held=frozenset({0}), gradient_hashes={0: (7,)})
     healed = make_member("g1:b", 5, untried=True, held=frozenset({1}), gradient_hashes={0: (8,)})
     stays, leaves = decide_all([peer, healed], recheck_after_heal=True).values()
-    assert isinstance(leaves, Leave) and not leaves.retryable and "run.state" in leaves.reason
+    assert isinstance(leaves, Leave) and not leaves.retryable and "the step number" in leaves.reason
     assert isinstance(stays, Attempt) and stays.active == ("g0:a",) and 1 in stays.assignment["g0:a"]
     agreeing = decide_all([peer, replace(healed, gradient_hashes={0: (7,)})], recheck_after_heal=True)
     assert all(isinstance(d, Attempt) and len(d.active) == 2 for d in agreeing.values())

@@ -278,7 +278,7 @@ class RecordReader(_References):
 
     def _apply(self, entry: Entry, action: str, key: Any, plain: Any) -> None:
         target, initial = entry.value, entry.contents
-        self._factories: list[Any] = [target.default_factory] if isinstance(target, defaultdict) else []
+        self._factories: list[Any] = [entry.value.default_factory] if isinstance(entry.value, defaultdict) else []
         if action == "append":
             length, items = self._decode(plain, (None, [*target][len(initial) :]))
             fill(target, [*initial[:length], *items])
