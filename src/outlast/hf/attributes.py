@@ -43,12 +43,13 @@ class TrainerAttributes(EarlierFormat):
         tracker.program.roots, tracker.restores_itself = tracker.program.roots | self.callbacks | self._roots, False
         scope.skip(c for c in callbacks if all(c is not tracked for tracked in self.callbacks.values()))
         tracker.program.ignored |= {"loader.iteration": "", "batch_sampler.sampler.epoch": ""}  # set by `set_epoch`
-        scope.opaque_types = (TrainerState, TrainerControl)
+        tracker.program.roots["state"], scope.opaque_types = self._roots["trainer"].state, (TrainerControl,)
         reporters = tuple(
             b for c in callbacks for b in type(c).__mro__ if b.__module__.startswith("transformers.integrations")
         )
         scope.filters = {
             (Trainer, *reporters): is_tracked_attribute,
+            TrainerState: lambda _, name: name not in TrainerState.__dataclass_fields__,
             TrainingArguments: lambda _, name: name not in ("eval_on_start", "distributed_state"),
         }
 

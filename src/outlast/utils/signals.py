@@ -71,7 +71,7 @@ class SignalRelay:
     installed: ClassVar["SignalRelay | None"] = None
 
     def __init__(self, has_finished: Callable[[], bool] = lambda: False) -> None:
-        self._has_finished = has_finished
+        self._has_finished, self._pid = has_finished, os.getpid()
         self.thread: threading.Thread | None = None
         """The thread that last subscribed."""
         self.has_relayed = False
@@ -85,6 +85,16 @@ class SignalRelay:
             if previous not in (signal.SIG_IGN, None):
                 signal.signal(number, self._relay)
         os.register_at_fork(after_in_child=self._uninstall)
+        # Python discards a signal that a child has caught before it has finished forking.
+        masks = threading.local()
+
+        def block() -> None:
+            masks.previous = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+        def unblock() -> None:
+            signal.pthread_sigmask(signal.SIG_SETMASK, masks.previous)
+
+        os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
 
     def subscribe(self, handler: Handler) -> Callable[[], None]:
         """Relay stop signals to a handler of the calling thread, and return a function that unsubscribes it."""
@@ -96,11 +106,14 @@ class SignalRelay:
         return unsubscribe
 
     def _relay(self, number: int, frame: FrameType | None) -> None:
+        _terminate_if_forked(self._pid, number)
         previous = self._previous[signal.Signals(number)]
         if handler := self._handler:
             self.has_relayed = True
             handler(number, frame)
         elif self._has_finished():
+            with contextlib.suppress(OSError):
+                os.write(2, b"outlast: the code after training was interrupted; launch again to complete its files\n")
             raise SystemExit(EXIT_STOPPED)
         elif callable(previous):
             previous(number, frame)
@@ -113,6 +126,13 @@ class SignalRelay:
         for number, previous in self._previous.items():
             if signal.getsignal(number) == self._relay:
                 signal.signal(number, previous)
+
+
+def _terminate_if_forked(owner_pid: int, number: int) -> None:
+    """Give SIGTERM its default action in a child that has inherited a handler, since a `Pool` waits for that."""
+    if os.getpid() != owner_pid and number == signal.SIGTERM:
+        signal.signal(number, signal.SIG_DFL)
+        os.kill(os.getpid(), number)
 
 
 def handle_stop_signals(handler: Handler) -> Callable[[], None]:
@@ -186,10 +206,11 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
     Returns:
         A function that restores the previous handlers.
     """
-    key_presses, announced = KeyPressTracker(), False
+    key_presses, announced, pid = KeyPressTracker(), False, os.getpid()
 
     def stop(number: int, frame: FrameType | None) -> None:
         nonlocal announced
+        _terminate_if_forked(pid, number)
         if key_presses.is_repeated_press(number, time.monotonic()):
             token.is_hurried = True
             raise KeyboardInterrupt
@@ -199,6 +220,7 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
             with contextlib.suppress(OSError):  # print isn't safe inside a signal handler
                 os.write(1, b"stopping after this step\n")
 
+    shield_loader_workers(stop)  # and those of the script's own pools
     if SignalRelay.installed and not in_main_thread():
         return SignalRelay.installed.subscribe(stop)
     return handle_stop_signals(stop)

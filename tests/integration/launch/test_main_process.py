@@ -46,8 +46,9 @@ class Journal(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         global scale
         scale, self.count = scale * 0.9, self.count + 1
+        state.added = getattr(state, "added", 0) + 1
         if args.should_save:
-            print(f"{state.global_step}/{self.total}", file=self.file)
+            print(f"{state.added}/{self.total}", file=self.file)
 
 class Early(TrainerCallback):
     def on_init_end(self, args, state, control, **_):
