@@ -31,4 +31,4 @@ terminate_children()
 def test_children_end_on_terminate_before_during_and_after_the_run(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     done = outlast("launch", "train.py", "--groups=1", cwd=tmp_path)
-    assert done.returncode == 0 and "restart" not in done.stdout.replace("0 restarts", ""), done.stdout + done.stderr
+    assert done.returncode == 0 and " 0 restarts" in done.stdout, done.stdout + done.stderr
