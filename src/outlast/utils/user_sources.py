@@ -28,8 +28,10 @@ def imported_user_files() -> list[Path]:
 
 
 @cache
-def is_user_module(name: str) -> bool:
+def is_user_module(name: object) -> bool:
     """Return whether a module belongs to the user's program, as code that was run without an import does."""
+    if not isinstance(name, str):  # the `__module__` of Cython's types is a descriptor
+        return False
     if name == "__main__" or name.startswith("outlast.examples."):
         return True
     package = name.partition(".")[0]

@@ -287,3 +287,11 @@ def test_a_snapshot_runs_no_user_code():
 
 def test_a_module_that_hides_its_dictionary_has_no_attributes():
     assert attributes(pytest.importorskip("cryptography.hazmat.bindings._rust")._openssl.lib) == {}
+
+
+def test_a_program_may_hold_cythons_types():
+    """The `__module__` of their metaclass is a descriptor instead of a name."""
+    function_type = type(np.random.default_rng)
+    snapshot = Snapshot({"root": (root := [function_type, type(function_type), np.random.default_rng])}, Scope())
+    root.append(1)
+    assert [change.name for change in snapshot.changes()] == ["root"]

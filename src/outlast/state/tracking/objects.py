@@ -162,7 +162,7 @@ class Scope:
 @functools.lru_cache(4096)
 def kind_of_class(cls: type) -> Kind | None:
     """Return how the instances of a class are tracked, or None if that depends on the instance."""
-    is_own = cls.__module__.startswith("outlast.") and not is_user_module(cls.__module__)
+    is_own = str(cls.__module__).startswith("outlast.") and not is_user_module(cls.__module__)
     is_resource = (is_own and cls is not Batches) or hasattr(cls, "_outlast_untracked")
     bases = {
         Kind.VALUE: _VALUES,
@@ -181,11 +181,12 @@ def kind_of_class(cls: type) -> Kind | None:
 def _kind_in_library(value: Any) -> Kind:
     """Inspect a library's transforms, configs and meters, but not its clients, tables or figures."""
     cls, held = type(value), attributes(value).values()
+    module = str(cls.__module__)
     if is_table(value):
         return Kind.OPAQUE
     if holds_resource(value):
         return Kind.RESOURCE
-    if cls.__module__.partition(".")[0] in sys.stdlib_module_names or cls.__module__.startswith(_OPAQUE_PACKAGES):
+    if module.partition(".")[0] in sys.stdlib_module_names or module.startswith(_OPAQUE_PACKAGES):
         return Kind.OPAQUE
     is_helper = callable(value) or hasattr(cls, "state_dict") or issubclass(cls, Mapping)
     is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
