@@ -58,14 +58,13 @@ def test_nothing_is_imported_from_private_modules_of_torch() -> None:
     ("python", "machine", "wanted"),
     [("3.13", "x86_64", True), ("3.14", "x86_64", False), ("3.13", "aarch64", False)],
 )
-def test_torchft_is_required_only_where_it_has_wheels(python: str, machine: str, wanted: bool) -> None:
+def test_torchft_is_an_extra_that_applies_where_it_has_wheels(python: str, machine: str, wanted: bool) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     environment = {"python_version": python, "sys_platform": "linux", "platform_machine": machine}
-    needed = {
-        r.name for r in map(Requirement, project["dependencies"]) if not r.marker or r.marker.evaluate(environment)
-    }
-    assert ("torchft" in needed) == wanted
-    assert {"torch", "numpy", "grain"} <= needed
+    extra = [*map(Requirement, project["optional-dependencies"]["torchft"])]
+    assert {r.name for r in extra if r.marker.evaluate(environment)} == ({r.name for r in extra} if wanted else set())
+    needed = {Requirement(line).name for line in project["dependencies"]}
+    assert {"torch", "numpy", "grain"} <= needed and not {"torchft", "opentelemetry-sdk"} & needed
 
 
 @pytest.mark.skipif(f"torch=={TORCH}\n" in (ROOT / "constraints.txt").read_text(), reason="for scripts/newest")
