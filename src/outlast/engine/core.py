@@ -37,7 +37,7 @@ from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
 from outlast.log import logger
-from outlast.models.numerics_probe import describe_platform
+from outlast.numerics.host_description import describe_platform
 from outlast.optim.accumulator import Exchange, Totals
 from outlast.parallel import Ranks
 from outlast.storage import checkpoint_files

@@ -16,8 +16,8 @@ from torch import Tensor
 from outlast.config.code_hash import code_hash
 from outlast.config.skipped_batches import SKIP_BATCHES
 from outlast.errors import UserError
-from outlast.models.numerics_probe import describe_processor
 from outlast.numerics.flat_gradients import flat_dtype, flatten_gradient
+from outlast.numerics.host_description import describe_processor
 from outlast.optim.gradient_hooks import GradientSummary
 from outlast.optim.optimizer import sum_of_squares
 from outlast.storage import checkpoint_files

@@ -1,4 +1,4 @@
-"""A fingerprint of a host's floating-point behavior, and descriptions of its hardware."""
+"""Descriptions of a host's hardware, and of the settings and versions on which its rounding depends."""
 
 import platform
 import socket
@@ -9,38 +9,11 @@ from typing import Any
 import torch
 import xxhash
 
-from outlast.config import Model
-from outlast.models import build, token_loss
-
 _LIBRARIES = (
     *("torch", "numpy", "torchvision", "transformers", "accelerate", "datasets", "peft", "trl"),
     *("lightning", "pytorch_lightning", "torchtitan"),
 )
 """The libraries whose versions are recorded if a program has imported them."""
-
-
-def numerics_probe(device: torch.device, bf16: bool) -> str:
-    """Return a hash that shows whether two hosts' floating-point arithmetic is bitwise identical.
-
-    It hashes the gradients of a small fixed model on a fixed batch.
-
-    Args:
-        device: The training device.
-        bf16: Whether matrix products run in bfloat16.
-    """
-    sizes = Model(flavor="debug", dim=64, n_layers=2, n_heads=4, n_kv_heads=2, ffn_dim=192, vocab_size=512)
-    model = build(sizes, 512, 64)
-    model.init_weights(1, device)
-    batch = (torch.arange(4 * 65, device=device) * 7919 % 512).view(4, 65)
-    with torch.autocast(device.type, torch.bfloat16, enabled=bf16):
-        logits = model(batch[:, :-1])
-    loss, _ = token_loss(logits, batch[:, 1:])
-    loss.backward()
-    digest = xxhash.xxh3_64()
-    for p in model.parameters():
-        assert p.grad is not None
-        digest.update(p.grad.cpu().contiguous().numpy().tobytes())
-    return digest.hexdigest()
 
 
 def describe_processor(device: torch.device) -> str:
