@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from outlast.data.remote_cache import cache_dir
-from outlast.data.token_writer import log_note
 from outlast.errors import StorageError, UserError
+from outlast.log import STDERR, logger
 from outlast.storage import checkpoint_files
 from outlast.storage.checkpoint_store import CheckpointStore
+from outlast.storage.local_cache import cache_dir
 from outlast.storage.remote_fs import describe_error
 
 SCRIPT_RUN_MESSAGE = (
@@ -50,7 +50,8 @@ def download_checkpoint(address: str, step: int | None) -> tuple[Path, int]:
             path = checkpoint_files.checkpoint_path(run_dir, found)
             if store.matches_local(path, found) or not store.fetch(run_dir, found, check_metadata):
                 if step is None and found != (newest := max([stored[0], *store.unreadable])):
-                    log_note(f"warning: using step {found}, because {store.checkpoint_url(newest)} is damaged")
+                    url = store.checkpoint_url(newest)
+                    logger.info(f"outlast: warning: using step {found}, because {url} is damaged", extra=STDERR)
                 shutil.copyfile(path / "config.toml", run_dir / "config.toml")
                 return run_dir, found
     except UserError:

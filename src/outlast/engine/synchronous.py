@@ -7,7 +7,6 @@ from typing import Any
 from torch import Tensor
 
 from outlast.config.skipped_batches import SkippedBatches
-from outlast.data.sampler import microbatch_indices
 from outlast.engine.core import Engine
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
@@ -48,8 +47,9 @@ class Synchronous:
 
     def samples(self, step: int, index: int) -> tuple[range, range]:
         (microbatches, size), ranks = self.step_shape, self._engine.ranks
-        samples = microbatch_indices(self._skipped.batch_of(step), index, units=microbatches, unit_size=size)
-        per_rank = size // ranks.size
+        assert step >= 1 and 0 <= index < microbatches, (step, index, microbatches)
+        first = self.microbatch_number(self._skipped.batch_of(step), index) * size
+        samples, per_rank = range(first, first + size), size // ranks.size
         return samples, samples[ranks.rank * per_rank :][:per_rank]
 
     def slot(self, index: int) -> int:

@@ -17,7 +17,7 @@ from paths import SUPPORT
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit, compare
-from outlast.checkpoint.numerics_version import NUMERICS, REFERENCE_DATA_ORDER, data_order_hash
+from outlast.checkpoint.numerics_version import NUMERICS
 from outlast.errors import UserError
 from outlast.events import EventLog, read_events
 from outlast.protocol.effects import QuorumResult
@@ -25,6 +25,7 @@ from outlast.protocol.member_info import PROTOCOL_VERSION
 from outlast.protocol.quorum import Leave
 from outlast.storage import checkpoint_files
 from outlast.trainer import Trainer
+from outlast.training.data_order import REFERENCE_DATA_ORDER, data_order_hash
 from outlast.training.trial_passes import probe_gradients
 from tests.unit.protocol.test_protocol import make_machine, wire_request
 
