@@ -1,8 +1,9 @@
 """The engine's two interchangeable parts: `Coordinator` assigns microbatches, `SyncStrategy` synchronizes groups."""
 
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
@@ -111,93 +112,79 @@ class Coordinator(Protocol):
         ...
 
 
-class SyncStrategy(Protocol):
+class SyncStrategy:
     """How groups synchronize: gradients after every step, or weights after a round of inner steps.
 
-    It maps the indices of tasks to the run's microbatches, and may add tensors and metadata to the training state.
+    It maps the indices of tasks to the run's microbatches, and may add tensors and metadata to the training state. The
+    optional hooks do nothing by default.
     """
 
-    @property
-    def is_synchronous(self) -> bool:
-        """Whether all groups hold the same weights after every step."""
-        ...
-
-    @property
-    def work(self) -> StepWork | None:
-        """The table of microbatches still to be assigned to groups. None if each step has a fixed set of them."""
-        ...
-
-    @property
-    def step_shape(self) -> tuple[int, int]:
-        """The number of microbatches in a step and of samples in a microbatch, as events count them."""
-        ...
-
-    @property
-    def last_commit_samples(self) -> int:
-        """The number of samples that the last committed step or round trained on."""
-        ...
+    is_synchronous: bool
+    """Whether all groups hold the same weights after every step."""
+    shares_steps = False
+    """Whether several groups may compute the microbatches of one step, which then must not depend on each other."""
+    work: StepWork | None = None
+    """The table of microbatches still to be assigned to groups. None if each step has a fixed set of them."""
+    step_shape: tuple[int, int]
+    """The number of microbatches in a step and of samples in a microbatch, as events count them."""
+    last_commit_samples: int
+    """The number of samples that the last committed step or round trained on."""
 
     @property
     def has_ended_early(self) -> bool:
         """Whether the last commit ended the run early, because a group called `request_end`."""
-        ...
+        return False
 
+    @abstractmethod
     def local_steps(self) -> Iterator[StepPlan]:
         """Yield one synchronous step, or the inner steps of one round, for a group that trains without peers."""
-        ...
+
+    @abstractmethod
+    def microbatch_number(self, step: int, index: int) -> int:
+        """Convert a microbatch's index within a step to its number within the whole run."""
+
+    @abstractmethod
+    def samples(self, step: int, index: int) -> tuple[range, range]:
+        """Return the global indices of a microbatch's samples, and of this rank's share of them."""
+
+    @abstractmethod
+    def reduce(self, peers: Exchange | None, seal: int) -> Totals:
+        """All-reduce this group's gradients or weight changes with its peers'. See `GradientAccumulator.settle`."""
 
     def final_steps(self) -> Iterator[StepPlan]:
         """Yield the steps without microbatches that bring a user's loop up to the last step, after training is done."""
-        ...
+        return iter(())
 
     def request_end(self) -> None:
         """Ask all groups to end the run early. It does nothing in synchronous training, where each group decides."""
-        ...
-
-    def microbatch_number(self, step: int, index: int) -> int:
-        """Convert a microbatch's index within a step to its number within the whole run."""
-        ...
-
-    def samples(self, step: int, index: int) -> tuple[range, range]:
-        """Return the global indices of a microbatch's samples, and of this rank's share of them."""
-        ...
 
     def slot(self, index: int) -> int:
         """Return the position at which the gradient accumulator records the microbatch with this index."""
-        ...
-
-    def reduce(self, peers: Exchange | None, seal: int) -> Totals:
-        """All-reduce this group's gradients or weight changes with its peers'. See `GradientAccumulator.settle`."""
-        ...
+        return index
 
     def abort_reduce(self) -> None:
         """Prepare for another attempt after `reduce` has failed."""
-        ...
 
     def discard(self) -> None:
         """Discard this group's training progress since the last committed step or round."""
-        ...
 
     def outer_tensors(self) -> dict[str, Tensor]:
         """Return the outer weights and outer optimizer state, if any. They override model tensors of the same name."""
-        ...
+        return {}
 
     def use_shared_weights(self) -> AbstractContextManager[Any]:
         """Return a context manager in which the model has the weights that all groups share."""
-        ...
+        return nullcontext()
 
     def check_trained(self, names: list[str]) -> None:
         """Raise `UserError` if the strategy can't synchronize one of the parameters that are trained now."""
-        ...
 
     def metadata(self) -> dict[str, Any]:
         """Return the strategy's non-tensor state as JSON, for checkpoints and recovering peers."""
-        ...
+        return {}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the strategy's non-tensor state from a checkpoint or a peer, after the tensors were loaded."""
-        ...
 
     def on_resume(self) -> None:
         """Clear loaded state that applied only to the process that wrote the checkpoint, such as a stop request."""
-        ...

@@ -1,28 +1,24 @@
 """The synchronous strategy: all groups share each step's microbatches and all-reduce its gradient."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any
-
-from torch import Tensor
+from collections.abc import Iterator
 
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.engine.core import Engine
+from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.optim.accumulator import Exchange, Totals
 from outlast.tasks import Task
 
 
-class Synchronous:
+class Synchronous(SyncStrategy):
     """The `SyncStrategy` of synchronous training: groups all-reduce their gradients in every step."""
 
     is_synchronous = True
-    has_ended_early = False
-    work = None
 
     def __init__(self, engine: Engine) -> None:
         self._engine, spec = engine, engine.workload.spec
+        self.shares_steps = engine.config.fault_tolerance.groups > 1
         self.step_shape = spec.microbatches, spec.microbatch_samples
         self.last_commit_samples = spec.microbatches * spec.microbatch_samples
         self._skipped = SkippedBatches.parse("" if spec.is_user_program else engine.config.data.skip_batches)
@@ -36,12 +32,6 @@ class Synchronous:
         engine.workload.prefetch(indices)
         yield from accumulate_locally(engine, plan, lambda: engine.rank_tasks(indices), engine.reduce_gradients)
 
-    def final_steps(self) -> Iterator[StepPlan]:
-        return iter(())
-
-    def request_end(self) -> None:
-        pass
-
     def microbatch_number(self, step: int, index: int) -> int:
         return (step - 1) * self.step_shape[0] + index
 
@@ -52,32 +42,5 @@ class Synchronous:
         samples, per_rank = range(first, first + size), size // ranks.size
         return samples, samples[ranks.rank * per_rank :][:per_rank]
 
-    def slot(self, index: int) -> int:
-        return index
-
     def reduce(self, peers: Exchange | None, seal: int) -> Totals:
         return self._engine.reduce_gradients(peers, seal)
-
-    def abort_reduce(self) -> None:
-        pass
-
-    def discard(self) -> None:
-        pass
-
-    def outer_tensors(self) -> dict[str, Tensor]:
-        return {}
-
-    def use_shared_weights(self) -> AbstractContextManager[Any]:
-        return nullcontext()
-
-    def check_trained(self, names: list[str]) -> None:
-        pass
-
-    def metadata(self) -> dict[str, Any]:
-        return {}
-
-    def load_metadata(self, metadata: Mapping[str, Any]) -> None:
-        pass
-
-    def on_resume(self) -> None:
-        pass

@@ -19,6 +19,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from outlast.engine.core import Engine
+from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
@@ -56,7 +57,7 @@ class RoundTotals(Totals):
     position: int = 0
 
 
-class SemiSync:
+class SemiSync(SyncStrategy):
     """The `SyncStrategy` of LocalSGD and DiLoCo: groups train independently, and synchronize once per round.
 
     The microbatches that are assigned to the groups for a round are its *lease*.
@@ -75,6 +76,7 @@ class SemiSync:
     """
 
     is_synchronous = False
+    work: LeaseTable
 
     def __init__(self, engine: Engine, model: nn.Module) -> None:
         config, ft = engine.config, engine.config.fault_tolerance
@@ -87,7 +89,7 @@ class SemiSync:
         """Per step of `training.steps`."""
         self.outer = OuterState(model, config, engine.ranks)
         self.exchanger = FragmentExchanger(engine, self.outer)
-        self.work = LeaseTable(
+        self.work = LeaseTable(  # pyright: ignore[reportIncompatibleVariableOverride]
             total=self._global_microbatches * engine.total_steps,
             step_units=self._inner_microbatches,
             groups=ft.groups,

@@ -30,7 +30,7 @@ class BufferSync:
         persistent, others = buffers(submodules(roots))
         self._is_active, self._has_persistent = is_custom and bool(persistent or others), bool(persistent)
         self._recorder = BufferRecorder(roots, engine.ranks.size, engine.log)
-        self._recorder.records_writes = engine.sync.is_synchronous and engine.config.fault_tolerance.groups > 1
+        self._recorder.records_writes = engine.sync.shares_steps
 
     @contextmanager
     def recording(self, is_discarded: bool = False) -> Iterator[dict[str, Any]]:

@@ -23,9 +23,8 @@ def warm_up(trainer: AnyTrainer, engine: Engine, step: int) -> None:
         UserError: The forward pass changes a buffer without a record, which would make synchronous groups diverge.
     """
     evaluator = trainer.evaluator
-    must_agree = engine.sync.is_synchronous and engine.config.fault_tolerance.groups > 1
     with discarded(trainer):
-        before = _buffer_contents(trainer) if must_agree else {}
+        before = _buffer_contents(trainer) if engine.sync.shares_steps else {}
         with trainer._outlast_engine.buffers.recording(is_discarded=True):
             trainer.gradients_of(trainer.samples_of(step, 0)[1])
         if before:
