@@ -85,7 +85,9 @@ def _preserving_buffers_and_rng(model: nn.Module) -> Iterator[None]:
         yield
     with torch.no_grad():
         for name, buffer in model.named_buffers():
-            buffer.copy_(before[name])
+            is_rebuilt = name not in before or before[name].shape != buffer.shape
+            if not is_rebuilt or name in model.state_dict():  # a cache, such as a rotary table, stays as it was built
+                buffer.copy_(before[name])
 
 
 @contextmanager

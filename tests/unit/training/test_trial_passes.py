@@ -38,3 +38,20 @@ def test_a_single_group_writes_them_in_sequence(tmp_path):
     trainer = trained(tiny_config(tmp_path), WithRunningMean)
     samples = (trainer.samples_of(step + 1, unit)[1] for step in range(trainer.steps) for unit in range(trainer.units))
     assert trainer.model.running_mean == sum(trainer.batch(each).float().mean() for each in samples)
+
+
+@pytest.mark.parametrize("initial", [None, torch.zeros(0)])
+def test_the_warm_up_keeps_a_cache_that_the_forward_pass_builds(tmp_path, initial):
+    class WithCache(Trainer):
+        def build_model(self):
+            model = super().build_model()
+            model.register_buffer("cache", initial, persistent=False)
+            return model
+
+        def loss(self, batch):
+            self.model.cache = torch.arange(3.0)
+            return super().loss(batch)
+
+    trainer = tiny_trainer(tiny_config(tmp_path, fault_tolerance={"enable": True, "group_size": 2}), WithCache)
+    trainer.rehearse(1)
+    assert trainer.model.cache.tolist() == [0, 1, 2]
