@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from outlast.errors import StorageError, UserError
+from outlast.errors import UserError
 from outlast.log import STDERR, logger
 from outlast.storage import checkpoint_files
 from outlast.storage.checkpoint_store import CheckpointStore
 from outlast.storage.local_cache import cache_dir
-from outlast.storage.remote_fs import describe_error
+from outlast.storage.remote_fs import explain_read_errors
 
 SCRIPT_RUN_MESSAGE = (
     "this run was trained by a script, and only that script can build its model: save the model in the script, for "
@@ -44,7 +44,7 @@ def download_checkpoint(address: str, step: int | None) -> tuple[Path, int]:
             raise UserError(f"{address}: {SCRIPT_RUN_MESSAGE}")
 
     store, run_dir = CheckpointStore(address), cached_run_dir(address)
-    try:
+    with explain_read_errors(address):
         stored = store.valid_steps()
         for found in stored if step is None else {step}.intersection(stored):
             path = checkpoint_files.checkpoint_path(run_dir, found)
@@ -54,11 +54,5 @@ def download_checkpoint(address: str, step: int | None) -> tuple[Path, int]:
                     logger.info(f"outlast: warning: using step {found}, because {url} is damaged", extra=STDERR)
                 shutil.copyfile(path / "config.toml", run_dir / "config.toml")
                 return run_dir, found
-    except UserError:
-        raise
-    except Exception as e:  # each storage backend has its own exception types
-        raise StorageError(
-            f"{address} can't be read: {describe_error(e)}; check the URL, credentials and network"
-        ) from None
     which = "no intact checkpoint" if step is None else f"no intact checkpoint of step {step}"
     raise UserError(f"{address} has {which}; available steps: {', '.join(map(str, reversed(stored))) or 'none'}")

@@ -162,23 +162,17 @@ class CheckpointManager:
                 "restart to train from the beginning"
             )
         self.emit_event("load", step, seconds=seconds_since(started))
-        saved_ranks = saved.meta["ranks"]
-        rounding_differs = self._uses_flags and saved_ranks != self.ranks.size  # scripts use one rank per microbatch
-        other = (
-            (
+        text, saved_ranks = f"resumed from step {step}, {saved.path}", saved.meta["ranks"]
+        if self._uses_flags and saved_ranks != self.ranks.size:  # scripts use one rank per microbatch
+            text += (
                 f"; groups had {saved_ranks} ranks when it was saved, so training continues with the same samples but "
                 "different rounding"
             )
-            if rounding_differs
-            else ""
-        )
-        self.log(f"resumed from step {step}, {saved.path}{other}")
+        self.log(text)
         if changed:
             self.events.emit("change", step=step, changes=changed)
-            self.log(
-                "changed settings: "
-                + ", ".join(f"{display_name(k)} from {a!r} to {b!r}" for k, (a, b) in changed.items())
-            )
+            changes = (f"{display_name(key)} from {old!r} to {new!r}" for key, (old, new) in changed.items())
+            self.log(f"changed settings: {', '.join(changes)}")
         return saved
 
     def check_disk_space(self, state: Mapping[str, Tensor]) -> None:
@@ -499,7 +493,7 @@ class CheckpointManager:
             self._write.blocked_s = seconds_since(started)
             self._finish_write(self._write)
 
-    def _finish_write(self, write: "WriterThread") -> None:
+    def _finish_write(self, write: WriterThread) -> None:
         """Share the outcome of a finished checkpoint write among all ranks, and schedule a retry if it failed."""
         self._write = None
         step, why = write.step, self.ranks.error(write.error)

@@ -184,11 +184,8 @@ class SavedCheckpoint:
     @classmethod
     def read(cls, run_dir: str | Path, step: int) -> "SavedCheckpoint":
         """Read the metadata of a checkpoint that is known to be intact."""
-        return cls(
-            Path(run_dir),
-            step,
-            json.loads((checkpoint_files.checkpoint_path(run_dir, step) / "state.json").read_text()),
-        )
+        file = checkpoint_files.checkpoint_path(run_dir, step) / "state.json"
+        return cls(Path(run_dir), step, json.loads(file.read_text()))
 
     @property
     def path(self) -> Path:

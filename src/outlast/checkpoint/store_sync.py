@@ -63,10 +63,8 @@ class StoreSync:
         self._claim = StoreClaim(self.settings.store, self.run_dir)
         self._outage = self._reachable = False
         self._damaged, self._emit_event, self._log = damaged, emit_event, log
-        self._pending, self._uploading = (
-            set[Literal["checkpoints", "events"]](),
-            set[Literal["checkpoints", "events"]](),
-        )
+        self._pending: set[Literal["checkpoints", "events"]] = set()
+        self._uploading = self._pending.copy()
         self._retry_at, self._failures = 0.0, 0
         self._uploaded_losses = b""
         self._events_at, self._is_expedited = time.monotonic() + EVENTS_S, False
@@ -111,25 +109,21 @@ class StoreSync:
         if not self.error:
             if self._outage:
                 self._log(f"remote store {self.store.address} works again, and all pending uploads are complete")
-                self._emit_event(
-                    "store_recovered", checkpoint_files.newest_unverified_step(self.run_dir), path=self.store.address
-                )
+                self._emit_status("store_recovered")
             self._failures, self._outage = 0, False
             return
         if not self._outage:
             what = " and ".join(sorted(self._uploading))
             self._log(f"{what} can't be uploaded to {self.store.address}, will retry: {self.error}")
         self._outage = True
-        self._emit_event(
-            "fail",
-            checkpoint_files.newest_unverified_step(self.run_dir),
-            path=self.store.address,
-            why=self.error,
-            store=True,
-        )
+        self._emit_status("fail", why=self.error, store=True)
         self._retry_at = time.monotonic() + TRIES_S[min(self._failures, len(TRIES_S) - 1)]
         self._failures += 1
         self._pending |= self._uploading
+
+    def _emit_status(self, action: str, **fields: Any) -> None:
+        step = checkpoint_files.newest_unverified_step(self.run_dir)
+        self._emit_event(action, step, path=self.store.address, **fields)
 
     def _upload(self) -> None:
         """Upload the events and checkpoints that the remote store lacks, and prune old ones. Runs in a thread.
@@ -196,21 +190,14 @@ class StoreSync:
         settings, newest = self.settings, max(valid)
         best = checkpoint_files.best_step(valid) if settings.keep_best else None
         trusted, retained = valid[newest].get("trusted"), valid[newest].get("retained", ())
-        return {
-            *checkpoint_files.superseded(
-                steps, valid, newest, settings.keep_latest_k, settings.keep_every, best, trusted, retained
-            )
-        }
+        keep, every = settings.keep_latest_k, settings.keep_every
+        return set(checkpoint_files.superseded(steps, valid, newest, keep, every, best, trusted, retained))
 
     def _local(self) -> dict[int, Metadata]:
         """Return step -> metadata of the valid checkpoints on disk."""
-        steps = [s for s in checkpoint_files.checkpoint_steps(self.run_dir) if s not in self._damaged]
-        return {
-            s: f
-            for s in steps
-            if checkpoint_files.is_valid(self.run_dir, s, None)
-            and (f := checkpoint_files.read_metadata(self.run_dir, s))
-        }
+        steps = checkpoint_files.complete_steps(self.run_dir, self._damaged)
+        metadata = {step: checkpoint_files.read_metadata(self.run_dir, step) for step in steps}
+        return valid_checkpoints(metadata, rollback_log.read_all(self.run_dir))
 
     # Ownership -------------------------------------------------------------------------------------
 
@@ -356,10 +343,8 @@ class StoreSync:
             found = self.store.fetch(self.run_dir, step, lambda metadata, url=url: validate(metadata, url))
             if not found:
                 with suppress(FileNotFoundError):
-                    name = checkpoint_files.NEXT_LOSSES
-                    write_atomic(
-                        self.run_dir / name, RemoteFS(self.store.address).read(name, 1 << 20).decode(errors="replace")
-                    )
+                    losses = RemoteFS(self.store.address).read(checkpoint_files.NEXT_LOSSES, 1 << 20)
+                    write_atomic(self.run_dir / checkpoint_files.NEXT_LOSSES, losses.decode(errors="replace"))
                 self._emit_event("fetch", step, path=url, seconds=seconds_since(started))
                 self._log(f"downloaded the checkpoint of step {step} from {self.store.address}")
                 return

@@ -70,11 +70,7 @@ class WriterThread(Thread):
         settings, run_dir = self.config.checkpoint, self.config.job.run_dir
         best = None
         if settings.keep_best:
-            steps = [
-                s
-                for s in checkpoint_files.checkpoint_steps(run_dir)
-                if s not in self.damaged and checkpoint_files.is_complete(run_dir, s)
-            ]
+            steps = checkpoint_files.complete_steps(run_dir, self.damaged)
             checkpoints = {step: checkpoint_files.read_metadata(run_dir, step) or {} for step in steps}
             best = checkpoint_files.best_step(checkpoints, self.metadata["losses"])
         trusted = self.metadata.get("trusted")
@@ -88,7 +84,7 @@ class WriterThread(Thread):
         if not self.config.checkpoint.keep_latest_k or free_bytes(run_dir) > 1.05 * size + _METADATA_BYTES:
             return False
         steps = checkpoint_files.checkpoint_steps(run_dir)
-        newest = next((s for s in steps if s not in self.damaged and checkpoint_files.is_complete(run_dir, s)), None)
+        newest = next(checkpoint_files.complete_steps(run_dir, self.damaged), None)
         if newest is not None:
             self._prune(newest, 1)
         return len(checkpoint_files.checkpoint_steps(run_dir)) < len(steps)

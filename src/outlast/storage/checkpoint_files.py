@@ -11,7 +11,7 @@ import json
 import re
 import shlex
 import shutil
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -70,9 +70,8 @@ def _step_dirs(run_dir: str | Path) -> list[tuple[Path, int]]:
 
 def read_metadata(run_dir: str | Path, step: int) -> dict[str, Any] | None:
     """Return a checkpoint's metadata, or None if it is missing or differs from what was written."""
-    directory = checkpoint_path(run_dir, step)
     try:
-        return read_metadata_in(directory)
+        return read_metadata_in(checkpoint_path(run_dir, step))
     except (OSError, ValueError):
         return None
 
@@ -192,6 +191,11 @@ def is_complete(run_dir: str | Path, step: int) -> bool:
     return not find_corruption(run_dir, step, None)
 
 
+def complete_steps(run_dir: str | Path, damaged: Collection[int]) -> Iterator[int]:
+    """Yield the steps of the complete checkpoints, newest first, except those that are known to be `damaged`."""
+    return (step for step in checkpoint_steps(run_dir) if step not in damaged and is_complete(run_dir, step))
+
+
 def is_valid(run_dir: str | Path, step: int, part: tuple[int, int] | None = (0, 1)) -> bool:
     """Return whether a checkpoint is intact and was not rolled back. See `find_corruption` for `part`."""
     return not is_rolled_back(run_dir, step) and not find_corruption(run_dir, step, part)
@@ -226,11 +230,15 @@ def install(directory: Path, run_dir: str | Path, step: int, files: Mapping[str,
     final = checkpoint_path(run_dir, step)
     manifest = {"format": FORMAT, "step": step, "files": dict(sorted(files.items()))}
     (directory / MANIFEST).write_text(json.dumps(manifest, indent=1) + "\n")
-    for path in directory.iterdir():
-        sync(path)
-    sync(directory)
+    sync_files(directory)
     if not _is_copy(final, directory, step):  # replacing takes two renames, and a kill between them would lose both
         install_dir(directory, final, MANIFEST)
+
+
+def sync_files(directory: Path) -> None:
+    """Flush a staged checkpoint's files and its directory to disk."""
+    for path in (*directory.iterdir(), directory):
+        sync(path)
 
 
 def _is_copy(directory: Path, original: Path, step: int) -> bool:

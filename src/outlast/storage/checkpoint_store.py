@@ -17,11 +17,12 @@ from typing import Any
 from outlast import rollback_log
 from outlast.rollback_log import Rollback
 from outlast.storage import checkpoint_files
+from outlast.storage.checkpoint_files import MANIFEST
 from outlast.storage.remote_fs import RemoteFS
 from outlast.storage.rollback import archive_of
 from outlast.storage.run_identity import Metadata
 from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import install_dir, staging_dir, sync
+from outlast.utils.atomic_fs import install_dir, staging_dir
 
 Files = dict[str, int]
 """File name -> size in bytes."""
@@ -50,22 +51,19 @@ class CheckpointStore:
 
     def checkpoint_url(self, step: int) -> str:
         """Return the URL of a step's checkpoint."""
-        return f"{self.address}/{checkpoint_files.checkpoint_path('', step)}"
+        return f"{self.address}/{_prefix(step)}"
 
     def steps(self) -> dict[int, Metadata | None]:
         """Return step -> metadata for every step with files in the store; None where they are incomplete or damaged."""
         self.unreadable = {}
-        return {
-            step: None if step in self.damaged else self._read_metadata(step, names)
-            for step, names in self._files().items()
-        }
+        return {step: self._read_metadata(step, names) for step, names in self._files().items()}
 
     def valid_steps(self) -> list[int]:
         """Return the steps of the complete checkpoints that were not rolled back, newest first."""
         return sorted(valid_checkpoints(self.steps(), self.rollbacks()), reverse=True)
 
     def _read_metadata(self, step: int, names: Files) -> Metadata | None:
-        if checkpoint_files.MANIFEST not in names:
+        if step in self.damaged or MANIFEST not in names:
             return None
         if step not in self._seen or self._seen[step][0] != names:
             try:
@@ -80,17 +78,16 @@ class CheckpointStore:
 
     def _verified_metadata(self, step: int, names: Files) -> dict[str, Any]:
         """Return a stored checkpoint's metadata. Raise `ValueError` unless its manifest matches the listed files."""
-        prefix, name = checkpoint_files.checkpoint_path("", step), checkpoint_files.MANIFEST
-        if names[name] > bounded_json.MAX_BYTES:
-            raise ValueError(f"{name} has {names[name]:,} bytes, expected at most {bounded_json.MAX_BYTES:,}")
+        if names[MANIFEST] > bounded_json.MAX_BYTES:
+            raise ValueError(f"{MANIFEST} has {names[MANIFEST]:,} bytes, expected at most {bounded_json.MAX_BYTES:,}")
         try:
-            manifest = checkpoint_files.check_manifest(bounded_json.loads(self._remote.read(prefix / name)))
+            manifest = checkpoint_files.check_manifest(bounded_json.loads(self._remote.read(_prefix(step) / MANIFEST)))
         except ValueError as e:
-            raise ValueError(f"{name} is damaged ({e})") from None
+            raise ValueError(f"{MANIFEST} is damaged ({e})") from None
         for file, entry in manifest["files"].items():
             if names.get(_stored_name(file, entry)) != entry["bytes"]:
                 raise ValueError(f"{file:.60} is missing, or its size differs from the manifest")
-        data = self._remote.read(prefix / _stored_name("state.json", manifest["files"]["state.json"]))
+        data = self._remote.read(_prefix(step) / _stored_name("state.json", manifest["files"]["state.json"]))
         return checkpoint_files.parse_metadata(data, manifest)
 
     def rollbacks(self) -> list[Rollback]:
@@ -113,11 +110,8 @@ class CheckpointStore:
     def discard(self, step: int, rollback: Rollback) -> None:
         """Remove a rolled-back checkpoint from the store, archiving it if `checkpoint.load_step` was the cause."""
         if archive := archive_of(rollback.machine):
-            for name in sorted(self._files().get(step, {}), key=lambda name: name == checkpoint_files.MANIFEST):
-                self._remote.copy(
-                    checkpoint_files.checkpoint_path("", step) / name,
-                    checkpoint_files.checkpoint_path(archive, step) / name,
-                )
+            for name in sorted(self._files().get(step, {}), key=lambda name: name == MANIFEST):
+                self._remote.copy(_prefix(step) / name, archive / _prefix(step) / name)
         self.remove(step)
 
     def _files(self) -> dict[int, Files]:
@@ -134,10 +128,7 @@ class CheckpointStore:
             FileNotFoundError: The local checkpoint was deleted meanwhile, among other causes.
         """
         files = checkpoint_files.read_manifest(directory)["files"]
-        prefix, sizes = (
-            checkpoint_files.checkpoint_path("", step),
-            {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()},
-        )
+        prefix, sizes = _prefix(step), {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()}
         uploaded = {} if step in self.damaged else self._files().get(step, {})  # skip files that were already uploaded
         for name, entry in files.items():
             if uploaded.get(_stored_name(name, entry)) != entry["bytes"]:
@@ -148,7 +139,7 @@ class CheckpointStore:
                 f"{self.checkpoint_url(step)}/{truncated[0]} has {uploaded.get(truncated[0], 0)} bytes after it was "
                 f"written, expected {sizes[truncated[0]]}: the upload was truncated"
             )
-        self._remote.put(directory / checkpoint_files.MANIFEST, prefix / checkpoint_files.MANIFEST)
+        self._remote.put(directory / MANIFEST, prefix / MANIFEST)
         self.damaged.discard(step)
         return sum(sizes.values())
 
@@ -156,15 +147,12 @@ class CheckpointStore:
         """Return whether a local directory holds an intact copy of the stored checkpoint."""
         if checkpoint_files.find_corruption_in(directory, step):
             return False
-        return (
-            self._remote.read(checkpoint_files.checkpoint_path("", step) / checkpoint_files.MANIFEST)
-            == (directory / checkpoint_files.MANIFEST).read_bytes()
-        )
+        return self._remote.read(_prefix(step) / MANIFEST) == (directory / MANIFEST).read_bytes()
 
     def remove(self, step: int) -> None:
         """Delete a checkpoint from the remote store, manifest first so that it stops counting as complete."""
-        for name in sorted(self._files().get(step, {}), key=lambda name: name != checkpoint_files.MANIFEST):
-            self._remote.remove(checkpoint_files.checkpoint_path("", step) / name)
+        for name in sorted(self._files().get(step, {}), key=lambda name: name != MANIFEST):
+            self._remote.remove(_prefix(step) / name)
 
     def fetch(self, run_dir: str | Path, step: int, check_metadata: Callable[[dict[str, Any]], object]) -> list[str]:
         """Download a checkpoint into a run directory, and install it if it is intact.
@@ -182,10 +170,10 @@ class CheckpointStore:
         with staging_dir(final) as directory:
 
             def get(name: str, stored_name: str) -> None:
-                self._remote.get(checkpoint_files.checkpoint_path("", step) / stored_name, directory / name)
+                self._remote.get(_prefix(step) / stored_name, directory / name)
 
             try:
-                get(checkpoint_files.MANIFEST, checkpoint_files.MANIFEST)
+                get(MANIFEST, MANIFEST)
                 files = checkpoint_files.read_manifest(directory)["files"]
                 get("state.json", _stored_name("state.json", files["state.json"]))
                 check_metadata(checkpoint_files.read_metadata_in(directory))
@@ -201,10 +189,8 @@ class CheckpointStore:
             if problems:
                 self.damaged.add(step)
                 return problems
-            for file in directory.iterdir():
-                sync(file)
-            sync(directory)
-            install_dir(directory, final, checkpoint_files.MANIFEST)
+            checkpoint_files.sync_files(directory)
+            install_dir(directory, final, MANIFEST)
         return []
 
 
@@ -217,6 +203,11 @@ def valid_checkpoints(
         for step, metadata in steps.items()
         if metadata and not rollback_log.discarded_by(metadata, rollbacks)
     }
+
+
+def _prefix(step: int) -> Path:
+    """Return the directory of a step's checkpoint, relative to the store."""
+    return checkpoint_files.checkpoint_path("", step)
 
 
 def _stored_name(name: str, entry: dict[str, Any]) -> str:

@@ -12,8 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from outlast.errors import StorageError
-from outlast.storage.remote_fs import RemoteFS, describe_error
+from outlast.storage.remote_fs import RemoteFS, explain_read_errors
 
 PART = 1 << 20
 """Maximum size in bytes of one uploaded chunk of an event log."""
@@ -67,7 +66,7 @@ def download_events(address: str, run_dir: Path) -> None:
     """
     directory, remote = run_dir / "events", RemoteFS(address)
     directory.mkdir(parents=True, exist_ok=True)
-    try:
+    with explain_read_errors(address):
         stored = {Path(name).name: size for name, size in remote.files("events").items()}
         for file in directory.iterdir():
             if file.name not in stored:
@@ -76,7 +75,3 @@ def download_events(address: str, run_dir: Path) -> None:
             file = directory / name
             if not file.exists() or file.stat().st_size != size:
                 remote.get(f"events/{name}", file)
-    except Exception as e:  # each driver has its own types
-        raise StorageError(
-            f"{address} can't be read: {describe_error(e)}; check the URL, credentials and network"
-        ) from None

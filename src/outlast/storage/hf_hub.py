@@ -102,10 +102,8 @@ def _find_cached(name: str, revision: str, files: list[str]) -> Path | None:
     """
     from huggingface_hub import try_to_load_from_cache
 
-    found = [
-        try_to_load_from_cache(name, file, revision=revision)
-        for file in (files, _REQUIRED_METADATA)[files is _METADATA_FILES]
-    ]
+    required = _REQUIRED_METADATA if files is _METADATA_FILES else files
+    found = [try_to_load_from_cache(name, file, revision=revision) for file in required]
     snapshot = [Path(file).parent for file in found if isinstance(file, str)]
     return snapshot[0] if len(snapshot) == len(found) or (snapshot and files is _METADATA_FILES) else None
 

@@ -11,12 +11,12 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from outlast.config import is_folder
-from outlast.errors import UserError
+from outlast.errors import StorageError, UserError
 from outlast.utils.atomic_fs import sync, unique_suffix
 from outlast.utils.background import run_cancellable
 
@@ -349,3 +349,16 @@ def describe_error(error: Exception) -> str:
     text = " ".join(str(error).split()) or type(error).__name__
     text = re.sub(r"\?\S+", "", text)[:300]
     return f"the credentials have expired or lack permission ({text})" if rejects_credentials(error) else text
+
+
+@contextmanager
+def explain_read_errors(address: str) -> Iterator[None]:
+    """Context manager for reading a store, which turns a driver's error into a `StorageError`."""
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as e:  # each driver has its own types
+        raise StorageError(
+            f"{address} can't be read: {describe_error(e)}; check the URL, credentials and network"
+        ) from None

@@ -23,11 +23,8 @@ C = TypeVar("C", bound=Config)
 
 def trained_config_file(run_dir: Path, step: int = -1) -> Path:
     """Return the config file of a step's checkpoint, else of the newest checkpoint, else of the run directory."""
-    found = (
-        step
-        if step > 0 and checkpoint_files.is_complete(run_dir, step)
-        else checkpoint_files.newest_step(run_dir, None)
-    )
+    has_step = step > 0 and checkpoint_files.is_complete(run_dir, step)
+    found = step if has_step else checkpoint_files.newest_step(run_dir, None)
     return (run_dir if found is None else checkpoint_files.checkpoint_path(run_dir, found)) / CONFIG
 
 

@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Literal
 
 from outlast.config import Config, host_and_port, lighthouse_address
@@ -152,7 +151,7 @@ class RunLock:
     def __enter__(self) -> "RunLock":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, e: BaseException | None, tb: TracebackType | None) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def _register(self) -> None:
@@ -250,8 +249,7 @@ class RunLock:
     def close(self) -> None:
         """Release the run directory: stop the heartbeat, and remove this process's lock file."""
         self.heartbeat.stop()
-        with contextlib.suppress(OSError):
-            self._file.unlink(missing_ok=True)
+        _remove_file(self._file)
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -263,10 +261,8 @@ def _registration_lock(run_dir: Path, me: LockHolder) -> Iterator[None]:
 
     A launcher of outlast 0.1.0 holds this lock for as long as it runs, and its process id is in the file.
     """
-    fd, deadline = (
-        os.open(run_dir / "launch.lock", os.O_RDWR | os.O_CREAT, 0o644),
-        time.monotonic() + _REGISTRATION_TIMEOUT_S,
-    )
+    fd = os.open(run_dir / "launch.lock", os.O_RDWR | os.O_CREAT, 0o644)
+    deadline = time.monotonic() + _REGISTRATION_TIMEOUT_S
     try:
         while True:
             try:
