@@ -8,6 +8,7 @@ from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.synchronous import Synchronous
+from outlast.semisync.outer_state import OuterState
 from outlast.semisync.strategy import SemiSync
 from outlast.state.forward_buffers import running_statistics
 
@@ -42,8 +43,6 @@ def make_strategy(
     """
     if not engine.config.fault_tolerance.semi_sync_method:
         return Synchronous(engine)
-    strategy = SemiSync(engine, model)
     parameters = trained()
     roots = {key: m for key, m in (modules or {}).items() if any(name.startswith(f"{key}.") for name in parameters)}
-    strategy.outer.add_external(parameters, running_statistics(roots))
-    return strategy
+    return SemiSync(engine, OuterState(model, engine.config, engine.ranks, parameters, running_statistics(roots)))

@@ -93,10 +93,8 @@ class FragmentExchanger:
         """
         future = self._engine.coordinator.submit(lambda exchange: self.average(flat, segments, size, exchange))
         if self._via_rank_zero and self._ranks.first(future is not None) and future is None:
-            future = Future[FragmentMean]()
-            future.set_exception(
-                IncompleteStepError("only rank 0 exchanged the fragment")
-            )  # if the quorum changes meanwhile
+            future = Future[FragmentMean]()  # its result is read only if the quorum changes meanwhile
+            future.set_exception(IncompleteStepError("only rank 0 exchanged the fragment"))
         return future
 
     def average(self, flat: Tensor, segments: Segments, size: UpdateSize, exchange: Exchange) -> FragmentMean:

@@ -63,12 +63,22 @@ class OuterState:
         model: The parallelized and initialized model.
         config: The run's config.
         ranks: This replica group's ranks.
+        parameters: A script's trained parameters, by their names in the state. Those outside the model are added to
+            the last fragment.
+        statistics: The running statistics of the modules that have such parameters, likewise.
 
     Raises:
         ConfigError: The model can't be split into the configured fragments, or `outer_device` is unsupported.
     """
 
-    def __init__(self, model: nn.Module, config: Config, ranks: Ranks) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        config: Config,
+        ranks: Ranks,
+        parameters: Mapping[str, Tensor],
+        statistics: Mapping[str, Tensor],
+    ) -> None:
         settings = config.fault_tolerance
         self._ranks, self.device = ranks, ranks.device
         self.alpha = settings.fragment_update_alpha
@@ -76,6 +86,11 @@ class OuterState:
         persistent = model.state_dict().keys()
         self._model_tensors = trained | {name: b for name, b in model.named_buffers() if name in persistent}
         self.fragments = _fragments(model, list(self._model_tensors), settings, ranks)
+        external = {name: t for name, t in {**parameters, **statistics}.items() if not name.startswith("model.")}
+        self._external_names = set(external)
+        """Names of the parameters and buffers outside the model. They get no "model." prefix in the state."""
+        self._model_tensors |= external
+        self.fragments[-1].extend(external)
         self.recent_norms: list[Sequence[float]] = [[] for _ in self.fragments]
         """The norms of each fragment's last updates, for `exclude_outliers`."""
         device = torch.device("cpu") if settings.outer_device == "cpu" else self.device
@@ -84,9 +99,7 @@ class OuterState:
                 f'fault_tolerance.outer_device = "cpu" is unsupported with {ranks.size} GPU ranks per group, because '
                 'shards are checkpointed from the model\'s device; use "model"'
             )
-        self._model, self._outer_device = model, device
-        self._external_names = set[str]()
-        """Names of the parameters and buffers outside the model. They get no "model." prefix in the state."""
+        self._model = model
         self.inner_weights = {name: local(t.detach()) for name, t in self._model_tensors.items()}
         """θ: aliases of the model's local tensors."""
         self.weights = {name: t.to(device, torch.float32, copy=True) for name, t in self.inner_weights.items()}
@@ -97,7 +110,9 @@ class OuterState:
         self.schedule = automatic_schedule(self._rounds, settings.groups) if is_automatic else None
         """DiLoCo's setting if `outer_optimizer.lr` is unset. It is chosen once and stored with the run."""
         self.method_state = {
-            name: {k: torch.zeros_like(self.weights[name]) for k in self.method.state} for name in trained
+            name: {key: torch.zeros_like(t) for key in self.method.state}
+            for name, t in self.weights.items()
+            if name in (parameters if name in external else trained)
         }
         """The outer optimizer's state for each parameter."""
         self._gaps = self._separate_buffers()
@@ -137,24 +152,6 @@ class OuterState:
         for names in self.fragments:
             names.sort(key=self._is_sparse, reverse=True)  # stable, and no parameter has a gap before it
         return gaps
-
-    def add_external(self, trained: Mapping[str, Tensor], statistics: Mapping[str, Tensor]) -> None:
-        """Add a script's tensors that aren't in the model to the last fragment, before training begins.
-
-        Args:
-            trained: All trained parameters, by their names in the state.
-            statistics: The running statistics of the modules that have such parameters, likewise.
-        """
-        for name, p in {**trained, **statistics}.items():
-            if not name.startswith("model."):
-                self._external_names.add(name)
-                self._model_tensors[name], self.inner_weights[name] = p, local(p.detach())
-                self.weights[name] = self.inner_weights[name].to(self._outer_device, torch.float32, copy=True)
-                if name in trained:
-                    self.method_state[name] = {key: torch.zeros_like(self.weights[name]) for key in self.method.state}
-                self.fragments[-1].append(name)
-        self._gaps = self._separate_buffers()
-        self.residuals = {i: torch.zeros(self.numel(i), device=self.device) for i in self.residuals}
 
     def check_trained(self, trained: Collection[str]) -> None:
         """Check that each named parameter is among those that semi-synchronous training averages across groups.
@@ -340,11 +337,8 @@ class OuterState:
         self._refresh_inner_weights()
         with torch.no_grad():
             for name, part in self._views(fragment, mean):
-                outer, inner, gradient = (
-                    self.weights[name],
-                    self.inner_weights[name],
-                    part.to(self.weights[name].device),
-                )
+                outer, inner = self.weights[name], self.inner_weights[name]
+                gradient = part.to(outer.device)
                 if name in self.method_state:
                     self.method.move(outer, gradient, self.method_state[name])
                     inner.copy_(torch.lerp(outer.to(self.device), inner.float(), self.alpha) if self.alpha else outer)
@@ -354,12 +348,15 @@ class OuterState:
                         outer.clamp_(min=0.0)
                     inner.copy_(outer if inner.is_floating_point() else outer.round_())
 
+    @torch.no_grad()
+    def _copy_into_model(self, weights: Mapping[str, Tensor]) -> None:
+        self._refresh_inner_weights()
+        for name, inner in self.inner_weights.items():
+            inner.copy_(weights[name])
+
     def reset_inner_weights(self) -> None:
         """Copy the outer weights into the model and clear the error feedback, discarding unsynchronized progress."""
-        self._refresh_inner_weights()
-        with torch.no_grad():
-            for name, inner in self.inner_weights.items():
-                inner.copy_(self.weights[name])
+        self._copy_into_model(self.weights)
         for residual in self.residuals.values():
             residual.zero_()
 
@@ -391,14 +388,9 @@ class OuterState:
         reshard(self._model)
         self._refresh_inner_weights()
         backup = {name: t.clone() for name, t in self.inner_weights.items()}
-        with torch.no_grad():
-            for name, t in self.inner_weights.items():
-                t.copy_(self.weights[name])
+        self._copy_into_model(self.weights)
         try:
             yield
         finally:
             reshard(self._model)
-            self._refresh_inner_weights()
-            with torch.no_grad():
-                for name, t in self.inner_weights.items():
-                    t.copy_(backup[name])
+            self._copy_into_model(backup)

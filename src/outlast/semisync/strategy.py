@@ -5,6 +5,8 @@ group has. The groups' mean pseudo-gradient for one fragment then updates the *o
 all groups. Fragments are exchanged in rotation. With a single group this is DiLoCo with one worker.
 """
 
+# pyright: reportIncompatibleVariableOverride=false
+
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,7 +18,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from torch import Tensor, nn
+from torch import Tensor
 
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import SyncStrategy
@@ -67,7 +69,7 @@ class SemiSync(SyncStrategy):
 
     Args:
         engine: The engine. Its workload's microbatches are those of one inner step.
-        model: The model, parallelized and with its initial weights.
+        outer: The outer weights, equal to the model's initial weights.
 
     Attributes:
         round: The number of committed rounds.
@@ -78,7 +80,7 @@ class SemiSync(SyncStrategy):
     is_synchronous = False
     work: LeaseTable
 
-    def __init__(self, engine: Engine, model: nn.Module) -> None:
+    def __init__(self, engine: Engine, outer: OuterState) -> None:
         config, ft = engine.config, engine.config.fault_tolerance
         self._engine, self._ranks = engine, engine.ranks
         self._inner_microbatches, self._microbatch_samples = config.own_units(), config.training.local_batch_size
@@ -87,9 +89,9 @@ class SemiSync(SyncStrategy):
         """How many microbatches the ranks compute in one collective pass, one each."""
         self._global_microbatches = self._inner_microbatches * ft.groups
         """Per step of `training.steps`."""
-        self.outer = OuterState(model, config, engine.ranks)
+        self.outer = outer
         self.exchanger = FragmentExchanger(engine, self.outer)
-        self.work = LeaseTable(  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.work = LeaseTable(
             total=self._global_microbatches * engine.total_steps,
             step_units=self._inner_microbatches,
             groups=ft.groups,
@@ -186,10 +188,8 @@ class SemiSync(SyncStrategy):
         """Return this rank's tasks in an inner step. A rank left without a microbatch gets a padding task."""
         if self._per_slot == 1:
             return self._engine.rank_tasks(indices)
-        passes, rank = (
-            (indices[i : i + self._per_slot] for i in range(0, len(indices), self._per_slot)),
-            self._ranks.rank,
-        )
+        rank = self._ranks.rank
+        passes = (indices[i : i + self._per_slot] for i in range(0, len(indices), self._per_slot))
         return [Task(each[rank]) if rank < len(each) else Task(each[0], TaskKind.PADDING) for each in passes]
 
     def _count_inner_step(self, microbatches: int, plan: StepPlan) -> None:
