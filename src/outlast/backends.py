@@ -9,7 +9,9 @@ import queue
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from outlast.config import Metrics
@@ -73,11 +75,8 @@ class WandB(Backend):
         settings = wandb.Settings(console="off", silent=True, disable_git=True)
         (run_dir / "wandb").mkdir(exist_ok=True)
         id_file = run_dir / "wandb" / "id"
-        try:
-            with id_file.open("x") as f:
-                f.write(uuid.uuid4().hex[:12])
-        except FileExistsError:
-            pass
+        with suppress(FileExistsError), id_file.open("x") as f:
+            f.write(uuid.uuid4().hex[:12])
         if wandb.setup().settings.mode == "online" and not wandb.login(prompt=False, verify=False):
             raise RuntimeError("no Weights & Biases API key found: run `wandb login`, or set WANDB_MODE=offline")
         self.run = wandb.init(
@@ -121,8 +120,7 @@ class Backends:
     """
 
     def __init__(self, config: Metrics, run_dir: Path) -> None:
-        self._classes = load_backends(config)
-        self._make = lambda cls: cls(run_dir, config)
+        self._makers = [(cls.__name__, partial(cls, run_dir, config)) for cls in load_backends(config)]
         self._threads: list[_BackendThread] | None = None
 
     def scalars(self, step: int, values: Mapping[str, float]) -> None:
@@ -135,13 +133,17 @@ class Backends:
 
     def _dispatch(self, call: Callable[[Backend], None]) -> None:
         if self._threads is None:
-            self._threads = [_BackendThread(cls.__name__, lambda cls=cls: self._make(cls)) for cls in self._classes]
+            self._threads = [_BackendThread(name, make) for name, make in self._makers]
         for thread in self._threads:
             thread.submit(call)
 
     def close(self, wait_s: float = 30.0) -> None:
         """Close all backends, waiting at most `wait_s` in total for their pending calls."""
-        _close(self._threads or (), wait_s)
+        deadline = time.monotonic() + wait_s
+        for thread in self._threads or ():
+            thread.submit(None)
+        for thread in self._threads or ():
+            thread.join(max(0.0, deadline - time.monotonic()))
         self._threads = None
 
 
@@ -177,11 +179,3 @@ class _BackendThread(threading.Thread):
         except (Exception, SystemExit) as e:
             error = " ".join(f"{type(e).__name__}: {e}".split())
             logger.warning(f"outlast: the metric logger {self.backend} was disabled: {error}", extra=STDERR)
-
-
-def _close(threads: Sequence[_BackendThread], wait_s: float) -> None:
-    for thread in threads:
-        thread.submit(None)
-    deadline = time.monotonic() + wait_s
-    for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))

@@ -8,15 +8,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+import torch
 
 from outlast.backends import Backends
 from outlast.config import Config
 from outlast.log import logger
 from outlast.utils.formatting import format_duration
-
-if TYPE_CHECKING:
-    import torch
 
 
 class Metrics:
@@ -36,7 +34,7 @@ class Metrics:
         config: Config,
         run_dir: Path,
         flops: float = 0.0,
-        device: "torch.device | None" = None,
+        device: torch.device | None = None,
         ranks: int = 1,
         is_cross_entropy: bool = True,
     ) -> None:
@@ -102,8 +100,6 @@ class Metrics:
         """Return this process's peak memory in bytes: reserved GPU memory, or on a CPU the resident set size."""
         if self._gpu is None:
             return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-        import torch
-
         return torch.cuda.max_memory_reserved(self._gpu)
 
     def validation(self, step: int, loss: float) -> None:
@@ -169,11 +165,9 @@ _PEAK_TFLOPS = {
 """Peak dense bfloat16 TFLOPS from the vendors' data sheets, keyed by a substring of the device name."""
 
 
-def gpu_tflops(device: "torch.device | None") -> float:
+def gpu_tflops(device: torch.device | None) -> float:
     """Return a GPU's peak TFLOPS, or 0 if it is unknown."""
     if device is None:
         return 0.0
-    import torch
-
     name = torch.cuda.get_device_name(device)
     return next((peak for key, peak in _PEAK_TFLOPS.items() if key in name), 0.0)

@@ -25,7 +25,6 @@ from outlast.checkpoint.tensor_specs import Allocator, Spec, describe
 from outlast.errors import ConfigError, DataError, UserError
 from outlast.fingerprint.initial_state import leaves
 from outlast.numerics.rng import seed_torch
-from outlast.optim.optimizer import init_optimizer_state
 from outlast.parallel import Ranks
 from outlast.state.constant_tensors import content_hash
 from outlast.state.export_restore import load_object
@@ -39,7 +38,7 @@ ParamGroupNames = Sequence[Sequence[str]]
 
 
 class TrainerOptimizer:
-    """Base class of the wrappers that step a `Trainer`'s optimizer and expose its state for checkpoints."""
+    """Steps the optimizer that `optimizer.name` selects, and exposes its state for checkpoints."""
 
     def __init__(self, optimizer: Optimizer, model: nn.Module) -> None:
         self.optimizer, self._model = optimizer, model
@@ -84,14 +83,6 @@ class TrainerOptimizer:
                     "built: create it in build_model() with requires_grad=True, and freeze or unfreeze it in loss(), "
                     "depending on the step"
                 )
-
-
-class BuiltinOptimizer(TrainerOptimizer):
-    """Wraps the optimizer selected by `optimizer.name`, and creates its state eagerly."""
-
-    def __init__(self, optimizer: Optimizer, model: nn.Module) -> None:
-        super().__init__(optimizer, model)
-        init_optimizer_state(optimizer)
 
 
 class CustomOptimizer(TrainerOptimizer):

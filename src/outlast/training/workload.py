@@ -16,8 +16,9 @@ from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.errors import ConfigError
 from outlast.optim.accumulator import GradientAccumulator, Totals
+from outlast.optim.optimizer import init_optimizer_state
 from outlast.training.code_check import CodeCheck
-from outlast.training.optimizer_wrapper import BuiltinOptimizer, CustomOptimizer, TrainerOptimizer
+from outlast.training.optimizer_wrapper import CustomOptimizer, TrainerOptimizer
 from outlast.training.trainer_type import AnyTrainer
 
 
@@ -26,7 +27,9 @@ class TrainerState:
 
     def __init__(self, trainer: AnyTrainer, engine: Engine, code_check: CodeCheck, has_builtin_optimizer: bool) -> None:
         self._trainer, self._engine, self._code_check = trainer, engine, code_check
-        self._wrapper = BuiltinOptimizer(trainer.optimizer, trainer.model) if has_builtin_optimizer else self._wrap()
+        if has_builtin_optimizer:
+            init_optimizer_state(trainer.optimizer)
+        self._wrapper = TrainerOptimizer(trainer.optimizer, trainer.model) if has_builtin_optimizer else self._wrap()
 
     def _wrap(self) -> TrainerOptimizer:
         trainer = self._trainer
@@ -89,7 +92,7 @@ class TrainerWorkload(Workload):
     warms_up = True
 
     def __init__(self, trainer: AnyTrainer, engine: Engine) -> None:
-        self._trainer, self._engine = trainer, engine
+        self.trainer, self._engine = trainer, engine
         self.spec = WorkSpec(
             microbatches=trainer.units,
             microbatch_samples=trainer.unit_size,
@@ -99,38 +102,33 @@ class TrainerWorkload(Workload):
         )
 
     @property
-    def trainer(self) -> AnyTrainer:
-        """The trainer to which the hooks are forwarded."""
-        return self._trainer
-
-    @property
     def accumulator(self) -> GradientAccumulator:
-        return self._trainer.sums
+        return self.trainer.sums
 
     def recheck_rate(self) -> float:
-        return self._trainer.config.fault_tolerance.recheck if self._trainer.repeats else 0.0
+        return self.trainer.config.fault_tolerance.recheck if self.trainer.repeats else 0.0
 
     def learning_rate(self, step: int) -> float:
-        return self._trainer.learning_rate(step)
+        return self.trainer.learning_rate(step)
 
     def on_round(self, metrics: dict[str, float], totals: Totals, seconds: float) -> None:
-        trainer = self._trainer
+        trainer = self.trainer
         lr = trainer.learning_rate(max(self._engine.step, 1))
         metrics = {**metrics, "lr": lr, "grad_norm": trainer.last_norm}
         trainer.after_commit({name: value for name, value in metrics.items() if not math.isnan(value)}, totals.tokens)
         trainer.tell_callbacks(totals, lr, trainer.last_norm, seconds)
 
     def prefetch(self, indices: Sequence[int]) -> None:
-        self._trainer.read_ahead(indices)
+        self.trainer.read_ahead(indices)
 
     def warm_up(self, step: int) -> None:
-        self._trainer.rehearse(step)
+        self.trainer.rehearse(step)
 
     def probe(self) -> str:
-        return self._trainer.probe()
+        return self.trainer.probe()
 
     def validation_fingerprint(self) -> str:
-        return self._trainer.validation_hash()
+        return self.trainer.validation_hash()
 
     @contextmanager
     def around_checkpoint(self, is_last: bool) -> Iterator[None]:
@@ -139,14 +137,14 @@ class TrainerWorkload(Workload):
         is_final_writer = is_last and self.spec.checkpoints and engine.is_leader()
         with engine.checkpoints.final_save_pending(engine.step) if is_final_writer else nullcontext():
             if engine.is_leader():
-                self._trainer.evaluator.run_due(is_last)
+                self.trainer.evaluator.run_due(is_last)
             yield
 
     def timed(self, phase: str) -> AbstractContextManager[Any]:
-        return self._trainer.timed(phase)
+        return self.trainer.timed(phase)
 
     def restart_clock(self) -> None:
-        self._trainer.restart_clock()
+        self.trainer.restart_clock()
 
 
 def check_opened_data(trainer: AnyTrainer, base: type) -> None:
