@@ -26,7 +26,7 @@ from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
 from outlast.events import NullEventLog
-from outlast.models.numerics_probe import describe_processor
+from outlast.numerics.host_description import describe_processor
 from outlast.numerics.microbatch_check import module_hashes
 from outlast.optim import side_values
 from outlast.semisync.strategy import SemiSync

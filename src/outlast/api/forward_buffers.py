@@ -25,8 +25,7 @@ class ForwardBuffers:
     def __init__(self, loop: CustomLoop, is_checked: bool = True) -> None:
         engine = loop.engine
         self.recorder = BufferRecorder(loop.objects.named_modules, engine.ranks.size, engine.log)
-        shares_steps = engine.sync.is_synchronous and engine.config.fault_tolerance.groups > 1
-        self.recorder.records_writes = is_checked or shares_steps or engine.ranks.size > 1
+        self.recorder.records_writes = is_checked or engine.sync.shares_steps or engine.ranks.size > 1
 
     def recording(self, slot: int, record: dict[str, Any]) -> AbstractContextManager[Any]:
         return self.recorder.recording(record)

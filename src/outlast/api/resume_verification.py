@@ -18,7 +18,7 @@ from outlast.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.config import remedies
 from outlast.engine.core import Engine
 from outlast.errors import UserError
-from outlast.models.numerics_probe import describe_platform
+from outlast.numerics.host_description import describe_platform
 from outlast.storage.checkpoint_files import NEXT_LOSSES
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic

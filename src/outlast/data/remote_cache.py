@@ -1,7 +1,6 @@
 """Corpora in object storage: uploaded by `outlast prepare`, and downloaded once per host into a local cache."""
 
 import hashlib
-import os
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,21 +11,10 @@ from outlast.data import token_store
 from outlast.data.token_store import Manifest
 from outlast.data.token_writer import log_note
 from outlast.errors import DataError, StorageError
+from outlast.storage.local_cache import cache_dir
 from outlast.storage.remote_fs import RemoteFS, describe_error
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import staging_dir
-
-
-def cache_dir() -> Path:
-    """Return the local directory for cached data that can be rebuilt or downloaded again."""
-    if directory := os.environ.get("OUTLAST_CACHE"):
-        return Path(directory).expanduser()
-    if directory := os.environ.get("XDG_CACHE_HOME"):
-        return Path(directory) / "outlast"
-    try:
-        return Path.home() / ".cache" / "outlast"
-    except RuntimeError:
-        raise DataError("no home directory to cache the default corpus in: set OUTLAST_CACHE or data.path") from None
 
 
 def local_corpus_dir(path: str) -> Path:

@@ -10,7 +10,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.healthcheck.results import MemoryResult
-from outlast.models.numerics_probe import numerics_probe
+from outlast.numerics.probe import numerics_probe
 from outlast.numerics.tensor_hash import digest_input
 
 BLOCK = 1 << 24

@@ -7,7 +7,8 @@ from outlast import rollback_log
 from outlast.config import is_folder, job_token
 from outlast.engine.core import Engine
 from outlast.events import is_progress_lost, last_commit
-from outlast.models.numerics_probe import describe_hardware, describe_processor, numerics_probe
+from outlast.numerics.host_description import describe_hardware, describe_processor
+from outlast.numerics.probe import numerics_probe
 from outlast.protocol.member_info import ProtocolRules
 from outlast.storage.rollback import load_step_floor
 from outlast.utils.rank_env import RankEnv

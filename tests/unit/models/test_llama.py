@@ -33,7 +33,7 @@ from outlast.models import (
     token_loss,
 )
 from outlast.models.llama import apply_rope, initial_weight, repeat_kv, rope_table
-from outlast.models.numerics_probe import numerics_probe
+from outlast.numerics.probe import numerics_probe
 from outlast.training.generation import continue_text, generate
 
 SMALL = LlamaArgs(dim=24, n_layers=2, n_heads=4, n_kv_heads=2, ffn_dim=20, vocab_size=50, seq_len=12)
@@ -403,7 +403,7 @@ def test_chunked_loss_matches_the_unchunked_loss(bf16: bool, monkeypatch: pytest
 
 def test_gradients_are_bitwise_identical_across_processes_and_thread_counts(tmp_path: Path):
     """Exact accumulation relies on a microbatch having the same gradient wherever it is computed."""
-    code = "import torch; from outlast.models.numerics_probe import numerics_probe as p; torch.set_num_threads(1)\n"
+    code = "import torch; from outlast.numerics.probe import numerics_probe as p; torch.set_num_threads(1)\n"
     code += "print(p(torch.device('cpu'), False), p(torch.device('cpu'), True))\n"
     (tmp_path / "probe.py").write_text(code)
     assert Forked([str(tmp_path / "probe.py")], tmp_path / "out", None, os.environ).wait(300.0) == 0
