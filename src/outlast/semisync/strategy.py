@@ -5,6 +5,8 @@ group has. The groups' mean pseudo-gradient for one fragment then updates the *o
 all groups. Fragments are exchanged in rotation. With a single group this is DiLoCo with one worker.
 """
 
+# pyright: reportIncompatibleVariableOverride=false
+
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,9 +18,10 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from torch import Tensor, nn
+from torch import Tensor
 
 from outlast.engine.core import Engine
+from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
@@ -56,7 +59,7 @@ class RoundTotals(Totals):
     position: int = 0
 
 
-class SemiSync:
+class SemiSync(SyncStrategy):
     """The `SyncStrategy` of LocalSGD and DiLoCo: groups train independently, and synchronize once per round.
 
     The microbatches that are assigned to the groups for a round are its *lease*.
@@ -66,7 +69,7 @@ class SemiSync:
 
     Args:
         engine: The engine. Its workload's microbatches are those of one inner step.
-        model: The model, parallelized and with its initial weights.
+        outer: The outer weights, equal to the model's initial weights.
 
     Attributes:
         round: The number of committed rounds.
@@ -75,8 +78,9 @@ class SemiSync:
     """
 
     is_synchronous = False
+    work: LeaseTable
 
-    def __init__(self, engine: Engine, model: nn.Module) -> None:
+    def __init__(self, engine: Engine, outer: OuterState) -> None:
         config, ft = engine.config, engine.config.fault_tolerance
         self._engine, self._ranks = engine, engine.ranks
         self._inner_microbatches, self._microbatch_samples = config.own_units(), config.training.local_batch_size
@@ -85,7 +89,7 @@ class SemiSync:
         """How many microbatches the ranks compute in one collective pass, one each."""
         self._global_microbatches = self._inner_microbatches * ft.groups
         """Per step of `training.steps`."""
-        self.outer = OuterState(model, config, engine.ranks)
+        self.outer = outer
         self.exchanger = FragmentExchanger(engine, self.outer)
         self.work = LeaseTable(
             total=self._global_microbatches * engine.total_steps,
@@ -184,10 +188,8 @@ class SemiSync:
         """Return this rank's tasks in an inner step. A rank left without a microbatch gets a padding task."""
         if self._per_slot == 1:
             return self._engine.rank_tasks(indices)
-        passes, rank = (
-            (indices[i : i + self._per_slot] for i in range(0, len(indices), self._per_slot)),
-            self._ranks.rank,
-        )
+        rank = self._ranks.rank
+        passes = (indices[i : i + self._per_slot] for i in range(0, len(indices), self._per_slot))
         return [Task(each[rank]) if rank < len(each) else Task(each[0], TaskKind.PADDING) for each in passes]
 
     def _count_inner_step(self, microbatches: int, plan: StepPlan) -> None:

@@ -23,9 +23,8 @@ def warm_up(trainer: AnyTrainer, engine: Engine, step: int) -> None:
         UserError: The forward pass changes a buffer without a record, which would make synchronous groups diverge.
     """
     evaluator = trainer.evaluator
-    must_agree = engine.sync.is_synchronous and engine.config.fault_tolerance.groups > 1
     with discarded(trainer):
-        before = _buffer_contents(trainer) if must_agree else {}
+        before = _buffer_contents(trainer) if engine.sync.shares_steps else {}
         with trainer._outlast_engine.buffers.recording(is_discarded=True):
             trainer.gradients_of(trainer.samples_of(step, 0)[1])
         if before:
@@ -86,7 +85,9 @@ def _preserving_buffers_and_rng(model: nn.Module) -> Iterator[None]:
         yield
     with torch.no_grad():
         for name, buffer in model.named_buffers():
-            buffer.copy_(before[name])
+            is_rebuilt = name not in before or before[name].shape != buffer.shape
+            if not is_rebuilt or name in model.state_dict():  # a cache, such as a rotary table, stays as it was built
+                buffer.copy_(before[name])
 
 
 @contextmanager
