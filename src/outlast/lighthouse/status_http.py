@@ -87,8 +87,8 @@ def metrics(server: LighthouseServer) -> str:
     )
     text = "Seconds from a quorum's first request until it formed, summed over all quorums."
     add_per_job("quorum_wait_seconds_total", "counter", text, lambda job: round(job.counts.waited_s, 6))
-    add("Open gRPC connections to the lighthouse.", "gauge", "Open connections.", [("", len(server.net.connections))])
-    add("gRPC calls that the lighthouse rejected.", "counter", "Calls rejected.", [("", server.refused)])
+    add("outlast_lighthouse_connections", "gauge", "Open connections.", [("", len(server.net.connections))])
+    add("outlast_lighthouse_refused_total", "counter", "Calls rejected.", [("", server.refused)])
     add("process_cpu_seconds_total", "counter", "CPU time.", [("", round(cpu.ru_utime + cpu.ru_stime, 2))])
     memory = int(pages) * os.sysconf("SC_PAGE_SIZE")
     add("process_resident_memory_bytes", "gauge", "Resident memory.", [("", memory)])

@@ -457,6 +457,12 @@ def test_the_status_shows_missing_members_and_no_job_key(server: Server, job: Ma
     answer.result()
 
 
+def test_every_metric_has_a_valid_prometheus_name(server: Server) -> None:
+    samples = [line for line in page(server, "/metrics").splitlines() if not line.startswith("#")]
+    assert not [line for line in samples if not re.fullmatch(r'[a-z_]+(\{job="[^"]+"\})? [\d.e-]+', line)]
+    assert {"outlast_lighthouse_connections", "outlast_lighthouse_refused_total"} <= {s.split()[0] for s in samples}
+
+
 def test_each_launcher_gets_its_own_replica_ids(tmp_path: Path, job: Make) -> None:
     """This also holds after a restart of the lighthouse, with or without its state file."""
 
