@@ -91,7 +91,7 @@ def _parse(data: str) -> dict[str, Any]:
     """Parse the JSON that a quorum participant sent about itself. Return an empty dict if it isn't a JSON object."""
     try:
         parsed = json.loads(data)
-    except ValueError:
+    except (ValueError, RecursionError):
         return {}
     return parsed if isinstance(parsed, dict) else {}
 
