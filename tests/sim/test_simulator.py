@@ -11,7 +11,6 @@ import pytest
 
 from outlast.lighthouse.quorum import QuorumRules, decide
 from outlast.protocol import effects, quorum, replica
-from outlast.protocol.assignment import StepWork
 from outlast.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.protocol.leases import LeaseTable as WorkLedger
 from outlast.protocol.member_info import MemberInfo
@@ -33,9 +32,9 @@ from outlast.sim.world import World
 class KeepsHeld(StepStateMachine):
     """Doesn't clear `held` at a commit."""
 
-    def on_committed(self, lineage: str, work: StepWork | None = None) -> None:
+    def on_committed(self, lineage: str) -> None:
         held = set(self.held)
-        super().on_committed(lineage, work)
+        super().on_committed(lineage)
         self.held = held
 
 
@@ -641,8 +640,8 @@ def test_an_intermittent_fault_is_rolled_back_or_reported(seeds: range, budget_s
 class TrustsPassedRechecks(StepStateMachine):
     """It forgets a machine's unchecked work whenever that machine passes a recheck."""
 
-    def on_committed(self, lineage: str, work: Any = None) -> None:
-        super().on_committed(lineage, work)
+    def on_committed(self, lineage: str) -> None:
+        super().on_committed(lineage)
         self.unchecked = {host: steps for host, steps in self.unchecked.items() if steps[1] > self.verified_steps[host]}
 
 

@@ -1,50 +1,13 @@
 """Assignment of microbatches to replica groups, as a pure function of each group's speed and finished work."""
 
 import heapq
-from collections.abc import Collection, Mapping, Sequence
-from statistics import fmean
-from typing import Protocol
+from collections.abc import Collection, Mapping
+from statistics import fmean, median_high
 
+from outlast.protocol.leases import LeaseTable
 
-class StepWork(Protocol):
-    """The microbatches of the next step, when their number varies, as in semi-synchronous training.
-
-    The object is immutable, and equal on all up-to-date replica groups.
-    """
-
-    @property
-    def done(self) -> bool:
-        """Whether the run has no step left to train."""
-        ...
-
-    @property
-    def stopping(self) -> bool:
-        """Whether all groups were asked to stop."""
-        ...
-
-    @property
-    def draining(self) -> bool:
-        """Whether all groups were asked to stop, but must first synchronize their local training progress."""
-        ...
-
-    @property
-    def committed(self) -> int:
-        """The number of microbatches that the run has trained on so far."""
-        ...
-
-    @property
-    def size(self) -> int:
-        """The maximum number of microbatches in a step."""
-        ...
-
-    def assign(
-        self, held: Mapping[str, frozenset[int]], names: Sequence[str], paces: Mapping[str, int] | None = None
-    ) -> dict[str, frozenset[int]]:
-        """Divide the step's microbatches among the named groups. Each keeps those in `held`, already computed.
-
-        `paces` gives each group's time per microbatch, if the groups run on heterogeneous hosts.
-        """
-        ...
+StepWork = LeaseTable
+"""The microbatches of the next step, when their number varies, as in semi-synchronous training."""
 
 
 def accept_held(claims: Mapping[str, frozenset[int]]) -> dict[str, frozenset[int]]:
@@ -80,7 +43,7 @@ def assign_units(
         validation_units: The number of validation units, which are numbered from `units`.
     """
     known = sorted(pace for pace in paces.values() if pace > 0) or [1.0]
-    median = known[len(known) // 2]
+    median = median_high(known)
     taken = set().union(*held.values())
     assignment = {name: held.get(name, frozenset()) for name in sorted(paces)}
     for kind in (range(units), range(units, units + validation_units)):

@@ -3,8 +3,8 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from outlast.protocol.assignment import StepWork
 from outlast.protocol.effects import FetchResult
+from outlast.protocol.leases import LeaseTable
 
 MAX_REPLAY_RATIO = 4
 """A rejoining group stops replaying updates once they total this many times the state's size: its link is too slow."""
@@ -26,7 +26,7 @@ class CatchUp:
 
     step: int
     window: dict[int, str]
-    work: StepWork | None
+    work: LeaseTable | None
     has_copied: bool = False
     replayed: int = 0
     took_s: float = 0.0

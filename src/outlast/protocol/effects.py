@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from outlast.protocol.assignment import StepWork
+from outlast.protocol.leases import LeaseTable
 from outlast.suspect_steps import Suspects
 
 
@@ -294,7 +294,7 @@ class UpdateApplied:
 
     took_s: float = 0.0
     cached_from: int | None = None
-    work: StepWork | None = None
+    work: LeaseTable | None = None
     update_hash: str = ""
     values: Mapping[str, str] = field(default_factory=dict)
 
@@ -371,7 +371,7 @@ class FetchResult:
     gradient_hash: str = ""
     took_s: float = 0.0
     bytes_by_donor: Mapping[str, int] = field(default_factory=dict)
-    work: StepWork | None = None
+    work: LeaseTable | None = None
     update_hash: str = ""
     values: Mapping[str, str] = field(default_factory=dict)
 

@@ -77,9 +77,7 @@ class MemberInfo:
     kind: str = ""  # as in `ProtocolRules`
     trained: int = 0  # committed units; only in semi-synchronous mode, where histories can differ in this
     machine: str = ""  # as in `ProtocolRules`
-    gradient_hashes: Mapping[int, tuple[int, ...]] = field(
-        default_factory=dict
-    )  # `recheck.GradientHashes` of the next step
+    gradient_hashes: Mapping[int, tuple[int, ...]] = field(default_factory=dict)  # see `recheck.GradientHashes`
     verified_steps: Mapping[str, int] = field(default_factory=dict)  # machine -> the last step at which it was verified
     rollbacks: Mapping[str, int] = field(default_factory=dict)  # rollback key -> step; see `outlast.rollback_log`
     state_hash: str = ""  # hash of its complete state at this step; empty unless a checkpoint is due
@@ -166,8 +164,5 @@ def conflicting_protocol_version(me: MemberInfo, num_compatible: int, participan
     others = [p.data.get("format") for p in participants if p.data.get("ran") is True and "fingerprint" in p.data]
     others = [n for n in others if type(n) is int and n != PROTOCOL_VERSION]
     peer_version = max(others, default=0)
-    return (
-        peer_version
-        if others and (not me.ran or (len(others), peer_version) > (num_compatible, PROTOCOL_VERSION))
-        else 0
-    )
+    is_outvoted = (len(others), peer_version) > (num_compatible, PROTOCOL_VERSION)
+    return peer_version if is_outvoted or not me.ran else 0

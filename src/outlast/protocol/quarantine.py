@@ -7,6 +7,7 @@ recomputes that work if it fits the time budget, and otherwise reports it (`outl
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import median_high
 
 from outlast.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.protocol.recheck import Recheck
@@ -77,8 +78,7 @@ def _describe_cost(cost_s: float, budget_s: float) -> str:
 
 def typical_step_us(members: Sequence[MemberInfo]) -> int:
     """Return the median of the members' microseconds per step, or 0 if none has measured that."""
-    known = sorted(m.step_us for m in members if m.step_us)
-    return known[len(known) // 2] if known else 0
+    return median_high([m.step_us for m in members if m.step_us] or [0])
 
 
 def new_unchecked_work(

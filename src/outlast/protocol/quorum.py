@@ -8,10 +8,12 @@ import hashlib
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median_high
 
 from outlast.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, describe_difference, difference_suffix
-from outlast.protocol.assignment import StepWork, accept_held, assign_units
+from outlast.protocol.assignment import accept_held, assign_units
 from outlast.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
+from outlast.protocol.leases import LeaseTable
 from outlast.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.protocol.quarantine import new_unchecked_work, plan_quarantine, typical_step_us
 from outlast.protocol.recheck import (
@@ -29,15 +31,9 @@ from outlast.suspect_steps import Suspects, UncheckedWork, merge, unchecked_rang
 MAX_HEALS = 3  # failed heals after which a group gives up, and the others stop waiting for it
 MAX_DONORS = 4  # maximum number of groups that serve their state to lagging peers
 MAX_CATCH_UPS = 3  # catch-up passes in the background, after which the peers wait for the lagging group
-FAILURES_BEFORE_EXCLUSION = (
-    3  # consecutive failed attempts before a member is excluded; one if a member was excluded before
-)
+FAILURES_BEFORE_EXCLUSION = 3  # consecutive failed attempts before a member is excluded; one if any was before
 START_WAIT_QUORUMS = 50  # quorums for which fresh groups wait for the remaining expected groups
-HARDWARE_KEYS = {
-    "ranks per group",
-    "numerics probe",
-    "torch",
-}  # fingerprint keys that may differ in semi-synchronous mode
+HARDWARE_KEYS = {"ranks per group", "numerics probe", "torch"}  # fingerprint keys that may differ in semi-sync mode
 UNREGISTERED_STATE = (
     "has a different loss or gradient here than on its peer. The likely cause is state that training changes but "
     "that outlast doesn't track, such as an iterator or a library's own variable: derive it from the step number, or "
@@ -225,7 +221,7 @@ def decide(
     me: MemberInfo,
     members: Sequence[MemberInfo],
     rules: ProtocolRules,
-    work: StepWork | None = None,
+    work: LeaseTable | None = None,
     tensor_names: Sequence[str] = (),
 ) -> Decision:
     """Decide from a quorum what the replica group `me` does next: train, recover, wait, roll back or exit.
@@ -284,11 +280,8 @@ def decide(
     behind = sorted((m for m in credible if m.name not in current), key=lambda m: m.name)
 
     if rules.recheck_after_heal:
-        healed, established = (
-            {m.name: m.gradient_hashes for m in active if m.untried},
-            [m.gradient_hashes for m in active if not m.untried],
-        )
-        failed = failed_heal_checks(healed, established)
+        healed = {m.name: m.gradient_hashes for m in active if m.untried}
+        failed = failed_heal_checks(healed, [m.gradient_hashes for m in active if not m.untried])
         if me.name in failed:
             problem = f"step {latest + 1}: after healing, microbatch {failed[me.name]} of the step {UNREGISTERED_STATE}"
             return Leave(problem, retryable=False)
@@ -341,9 +334,7 @@ def decide(
     unsharded = len({m.ranks for m in (*active, *behind)}) > 1
     if me not in active:
         replay_donors = _replay_donors(me, active, rules)
-        max_catch_ups = (
-            1 if work else MAX_CATCH_UPS
-        )  # one semi-synchronous pass follows the peers' rounds to the newest
+        max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
         away = not done and me.catch_ups < max_catch_ups and len(active) >= rules.min_groups
         donors = {m.name: m.address for m in replay_donors or active[:MAX_DONORS]}
         reason = f"{active[0].name} is at step {latest}, this group at {me.step}"
@@ -359,12 +350,8 @@ def decide(
     recheck_fraction = 0.0 if verdict.disputed else rules.recheck
     hashed = [bool(m.state_hash) for m in active]
     verified = len(active) == 1 or all(hashed)
-    process_groups = {m.process_group for m in active}
-    reuse = (
-        len(process_groups) == 1
-        and (process_group := process_groups.pop()) is not None
-        and process_group.endswith(process_group_id("", names))
-    )
+    process_groups = {m.process_group or "" for m in active}
+    reuse = len(process_groups) == 1 and process_groups.pop().endswith(process_group_id("", names))
     checks = _rechecks(active, assignment, accepted, latest, rules, recheck_fraction)
     exchange = not joiners and not verdict.disputed and not all(hashed)
     if exchange and not work:
@@ -502,10 +489,10 @@ def _median_pace_by_kind(active: Sequence[MemberInfo]) -> dict[str, int]:
     The result is empty if there is only one type. Groups of one type get the same number of steps, which keeps the run
     reproducible.
     """
-    kinds = {m.kind: sorted(other.pace for other in active if other.kind == m.kind and other.pace) for m in active}
+    kinds = {m.kind: [other.pace for other in active if other.kind == m.kind and other.pace] for m in active}
     if len(kinds) == 1:
         return {}
-    return {m.name: paces[len(paces) // 2] if (paces := kinds[m.kind]) else 0 for m in active}
+    return {m.name: median_high(kinds[m.kind] or [0]) for m in active}
 
 
 def _reference_members(members: Sequence[MemberInfo]) -> Sequence[MemberInfo]:
@@ -537,9 +524,8 @@ def _member_to_exclude(active: Sequence[MemberInfo], min_groups: int) -> MemberI
     order = sorted(active, key=lambda m: (-m.unresponsive.get(attempt_id, 0), -m.exclusions, -m.failures, m.name))
     if order[0].unresponsive.get(attempt_id):
         return order[0]
-    excess_failures = min(m.failures for m in active) - (
-        1 if any(m.exclusions for m in active) else FAILURES_BEFORE_EXCLUSION
-    )
+    allowed_failures = 1 if any(m.exclusions for m in active) else FAILURES_BEFORE_EXCLUSION
+    excess_failures = min(m.failures for m in active) - allowed_failures
     return order[excess_failures % len(active)] if excess_failures >= 0 else None
 
 

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, cycle, islice, zip_longest
+from statistics import median_high
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -42,11 +43,7 @@ class GroupLoad:
 
 
 def plan_rechecks(
-    step: int,
-    fraction: float,
-    units: int,
-    candidates: Mapping[str, Collection[int]],
-    loads: Mapping[str, GroupLoad] | None = None,
+    step: int, fraction: float, units: int, candidates: Mapping[str, Collection[int]], loads: Mapping[str, GroupLoad]
 ) -> tuple[Recheck, ...]:
     """Choose the work units (microbatches) of the next step that a second group recomputes to detect corruption.
 
@@ -58,11 +55,10 @@ def plan_rechecks(
         fraction: The fraction of units to recheck.
         units: The number of training units per step.
         candidates: Member -> its units, excluding those that were already accumulated without being hashed.
-        loads: Member -> its load. By default, the members are equally fast, verified, and have only their candidates.
+        loads: Member -> its load.
     """
     if len(candidates) < 2 or not fraction:
         return ()
-    loads = loads or {name: GroupLoad(len(own)) for name, own in candidates.items()}
     batch = min(len(candidates), units)
     before, after = int(step * units * fraction), int((step + 1) * units * fraction)
     # The schedule shifts with the number of groups, and a host may be absent when its turn comes.
@@ -86,12 +82,12 @@ def _choose_checkers(owners: Sequence[str], loads: Mapping[str, GroupLoad]) -> l
     An unverified group that owns none of the units is always included, even if that makes more checkers than units.
     """
     owned = Counter(owners)
-    known = sorted(load.pace for load in loads.values() if load.pace) or [1.0]
+    median = median_high([load.pace for load in loads.values() if load.pace] or [1.0])
     checkers = [name for name, load in loads.items() if load.unverified_steps > 0 and not owned[name]]
     counts = Counter(checkers)
 
     def next_done(name: str) -> tuple[float, str]:
-        return (loads[name].units + counts[name] + 1) * (loads[name].pace or known[len(known) // 2]), name
+        return (loads[name].units + counts[name] + 1) * (loads[name].pace or median), name
 
     queue = sorted(map(next_done, loads))
     while len(checkers) < len(owners):

@@ -91,7 +91,9 @@ class Replica:
             case AwaitQuorum():
                 return (yield from self._await_quorum(action))
             case effects.Connect():
-                return (yield from self._connect(action))
+                if isinstance(error := (yield action), Failed):
+                    return (yield from self._retry(error))
+                return self.protocol.on_connected()
             case effects.Compute():
                 return (yield from self._compute(action))
             case effects.AllReduce():
@@ -241,13 +243,6 @@ class Replica:
             yield effects.Sleep(POLL_INTERVAL_S)
         yield effects.SetAway()
 
-    def _connect(self, action: effects.Connect) -> EffectGenerator:
-        """Form a process group with the other groups in this step, and return the next action."""
-        error = yield action
-        if isinstance(error, Failed):
-            return (yield from self._retry(error))
-        return self.protocol.on_connected()
-
     def _compute(self, action: effects.Compute) -> EffectGenerator:
         """Offer the state to lagging peers, compute this group's microbatches, and return the next action."""
         p, plan = self.protocol, self.protocol.plan
@@ -261,7 +256,7 @@ class Replica:
             ):
                 return leave
         if plan:  # without a plan, this group has just healed and computes its share of the peers' step
-            p.set_cached_from((yield effects.ServeState(plan.active, plan.joiners, plan.unsharded, plan.replaying)))
+            p.cached_from = yield effects.ServeState(plan.active, plan.joiners, plan.unsharded, plan.replaying)
             if plan.drop:
                 yield effects.DropGradients()
         if not self.at_end:
@@ -269,12 +264,11 @@ class Replica:
             if isinstance(result, Failed):
                 p.on_gradients_dropped()
                 return p.on_failure(result.reason)
-            for unit in result.units:
-                p.on_unit_added(unit)
+            p.held.update(result.units)
             p.record_hashes(result.hashes)
             if result.took_us:
                 self._recent_unit_us.extend(result.took_us)
-                p.set_pace(smoothed_pace(p.pace, self._recent_unit_us))
+                p.pace = smoothed_pace(p.pace, self._recent_unit_us)
         return p.on_units_done()
 
     def _all_reduce(self, action: effects.AllReduce) -> EffectGenerator:
@@ -302,16 +296,16 @@ class Replica:
         The state machine advances first, so that a checkpoint taken during the update records the new commit.
         """
         p = self.protocol
-        p.on_committed(action.lineage, p.work)
+        p.on_committed(action.lineage)
         applied: effects.UpdateApplied = yield action
-        p.on_update_applied(applied.work, applied.cached_from)
+        p.work, p.cached_from = applied.work, applied.cached_from
         self._has_committed = True
         p.needs_snapshot, self._must_heal = self._must_heal, False
         self._recent_step_s.append(applied.took_s)
         p.measured_step_us = round(1e6 * median_low(self._recent_step_s))
         if not action.assignment.get(self.name):
             self._recent_unit_us.clear()
-            p.set_pace(pace_after_idle_round(p.pace) if p.work else pace_after_idle_step(p.pace, 1e6 * applied.took_s))
+            p.pace = pace_after_idle_round(p.pace) if p.work else pace_after_idle_step(p.pace, 1e6 * applied.took_s)
         status = yield effects.PollStatus()
         p.checkpoint = max(p.checkpoint, status.checkpoint)
         self._had_peers = self.needs_verification
@@ -352,7 +346,7 @@ class Replica:
         Call this before the step is checkpointed or reported in a quorum request.
         """
         p = self.protocol
-        p.record_update_outcome(_extend_lineage(p.window[p.step], update_hash=update_hash), values)
+        p.record_update_outcome(_with_outcome(p.window[p.step], update_hash), values)
         self.is_leader &= not p.first_update  # no peer has verified its update yet, so it must not be checkpointed
 
     def _retry(self, failed: Failed) -> EffectGenerator:
@@ -404,7 +398,11 @@ class Replica:
             yield effects.SetAway("healing")
         progress, error = CatchUp(from_step, dict(p.window), p.work), ""
         if not isinstance(action, Replay):
-            error = yield from self._copy_state(action, progress)
+            result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
+            if isinstance(result, Failed):
+                error = result.reason
+            else:
+                progress.add_state(action.step, result)
         if not error:
             error = yield from (self._replay_rounds if p.work else self._replay_steps)(action, progress)
         if error:
@@ -428,21 +426,13 @@ class Replica:
             p.state_hash = yield effects.HashState(always=self.at_end)
         return replace(next_action, request=p.request()) if isinstance(next_action, AwaitQuorum) else next_action
 
-    def _copy_state(self, action: Heal, progress: CatchUp) -> EffectGenerator:
-        """Fetch and load the peers' training state. Return an error message, or "" on success."""
-        result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
-        if isinstance(result, Failed):
-            return result.reason
-        progress.add_state(action.step, result)
-        return ""
-
     def _replay_steps(self, action: Heal, progress: CatchUp) -> EffectGenerator:
         """Fetch and apply the synchronous updates that this group missed. Return an error message, or ""."""
         while (step := progress.step) < action.step:
             result = yield effects.FetchUpdate(action.donors, step, progress.lineage)
             if isinstance(result, Failed):
                 return result.reason
-            expected = _extend_lineage(progress.lineage, result.gradient_hash, update_hash=result.update_hash)
+            expected = _with_outcome(next_lineage(progress.lineage, result.gradient_hash), result.update_hash)
             if expected != result.window[step + 1]:
                 return "the update fetched from a peer doesn't continue this group's history of committed steps"
             progress.add_update(result)
@@ -498,8 +488,6 @@ class Replica:
             yield effects.ReportSuspects(suspects)
 
 
-def _extend_lineage(lineage: str, *hashes: str, update_hash: str = "") -> str:
-    """Return the hash chain of committed steps (`lineage`), extended by `hashes` and by `update_hash` if it is set."""
-    for value in (*hashes, *filter(None, [update_hash])):
-        lineage = next_lineage(lineage, value)
-    return lineage
+def _with_outcome(lineage: str, update_hash: str) -> str:
+    """Return the hash chain of committed steps (`lineage`), extended by `update_hash` if that is set."""
+    return next_lineage(lineage, update_hash) if update_hash else lineage

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from outlast.events import to_ranges
 from outlast.protocol import effects
-from outlast.protocol.assignment import StepWork
 from outlast.protocol.divergence import has_diverged_host
+from outlast.protocol.leases import LeaseTable
 from outlast.protocol.member_info import (
     LINEAGE_WINDOW,
     PROTOCOL_VERSION,
@@ -86,9 +86,7 @@ class StepStateMachine:
 
     rules: ProtocolRules
     step: int = 0  # number of committed steps
-    window: dict[int, str] = field(
-        default_factory=lambda: {0: ROOT_LINEAGE}
-    )  # step -> lineage, including the current step
+    window: dict[int, str] = field(default_factory=lambda: {0: ROOT_LINEAGE})  # step -> lineage, up to `step`
     held: set[int] = field(default_factory=set)
     process_group: str | None = None
     plan: Attempt | None = None  # the plan of the current attempt
@@ -101,7 +99,7 @@ class StepStateMachine:
     catch_ups: int = 0
     exclusions: int = 0
     ran: bool = False
-    work: StepWork | None = None  # the work of the next step, if it varies by step
+    work: LeaseTable | None = None  # the work of the next step, if it varies by step
     pace: int = 0
     cached_from: int | None = None
     unresponsive: dict[str, int] = field(default_factory=dict)
@@ -307,22 +305,10 @@ class StepStateMachine:
         for unit, gradient_hash in hashes.items():
             self.gradient_hashes[unit] = (*self.gradient_hashes.get(unit, ()), gradient_hash)
 
-    def on_update_applied(self, work: StepWork | None, cached_from: int | None) -> None:
-        """Record, after a weight update, the next step's work and the first step whose update is cached for peers."""
-        self.work, self.cached_from = work, cached_from
-
     def record_update_outcome(self, lineage: str, values: Mapping[str, str]) -> None:
         """Replace the last commit's history hash with `lineage`, which also covers a user loop's update."""
         self.window[self.step], self.values = lineage, values
         self.first_update, self.has_updated = not self.has_updated, True
-
-    def set_cached_from(self, cached_from: int | None) -> None:
-        """Record the first step whose update this group has cached for lagging peers."""
-        self.cached_from = cached_from
-
-    def set_pace(self, pace: int) -> None:
-        """Record this group's microseconds per microbatch, which determine its share of later steps."""
-        self.pace = pace
 
     def await_checkpoint(self) -> None:
         """Extend the wait for peers, because a group that left is still writing a checkpoint."""
@@ -331,10 +317,6 @@ class StepStateMachine:
     def end_at(self, step: int) -> None:
         """End the run early, at `step`."""
         self.rules = replace(self.rules, steps=step)
-
-    def on_unit_added(self, unit: int) -> None:
-        """Record that a microbatch's gradient was completely accumulated."""
-        self.held.add(unit)
 
     def on_gradients_dropped(self) -> None:
         """Record that the accumulated gradients were cleared, for example because a microbatch raised an exception."""
@@ -373,14 +355,9 @@ class StepStateMachine:
         The two groups use opposite signs, so matching hashes cancel in the all-reduce.
         """
         assert self.plan is not None
-        hashes = [
-            (check, self.gradient_hashes[check.unit][-1])
-            for check in self.plan.checks
-            if check.unit in self.gradient_hashes
-        ]
-        return sum(
-            value * ((check.owner == self.rules.name) - (check.checker == self.rules.name)) for check, value in hashes
-        )
+        me, hashes = self.rules.name, self.gradient_hashes
+        checks = [check for check in self.plan.checks if check.unit in hashes]
+        return sum(hashes[check.unit][-1] * ((check.owner == me) - (check.checker == me)) for check in checks)
 
     def on_all_reduced(self, seal: int, commit_hash: str) -> Action:
         """Return the action after an all-reduce: apply the update, or retry if the summed checksum `seal` is wrong."""
@@ -392,14 +369,12 @@ class StepStateMachine:
             idle = not self.plan.assignment[name] and self.verified_steps.get(machine) == self.step
             if name in checked or (idle and not self.is_retry):  # final chunks may hold its earlier microbatches
                 self.verified_steps[machine] = self.step + 1
-        commit_hash = (
-            f"{self.key} {commit_hash}" if self.work else commit_hash
-        )  # the hash doesn't cover unsent local progress
+        if self.work:  # the hash doesn't cover unsent local progress
+            commit_hash = f"{self.key} {commit_hash}"
         return effects.ApplyUpdate(next_lineage(self.window[self.step], commit_hash), self.key, self.plan.assignment)
 
-    def on_committed(self, lineage: str, work: StepWork | None = None) -> None:
+    def on_committed(self, lineage: str) -> None:
         """Advance to the next step after a commit."""
-        self.work = work
         self.step += 1
         self.state_hash = ""
         self.window[self.step] = lineage
@@ -410,7 +385,12 @@ class StepStateMachine:
         self.failures = self.heals = self.catch_ups = self.exclusions = 0
 
     def on_healed(
-        self, step: int, window: Mapping[int, str], took_s: float, work: StepWork | None = None, full_state: bool = True
+        self,
+        step: int,
+        window: Mapping[int, str],
+        took_s: float,
+        work: LeaseTable | None = None,
+        full_state: bool = True,
     ) -> Action:
         """Record that this group has caught up to `step` from its peers, and return the next action.
 

@@ -487,8 +487,7 @@ def test_two_groups_commit_one_step() -> None:
     for p in (a, b):
         work = p.on_connected()
         assert isinstance(work, Compute)
-        for unit in work.units:
-            p.on_unit_added(unit)
+        p.held.update(work.units)
     assert sorted(a.held | b.held) == list(range(UNITS)) and not a.held & b.held
     for p in (a, b):
         settle = p.on_units_done()
@@ -523,7 +522,7 @@ def test_held_units_survive_a_failed_attempt_but_not_a_failed_unit() -> None:
     a, b = make_machine(NAMES[0]), make_machine(NAMES[1])
     deliver_quorum(a, [b])
     a.on_connected()
-    a.on_unit_added(0)
+    a.held.add(0)
     failed = a.on_failure("a peer is gone")
     assert (
         isinstance(failed, AwaitQuorum)
