@@ -9,13 +9,13 @@ import socket
 import ssl
 import struct
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection
 from typing import Any
+from urllib.parse import quote
 
 import hpack
 
-from outlast.lighthouse.grpc_stream import WRITE_BYTES, Call
 from outlast.lighthouse.http2_frames import (
     ACK,
     CONTINUATION,
@@ -37,6 +37,7 @@ from outlast.lighthouse.http2_frames import (
     SETTINGS,
     WINDOW_UPDATE,
     frame,
+    header,
 )
 
 MAX_REQUEST = 4 << 20
@@ -68,7 +69,21 @@ IDLE_S = 60.0
 """Time after which a connection without calls is closed. Members send heartbeats more often."""
 SILENT_S = 20.0
 """A peer with open calls is pinged after this much silence, and dropped after twice as much."""
+WRITE_BYTES = 64 << 10
+"""Bytes written to a connection at once. Limited because the transport copies whatever the peer hasn't read."""
 
+STATUS = {
+    "INVALID_ARGUMENT": 3,
+    "RESOURCE_EXHAUSTED": 8,
+    "FAILED_PRECONDITION": 9,
+    "ABORTED": 10,
+    "UNIMPLEMENTED": 12,
+    "INTERNAL": 13,
+    "UNAUTHENTICATED": 16,
+}
+
+_OK = b"\x88" + header(b"content-type", b"application/grpc")  # :status 200
+_DONE = header(b"grpc-status", b"0")
 _WINDOW_BYTES = 8 << 20  # per connection; a stream's window fits the largest request
 _LIMITS = struct.pack(">HLHLHL", 3, MAX_CALLS, 4, MAX_REQUEST + 4096, 6, MAX_HEADERS)
 _HELLO = frame(SETTINGS, 0, 0, _LIMITS) + frame(WINDOW_UPDATE, 0, 0, struct.pack(">L", _WINDOW_BYTES - INITIAL_WINDOW))
@@ -76,6 +91,105 @@ _HELLO = frame(SETTINGS, 0, 0, _LIMITS) + frame(WINDOW_UPDATE, 0, 0, struct.pack
 
 class _ProtocolError(Exception):
     """The peer violated HTTP/2. The argument is the RFC 9113 error code."""
+
+
+class Call:
+    """A gRPC call that lasts until it is answered or the caller disconnects.
+
+    Attributes:
+        headers: The path and the metadata that the server uses. Cleared once the request has been dispatched.
+        peer: The caller's address.
+        connection: The connection that carries the call.
+        lost: Called if the caller disconnects before the call is answered.
+        unsent: Response messages that haven't been sent completely.
+    """
+
+    __slots__ = (
+        "_id",
+        "_sent",
+        "_started",
+        "_trailers",
+        "body",
+        "connection",
+        "headers",
+        "lost",
+        "peer",
+        "since",
+        "unsent",
+        "window",
+    )
+
+    def __init__(self, connection: "Connection", stream: int, headers: dict[str, str], window: int) -> None:
+        self.connection, self._id = connection, stream
+        self.headers, self.window, self.peer = headers, window, connection.peer
+        self.body: bytearray | None = bytearray()
+        self.since = time.monotonic()
+        self.lost: Callable[[], None] | None = None
+        self.unsent: deque[bytes] = deque()
+        self._sent = 0  # bytes sent of the first unsent message
+        self._started = False
+        self._trailers = b""
+
+    @property
+    def path(self) -> str:
+        """The path of the gRPC method."""
+        return self.headers.get(":path", "")
+
+    def is_waiting(self) -> bool:
+        """Return whether part of the response is still unsent."""
+        return bool(self.unsent or self._trailers)
+
+    def send(self, message: bytes) -> None:
+        """Send a response message and keep the gRPC call open."""
+        if self.connection.calls.get(self._id) is self:  # otherwise the caller has disconnected
+            self.connection.server.enqueue(self, message)
+            self.flush()
+
+    def respond(self, message: bytes) -> None:
+        """Send a response message and end the gRPC call."""
+        self.lost, self._trailers = None, _DONE
+        self.send(message)
+
+    def fail(self, code: str, reason: str) -> None:
+        """End the call with an error status."""
+        text = quote(reason, safe=" !#$&'()*+,-./:;<=>?@[]^_`{|}~").encode()
+        self.lost = None
+        self._trailers = header(b"grpc-status", str(STATUS[code]).encode()) + header(b"grpc-message", text)
+        self.flush()
+
+    def flush(self) -> None:
+        """Send as much of the queued response as HTTP/2 flow control allows."""
+        c = self.connection
+        while not c.is_full and c.calls.get(self._id) is self and (parts := self._next_frames()):
+            c.write(b"".join(parts))
+
+    def _next_frames(self) -> list[bytes | memoryview]:
+        """Return the frames that can be sent now, up to about `WRITE_BYTES`."""
+        c, budget = self.connection, WRITE_BYTES
+        parts: list[bytes | memoryview] = []
+        if not self._started:
+            self._started = True
+            parts.append(frame(HEADERS, END_HEADERS, self._id, _OK))
+        while self.unsent and budget > 0:
+            message = self.unsent[0]
+            size = min(len(message) - self._sent, MAX_FRAME, c.window, self.window)
+            if size <= 0:
+                return parts
+            piece = memoryview(message)[self._sent : self._sent + size]
+            parts += (FRAME_HEADER.pack(size >> 8, size & 255, DATA, 0, self._id), piece)
+            c.window -= size
+            self.window -= size
+            self._sent += size
+            budget -= size
+            if self._sent == len(message):
+                self._sent = 0
+                c.server.release(self)
+        if self._trailers and not self.unsent:
+            parts.append(frame(HEADERS, END_HEADERS | END_STREAM, self._id, self._trailers))
+            c.finish_call(self._id)
+            if self.body is not None:  # the rest of the request isn't needed
+                parts.append(frame(RESET, 0, self._id, bytes(4)))
+        return parts
 
 
 class Connection(asyncio.Protocol):

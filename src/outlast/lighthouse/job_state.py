@@ -251,9 +251,8 @@ class JobState:
 
     def peer_step(self, name: str) -> int | None:
         """Return the last quorum's highest step if a group other than `name` was at it and is alive, else None."""
-        return (
-            self.quorum_step if any(other != name and other in self.last_seen for other in self.most_advanced) else None
-        )
+        has_peer = any(other != name and other in self.last_seen for other in self.most_advanced)
+        return self.quorum_step if has_peer else None
 
     def update(self, now: float, created_ns: int, is_alive: Callable[[str], bool] = lambda _: False) -> bool:
         """Drop groups whose heartbeats have stopped, and answer the pending requests if a quorum can form.
@@ -328,15 +327,11 @@ class JobState:
             self.quorum_id = max(self.quorum_id + 1, created_ns // 1_000_000)
         self.previous, self.created_ns = names, created_ns
         self.quorum_step = max(request.member.step for request in requests)
-        self.most_advanced = [
-            request.member.replica_id for request in requests if request.member.step == self.quorum_step
-        ]
+        self.most_advanced = [r.member.replica_id for r in requests if r.member.step == self.quorum_step]
         self.step = max(self.step, self.quorum_step)
-        holding = [request for request in requests if request.member.step == self.step]
-        self.holders = [request.member.replica_id for request in holding]
-        self.outlast_holders = [
-            request.member.replica_id for request in holding if request.packed
-        ]  # only outlast clients accept compression
+        holding = [r for r in requests if r.member.step == self.step]
+        self.holders = [r.member.replica_id for r in holding]
+        self.outlast_holders = [r.member.replica_id for r in holding if r.packed]  # only outlast accepts compression
         self.counts.quorums += 1
         self.counts.changes += changed
         self.counts.waited_s += now - min(request.since for request in requests)

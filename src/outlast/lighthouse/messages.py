@@ -28,13 +28,6 @@ JOB = "outlast-job"
 """The metadata key that carries `job_key(token)` in each call. Jobs are isolated from each other."""
 
 _TYPES = descriptor_pb2.FieldDescriptorProto
-_KINDS = {
-    "string": _TYPES.TYPE_STRING,
-    "int64": _TYPES.TYPE_INT64,
-    "uint64": _TYPES.TYPE_UINT64,
-    "bool": _TYPES.TYPE_BOOL,
-    "bytes": _TYPES.TYPE_BYTES,
-}
 _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "torchft.QuorumMember": {
         "replica_id": (1, "string"),
@@ -76,7 +69,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
     "outlast.AttendRequest": {
         "replica_id": (1, "string"),
         "probe": (2, "string"),  # host:port on which this process listens until it exits
-        "machine": (3, "string"),  # `process_state.machine()`; the lighthouse can inspect local processes
+        "machine": (3, "string"),  # `pid_namespace_id()`; the lighthouse can inspect local processes
         "pid": (4, "int64"),
     },
     "outlast.WaitsRequest": {"replica_id": (1, "string")},
@@ -111,10 +104,10 @@ def _build_classes() -> dict[str, Any]:
                 label = _TYPES.LABEL_REPEATED if kind.startswith("repeated ") else _TYPES.LABEL_OPTIONAL
                 kind = kind.removeprefix("repeated ")
                 descriptor = message.field.add(name=field, number=number, label=label)
-                if kind in _KINDS:
-                    descriptor.type = _KINDS[kind]
-                else:
+                if "." in kind:
                     descriptor.type, descriptor.type_name = _TYPES.TYPE_MESSAGE, f".{kind}"
+                else:
+                    descriptor.type = _TYPES.Type.Value(f"TYPE_{kind.upper()}")
         pool.AddSerializedFile(file.SerializeToString())
     return {name: message_factory.GetMessageClass(pool.FindMessageTypeByName(name)) for name in _MESSAGES}
 

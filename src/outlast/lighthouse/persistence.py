@@ -90,11 +90,14 @@ class StateStore:
             return self._in_memory(str(e))
 
     def _in_memory(self, problem: str) -> tuple[sqlite3.Connection, dict[str, JobRecord]]:
+        self._warn_unwritable(problem)
+        return _open(":memory:")
+
+    def _warn_unwritable(self, problem: str) -> None:
         self._warn(
             f"the state file {self._path} can't be written: {problem}; training continues, but a restarted lighthouse "
             "won't remember the last quorum"
         )
-        return _open(":memory:")
 
     def save(self, job: str, row: JobRecord | None) -> None:
         """Schedule a write of a job's state. None deletes the job."""
@@ -121,10 +124,7 @@ class StateStore:
                     )
         except sqlite3.Error as e:
             if str(e) != self._last_error:
-                self._warn(
-                    f"the state file {self._path} can't be written: {e}; training continues, but a restarted "
-                    "lighthouse won't remember the last quorum"
-                )
+                self._warn_unwritable(str(e))
             self._last_error = str(e)
 
     def close(self) -> None:

@@ -5,7 +5,7 @@ is alive, no quorum forms without that state.
 """
 
 import heapq
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 MAX_NAMED = 5
@@ -78,34 +78,21 @@ def decide(
         return QuorumDecision(
             None, f"too few groups: {len(ready)} ready, but {rules.min_replicas} required (min_replicas)", until
         )
+    status = f"{len(ready)} of {len(alive)} live groups are ready"
     if len(ready) <= len(missing):
-        reason = (
-            f"{len(ready)} of {len(alive)} live groups are ready, but a majority is required; missing: "
-            f"{_names(missing)}"
-        )
-        return QuorumDecision(None, reason, until)
+        return QuorumDecision(None, f"{status}, but a majority is required; missing: {_names(missing)}", until)
     if not missing:
         return QuorumDecision(members, f"all {len(ready)} live members are ready", until)
     if (live_holders := alive.intersection(holders)) and not live_holders & ready:
-        return QuorumDecision(
-            None,
-            f"{len(ready)} of {len(alive)} live groups are ready; waiting for the newest state, held by "
-            f"{_names(live_holders)}",
-            until,
-        )
+        return QuorumDecision(None, f"{status}; waiting for the newest state, held by {_names(live_holders)}", until)
     deadline = min(requested_at[name] for name in ready) + rules.join_s
     if now < deadline:
-        return QuorumDecision(
-            None,
-            f"{len(ready)} of {len(alive)} live groups are ready; still waiting for {_names(missing)}",
-            min(until, deadline),
-        )
+        return QuorumDecision(None, f"{status}; still waiting for {_names(missing)}", min(until, deadline))
     return QuorumDecision(
         members, f"the quorum forms without {_names(missing)}, after waiting {rules.join_s:g} s", until
     )
 
 
 def _names(names: Collection[str]) -> str:
-    shown: Iterable[str] = heapq.nsmallest(MAX_NAMED, names)
     more = len(names) - MAX_NAMED
-    return ", ".join(shown) + (f" and {more} more" if more > 0 else "")
+    return ", ".join(heapq.nsmallest(MAX_NAMED, names)) + (f" and {more} more" if more > 0 else "")

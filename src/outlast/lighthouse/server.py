@@ -14,7 +14,7 @@ from typing import Any
 from outlast.config import host_port
 from outlast.errors import ConfigError, os_error_message
 from outlast.lighthouse import http2, messages
-from outlast.lighthouse.grpc_stream import Call
+from outlast.lighthouse.http2 import Call
 from outlast.lighthouse.http2_frames import message
 from outlast.lighthouse.job_state import JobState, PendingRequest, RejectedError
 from outlast.lighthouse.persistence import JobRecord, StateStore
@@ -191,8 +191,7 @@ class LighthouseServer:
 
     def _quorum(self, call: Call, data: bytes) -> None:
         request = _parse(messages.QuorumRequest, data)
-        _check_name(request.requester.replica_id)
-        entry = self._job_entry(call)
+        entry = self._job_entry(call, request.requester.replica_id)
         size = len(data) + http2.CALL_BYTES
         if self._pending_bytes + size > MAX_WAITING:
             raise RejectedError(
@@ -219,16 +218,14 @@ class LighthouseServer:
 
     def _heartbeat(self, call: Call, data: bytes) -> None:
         name = _parse(messages.HeartbeatRequest, data).replica_id
-        _check_name(name)
-        entry = self._job_entry(call)
+        entry = self._job_entry(call, name)
         if entry.job.heartbeat(name, self.clock(), call.peer):
             self._schedule_update(entry)
         call.respond(_EMPTY)
 
     def _leave(self, call: Call, data: bytes) -> None:
         request = _parse(messages.LeaveRequest, data)
-        _check_name(request.replica_id)
-        entry, name = self._job_entry(call), request.replica_id
+        entry, name = self._job_entry(call, request.replica_id), request.replica_id
         self._remove_member(entry, name, request.reason or "no reason given", request.gone)
         step = entry.job.peer_step(name)
         response = messages.LeaveResponse(
@@ -240,8 +237,7 @@ class LighthouseServer:
     def _attend(self, call: Call, data: bytes) -> None:
         request = _parse(messages.AttendRequest, data)
         name = request.replica_id
-        _check_name(name)
-        entry = self._job_entry(call)
+        entry = self._job_entry(call, name)
         if cause := entry.job.gone.get(name):
             raise RejectedError(f"{name} has left permanently: {cause}", "FAILED_PRECONDITION")
         if self._attending >= MAX_ATTENDING:
@@ -282,8 +278,7 @@ class LighthouseServer:
 
     def _vouch(self, call: Call, data: bytes) -> None:
         request = _parse(messages.VouchRequest, data)
-        _check_name(request.replica_id)
-        job = self._job_entry(call).job
+        job = self._job_entry(call, request.replica_id).job
         for name in request.members:
             if name in job.last_seen:  # a member that has left must announce its own return
                 job.heartbeat(name, self.clock())
@@ -291,14 +286,12 @@ class LighthouseServer:
 
     def _wait_reason(self, call: Call, data: bytes) -> None:
         name = _parse(messages.WaitsRequest, data).replica_id
-        _check_name(name)
-        text = self._job_entry(call).job.wait_reason(name, self.clock())
+        text = self._job_entry(call, name).job.wait_reason(name, self.clock())
         call.respond(message(messages.WaitsResponse(text=text).SerializeToString()))
 
     def _reserve_ids(self, call: Call, data: bytes) -> None:
         request = _parse(messages.NumberRequest, data)
-        _check_name(request.launch)
-        entry = self._job_entry(call)
+        entry = self._job_entry(call, request.launch)
         is_new = request.launch not in entry.job.numbers
         first = entry.job.reserve_ids(request.launch, request.had, self.clock())
         if is_new:
@@ -332,12 +325,14 @@ class LighthouseServer:
 
     # Jobs ------------------------------------------------------------------------------------------
 
-    def _job_entry(self, call: Call) -> JobEntry:
-        """Return the job that a call belongs to, creating it if necessary.
+    def _job_entry(self, call: Call, name: str) -> JobEntry:
+        """Return the job of a call from the member or launcher `name`, creating it if necessary.
 
         Raises:
-            RejectedError: The job key is malformed, or there are too many jobs.
+            RejectedError: The name or the job key is malformed, or there are too many jobs.
         """
+        if not 0 < len(name) <= MAX_NAME:
+            raise RejectedError(f"replica_id has {len(name)} characters: expected 1 to {MAX_NAME}")
         key = call.headers.get(messages.JOB, "")
         if entry := self.jobs.get(key):
             return entry
@@ -429,8 +424,3 @@ def _parse(message: Any, data: bytes) -> Any:
         return message.FromString(data)
     except Exception:  # protobuf's errors have no public base class
         raise RejectedError(f"the request isn't a valid {message.DESCRIPTOR.full_name}") from None
-
-
-def _check_name(name: str) -> None:
-    if not 0 < len(name) <= MAX_NAME:
-        raise RejectedError(f"replica_id has {len(name)} characters: expected 1 to {MAX_NAME}")

@@ -9,7 +9,7 @@ import pytest
 from lighthouse_helpers import request
 
 from outlast.lighthouse import http2
-from outlast.lighthouse.grpc_stream import Call
+from outlast.lighthouse.http2 import Call
 from outlast.lighthouse.http2_frames import (
     DATA,
     END_HEADERS,
