@@ -72,7 +72,6 @@ class CrossGroupTransport:
         _protect_forked_children()
         self._name, self._times, self._host = name, times, host
         self._device = device or torch.device("cpu")
-        self._make_nccl = partial(Nccl, timedelta(seconds=times.phase), self._device) if kind == "nccl" else None
         self.uses_nccl = kind == "nccl"
         self._copies = PinnedCopies(self._device) if self._device.type == "cuda" else None
         self._group: Gloo | None = None
@@ -118,7 +117,7 @@ class CrossGroupTransport:
             return {fd: link for fd, link in open_sockets().items() if before.get(fd) != link and has_peer(fd, others)}
 
         self._joining = partial(new_sockets, others - {address[1]})
-        group = self._make()
+        group = Gloo(timedelta(seconds=self._times.connect), gloo_address(self._host) if self._host else "")
         if departure := missing():
             self._joining = None
             raise TransportError(departure)
@@ -133,13 +132,9 @@ class CrossGroupTransport:
             ) from None
         finally:
             self._sockets, self._joining = new_sockets(others | {address[1]}), None
-        if self._make_nccl:
-            self._nccl = self._make_nccl()
+        if self.uses_nccl:
+            self._nccl = Nccl(timedelta(seconds=self._times.phase), self._device)
             self._wait_for(self._rendezvous(self._nccl, address, f"{prefix}/nccl", rank, size))
-
-    def _make(self) -> Gloo:
-        """Return a new, unconnected Gloo process group."""
-        return Gloo(timedelta(seconds=self._times.connect), gloo_address(self._host) if self._host else "")
 
     def _rendezvous(
         self, group: Gloo | Nccl, address: tuple[str, int], prefix: str, rank: int, size: int
@@ -171,7 +166,7 @@ class CrossGroupTransport:
         options.reduceOp = ReduceOp(ReduceOp.SUM)
         options.timeout = timedelta(seconds=timeout_s)
         on_cpu = tensor.cpu()  # the same tensor if it is already on the CPU
-        self._start([lambda: group.allreduce([on_cpu], options)], timeout_s)()
+        self._start([lambda: group.backend.allreduce([on_cpu], options)], timeout_s)()
         if on_cpu is not tensor:
             tensor.copy_(on_cpu)
 
@@ -186,7 +181,7 @@ class CrossGroupTransport:
             sizes = [[0 if r == me else len(t) for r, t in enumerate(ts)] for ts in (take, give)]
             out, outgoing = take[me].new_empty(sum(sizes[0])), torch.cat([t for r, t in enumerate(give) if r != me])
             operations: list[Callable[[], Work]] = [
-                partial(nccl.alltoall_base, out, outgoing, *sizes, AllToAllOptions())
+                partial(nccl.backend.alltoall_base, out, outgoing, *sizes, AllToAllOptions())
             ]
             received = dict(enumerate(out.split(sizes[0])))
         else:
@@ -196,10 +191,9 @@ class CrossGroupTransport:
             if self._copies:
                 sent, ready = self._copies.start_copies(sent)
                 received = {r: self._copies.buffer_for(t) for r, t in received.items()}
-            operations = [
-                partial(group.recv, [received[r]], r, tag) for r in peers
-            ]  # first, so that data lands in place
-            operations += [partial(group.send, [t], r, tag) for r, t in zip(peers, sent, strict=True)]
+            # Receive first, so that data lands in place.
+            operations = [partial(group.backend.recv, [received[r]], r, tag) for r in peers]
+            operations += [partial(group.backend.send, [t], r, tag) for r, t in zip(peers, sent, strict=True)]
         wait = self._start(operations, timeout_s, ready)
 
         def wait_and_copy() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import AllToAllOptions, PrefixStore, Store, TCPStore, Work
+from torch.distributed import AllToAllOptions, PrefixStore, Store, TCPStore
 
 from outlast.parallel.devices import set_thread_device, side_stream
 
@@ -31,30 +31,19 @@ class Gloo:
 
     def __init__(self, timeout: timedelta, address: str = "") -> None:
         self.timeout, self._address = timeout, address
-        self._backend: Any = None
+        self.backend: Any = None
+        """torch's process group, once `connect` has created it."""
 
     def connect(self, store: Store, rank: int, size: int) -> None:
         """Rendezvous at `store` and connect to every peer."""
-        backend: Any = dist.ProcessGroupGloo
+        gloo: Any = dist.ProcessGroupGloo
         if self._address:
-            options = backend._Options()
-            options._devices = [backend.create_device(hostname=self._address)]
+            options = gloo._Options()
+            options._devices = [gloo.create_device(hostname=self._address)]
             options._timeout = self.timeout
-            self._backend = backend(store, rank, size, options)
+            self.backend = gloo(store, rank, size, options)
         else:
-            self._backend = backend(store, rank, size, self.timeout)
-
-    def allreduce(self, tensors: Sequence[torch.Tensor], options: Any) -> Work:
-        """Start an in-place all-reduce."""
-        return self._backend.allreduce(tensors, options)
-
-    def send(self, tensors: Sequence[torch.Tensor], peer: int, tag: int) -> Work:
-        """Start sending to a peer."""
-        return self._backend.send(tensors, peer, tag)
-
-    def recv(self, tensors: Sequence[torch.Tensor], peer: int, tag: int) -> Work:
-        """Start receiving from a peer."""
-        return self._backend.recv(tensors, peer, tag)
+            self.backend = gloo(store, rank, size, self.timeout)
 
 
 class Nccl:
@@ -70,7 +59,8 @@ class Nccl:
 
     def __init__(self, timeout: timedelta, device: torch.device) -> None:
         self.timeout, self._device = timeout, device
-        self._backend: Any = None
+        self.backend: Any = None
+        """torch's process group, once `connect` has created it."""
         self._connected = False
         self._wait_stream = side_stream(device)
         self.aborted = False
@@ -84,14 +74,14 @@ class Nccl:
         """
         set_thread_device(self._device)
         with blocking_waits():
-            self._backend = self._make(store, rank, size)
-        self._backend.eager_connect_single_device(self._device)
+            self.backend = self._make(store, rank, size)
+        self.backend.eager_connect_single_device(self._device)
         if self.aborted:
             self.abort()
             return
         with self.waiting():
             received, sent = torch.zeros(2, size, device=self._device)
-            self.alltoall_base(received, sent, [1] * size, [1] * size, AllToAllOptions()).wait(self.timeout)
+            self.backend.alltoall_base(received, sent, [1] * size, [1] * size, AllToAllOptions()).wait(self.timeout)
         self._connected = True
 
     def waiting(self) -> AbstractContextManager[Any]:
@@ -111,33 +101,18 @@ class Nccl:
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(self.timeout.total_seconds())))
         return ProcessGroupNCCL(store, rank, size, options)
 
-    def allreduce(self, tensors: Sequence[torch.Tensor], options: Any) -> Work:
-        """Start an in-place all-reduce."""
-        return self._backend.allreduce(tensors, options)
-
-    def alltoall_base(
-        self,
-        output: torch.Tensor,
-        source: torch.Tensor,
-        output_sizes: Sequence[int],
-        source_sizes: Sequence[int],
-        options: Any,
-    ) -> Work:
-        """Start an all-to-all with the given split sizes."""
-        return self._backend.alltoall_base(output, source, output_sizes, source_sizes, options)
-
     def abort(self) -> None:
         """Abort the NCCL process group, ending its pending operations. Thread-safe."""
         self.aborted = True  # set first, because waiting threads check it when they wake up
         if self._connected:
-            self._backend.abort()
-        elif self._backend is not None:  # torch's abort needs a lock that is held until all have connected.
+            self.backend.abort()
+        elif self.backend is not None:  # torch's abort needs a lock that is held until all have connected.
             threading.Thread(target=self._abort_later, name="abort", daemon=True).start()
 
     def _abort_later(self) -> None:
         set_thread_device(self._device)
         with suppress(RuntimeError):  # connecting may have failed meanwhile; the outcome is not needed
-            self._backend.abort()
+            self.backend.abort()
 
 
 @contextmanager
