@@ -40,7 +40,7 @@ from outlast.replication.join_declaration import make_rules
 from outlast.replication.peer_links import bucket_links, direct_links, open_bucket
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
-from outlast.replication.recovery import Recovery
+from outlast.replication.recovery import Recovery, has_custom_update
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.storage.checkpoint_files import checkpoints_dir, is_complete
@@ -589,7 +589,7 @@ class ReplicatedCoordinator:
         if isinstance(engine.sync, SemiSync) and window == {0: ROOT_LINEAGE}:
             window = {0: engine.sync.outer.hash()}  # heterogeneous hosts may initialize differently
         rules = make_rules(engine, self.name, links.address, links.store_address)
-        compares_updates = engine.workload.spec.is_user_program and engine.sync.is_synchronous
+        compares_updates = has_custom_update(engine)
         protocol = StepStateMachine(rules, max(window), window, work=engine.sync.work, custom_loop=compares_updates)
         logged = {entry.machine: entry.step for entry in rollback_log.read_all(engine.run_dir)}
         self._rollbacks |= engine.checkpoints.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)

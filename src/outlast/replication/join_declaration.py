@@ -1,6 +1,7 @@
 """What a group declares to its peers when it joins: the settings and numerics on which they must agree."""
 
 import hashlib
+from dataclasses import replace
 from pathlib import Path
 
 from outlast import rollback_log
@@ -29,10 +30,16 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     probes = ranks.all(f"{numerics_probe(device, uses_bf16)}{workload.probe()}")
     numerics = {"ranks per group": str(ranks.size), "numerics probe": " ".join(sorted(set(probes)))}
     local_size = RankEnv.from_env().local_size
-    is_synchronous = engine.sync.is_synchronous
-    recheck_rate = workload.recheck_rate() if is_synchronous else 0.0
-    recheck_after_heal = spec.recheck_after_heal and is_synchronous
-    return ProtocolRules(
+    fingerprint = {
+        **{key: str(value) for key, value in engine.fingerprint().items()},
+        "OUTLAST_TOKEN, hashed,": hashlib.sha256(b"job " + job_token().encode()).hexdigest()[:16],
+        "[validation]": workload.validation_fingerprint(),
+        "fault_tolerance.bucket": _bucket_label(ft.bucket),
+        **({} if ft.bucket else {"fault_tolerance.host": "loopback" if is_loopback(ft.host) else "a network address"}),
+        "fault_tolerance.group_size": str(ft.group_size),
+        "fault_tolerance.min_replica_size": str(ft.min_replica_size),
+    }
+    rules = ProtocolRules(
         name=name,
         units=work.size if work else spec.microbatches,
         validation_units=spec.validation_microbatches,
@@ -40,35 +47,31 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
         steps=engine.total_steps,
         num_groups=ft.group_size,
         min_groups=ft.min_replica_size,
-        exact=config.training.accumulation == "exact" and is_synchronous,
-        fingerprint={
-            **{key: str(value) for key, value in engine.fingerprint().items()},
-            "OUTLAST_TOKEN, hashed,": hashlib.sha256(b"job " + job_token().encode()).hexdigest()[:16],
-            "[validation]": workload.validation_fingerprint(),
-            "fault_tolerance.bucket": _bucket_label(ft.bucket),
-            **(
-                {}
-                if ft.bucket
-                else {"fault_tolerance.host": "loopback" if is_loopback(ft.host) else "a network address"}
-            ),
-            "fault_tolerance.group_size": str(ft.group_size),
-            "fault_tolerance.min_replica_size": str(ft.min_replica_size),
-            **(numerics if is_synchronous else {}),
-            "fault_tolerance.recheck": str(recheck_rate),
-            **({"fault_tolerance.max_rollback_s": f"{ft.max_rollback_s:g}"} if is_synchronous else {}),
-            "the option check": str(recheck_after_heal),
-        },
+        exact=False,
+        fingerprint=fingerprint,
         floor=ranks.first(_floor(engine)),
         address=address,
         store=ranks.first(store),
         machine=" + ".join(ranks.all(describe_hardware(device, ft.replica_id))[:: local_size or ranks.size]),
-        recheck=recheck_rate,
         max_rollback_s=ft.max_rollback_s,
-        recheck_after_heal=recheck_after_heal,
         checkpoints=config.checkpoint.enable,
         has_log=bool(ft.bucket),
         ranks=ranks.size,
-        kind="" if is_synchronous else ranks.first(f"{describe_processor(device)}, {numerics}"),
+    )
+    if not engine.sync.is_synchronous:  # the groups' numerics may differ, so they can't check each other
+        fingerprint = fingerprint | {"fault_tolerance.recheck": "0.0", "the option check": "False"}
+        return replace(rules, fingerprint=fingerprint, kind=ranks.first(f"{describe_processor(device)}, {numerics}"))
+    checks = {
+        "fault_tolerance.recheck": str(workload.recheck_rate()),
+        "fault_tolerance.max_rollback_s": f"{ft.max_rollback_s:g}",
+        "the option check": str(spec.recheck_after_heal),
+    }
+    return replace(
+        rules,
+        exact=config.training.accumulation == "exact",
+        fingerprint=fingerprint | numerics | checks,
+        recheck=workload.recheck_rate(),
+        recheck_after_heal=spec.recheck_after_heal,
     )
 
 

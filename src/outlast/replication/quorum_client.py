@@ -118,12 +118,8 @@ class QuorumClient:
         timeouts: Timeouts,
     ) -> None:
         self._engine, self._ranks, self._name = engine, engine.ranks, name
-        self._lighthouse, self._membership, self._heartbeat, self._timeouts = (
-            lighthouse,
-            membership,
-            heartbeat,
-            timeouts,
-        )
+        self._lighthouse, self._membership = lighthouse, membership
+        self._heartbeat, self._timeouts = heartbeat, timeouts
         self._logged_step = -1
         self.requested_at = time.perf_counter()
 

@@ -31,6 +31,11 @@ USER_PROGRAM_COPY_S = 1.0
 """How long a custom loop waits while its state is copied for peers, as its next step may edit tensors in place."""
 
 
+def has_custom_update(engine: Engine) -> bool:
+    """Return whether a user's loop applies the updates that all groups share, which they then compare."""
+    return engine.workload.spec.is_user_program and engine.sync.is_synchronous
+
+
 class Recovery(StateLoader):
     """Serves this group's training state to lagging peers, and fetches theirs when this group is behind.
 
@@ -47,7 +52,7 @@ class Recovery(StateLoader):
         super().__init__(engine, heartbeat, timeouts)
         self._server = server
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
-        self._keeps_last_update = engine.workload.spec.is_user_program and engine.sync.is_synchronous
+        self._keeps_last_update = has_custom_update(engine)
         self._buffer = engine.checkpoints.buffer
         self._buffer.reserve(shard_bytes(engine.tensors()))
         last_update = HostBuffer(self._ranks.device) if self._keeps_last_update else None
@@ -187,32 +192,29 @@ class Recovery(StateLoader):
         waits: bool = True,
         allocate_body: Callable[[int], memoryview] = allocate_buffer,
     ) -> FetchedPayload | Failed:
-        """Download the state or update called `name` from peers, on every rank. It fails on all ranks or on none."""
-        self._cache.clear()
-        return self._on_all_ranks(partial(self._download, donors, name, waits, allocate_body), unsharded)
+        """Download the state or update called `name` on every rank, from the rank of the same number in each peer.
 
-    def _download(
-        self, addresses: Mapping[str, str], name: str, waits: bool, allocate_body: Callable[[int], memoryview]
-    ) -> FetchedPayload:
-        """Download the state or update called `name` from the rank with this rank's number in each peer group.
-
-        Raises:
-            TransferError: They don't have it, or their addresses are malformed.
+        It fails on all ranks or on none.
         """
-        timeouts, donors = self._timeouts, list[Donor]()
-        try:
-            for donor, address in addresses.items():
-                parsed = json.loads(address)
-                donors.append(Donor(donor, parsed["ranks"][self._ranks.rank], job_token() or parsed["token"]))
-            on_progress = partial(self._heartbeat.expect, timeouts.phase, math.inf)
-            return fetch(
-                donors,
-                name,
-                io_s=timeouts.exchange,
-                stall_s=timeouts.phase,
-                progress=on_progress,
-                waits=waits,
-                allocate_body=allocate_body,
-            )
-        except (ValueError, LookupError, TypeError) as e:
-            raise TransferError(str(e) or type(e).__name__) from None
+        timeouts = self._timeouts
+
+        def parse(donor: str, address: str) -> Donor:
+            parsed = json.loads(address)
+            return Donor(donor, parsed["ranks"][self._ranks.rank], job_token() or parsed["token"])
+
+        def download() -> FetchedPayload:
+            try:
+                return fetch(
+                    [parse(donor, address) for donor, address in donors.items()],
+                    name,
+                    io_s=timeouts.exchange,
+                    stall_s=timeouts.phase,
+                    progress=partial(self._heartbeat.expect, timeouts.phase, math.inf),
+                    waits=waits,
+                    allocate_body=allocate_body,
+                )
+            except (ValueError, LookupError, TypeError) as e:  # a malformed address
+                raise TransferError(str(e) or type(e).__name__) from None
+
+        self._cache.clear()
+        return self._on_all_ranks(download, unsharded)

@@ -16,7 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,6 +36,8 @@ _STREAMS = 2
 
 _PACE_S = 0.25
 """The assumed seconds per chunk for a peer that hasn't sent one yet."""
+_DONOR_ERRORS = (OSError, http.client.HTTPException, ValueError, KeyError, TypeError, RecursionError)
+"""What a broken connection or a malformed reply raises."""
 
 
 class TransferError(Exception):
@@ -241,11 +243,8 @@ class _Download:
         with self._changed:
             while self._manifest is None:
                 if not any(thread.is_alive() for thread in threads):
-                    problem = (
-                        "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
-                        or "no peer is available to send the state"
-                    )
-                    raise TransferError(problem)
+                    problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
+                    raise TransferError(problems or "no peer is available to send the state")
                 if time.monotonic() > self._progress_at + self._stall_s:
                     self._shut_down()
                     raise TransferError(f"no data received from any peer for {self._stall_s:g} s")
@@ -280,25 +279,15 @@ class _Download:
     def read(self, donor: Donor) -> None:
         """Download chunks over one connection until none is left to request from this peer. Runs in a thread."""
         try:
-            connection = http.client.HTTPConnection(donor.address, timeout=self._io_s)
-            with self._changed:
-                self._connections.append(connection)
-            try:
+            with closing(http.client.HTTPConnection(donor.address, timeout=self._io_s)) as connection:
+                with self._changed:
+                    self._connections.append(connection)
                 self._read(connection, donor)
-            finally:
-                connection.close()
-        except (
-            OSError,
-            http.client.HTTPException,
-            ValueError,
-            KeyError,
-            TypeError,
-            RecursionError,
-            TransferError,
-        ) as e:
+        except (TransferError, *_DONOR_ERRORS) as e:
             with self._changed:
                 if not self._done:
-                    self._errors.setdefault(donor.name, str(e) if isinstance(e, TransferError) else _describe(e))
+                    problem = str(e) if isinstance(e, TransferError) else f"{type(e).__name__}: {e}"
+                    self._errors.setdefault(donor.name, problem)
                     self._scheduler.remove_donor(donor.name)
         finally:
             with self._changed:
@@ -448,7 +437,3 @@ def _get(connection: http.client.HTTPConnection, token: str, path: str) -> tuple
             f"the peer answered the request for its state with HTTP {response.status} {response.reason}"
         )
     return nonce, response
-
-
-def _describe(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}"
