@@ -1,9 +1,10 @@
-"""The interface through which the parts of a simulated replica group use each other."""
+"""What the parts of a simulated replica group share: its accumulator, its timing and its faulty microbatches."""
 
 from typing import Any
 
 from outlast.protocol.effects import Failed
-from outlast.sim.model import SimAccumulator
+from outlast.sim.model import SimAccumulator, gradient
+from outlast.sim.process import ProcessExit
 from outlast.sim.replica_io import ReplicaIO
 
 
@@ -11,22 +12,54 @@ class SimGroup(ReplicaIO):
     """A simulated replica group, as its `MicrobatchRunner` (`microbatches`) and `SimAllReduce` (`reducer`) see it."""
 
     sums: SimAccumulator
+    unit_s: float
     gradient_hashes: dict[int, int]
+    """Microbatch -> hash of its most recently computed gradient."""
     microbatches: Any
     reducer: Any
 
     def arrival_s(self) -> float:
-        """Return how long to wait at an all-reduce for the slowest peer."""
-        raise NotImplementedError
+        """Return how long to wait at an all-reduce for the slowest peer, which may have all its microbatches left."""
+        run = self.protocol.plan
+        assert run is not None
+        return self.world.times.exchange + 3 * max(map(len, run.assignment.values())) * self.unit_s
+
+    def hash_gradient(self, unit: int) -> int:
+        """Record the hash of a microbatch's gradient, which a simulated faulty machine may corrupt.
+
+        Return the amount by which the gradient was corrupted, or 0 if it is correct.
+        """
+        w, c = self.world, self.world.scenario
+        error = w.rng.randrange(1, 2**30) if self.group == c.faulty_group and w.rng.random() < c.corruption_p else 0
+        self.gradient_hashes[unit] = (gradient(self.state, self.step + 1, unit) + error) % 2**40
+        return error
 
     def draw_unit_s(self) -> float:
         """Return the duration of the next microbatch."""
-        raise NotImplementedError
+        return self.unit_s * self.world.between(0.7, 1.3)
 
     def end_unit(self, unit: int) -> Failed | None:
-        """End a microbatch, and return `Failed` if it raises an exception."""
-        raise NotImplementedError
+        """Count a microbatch as computed, or simulate an exception in it: return `Failed`, or exit the process."""
+        w = self.world
+        if not w.unlucky(w.scenario.unit_p):
+            w.event_counts["unit"] += 1
+            return None
+        w.log(self, f"exception inside microbatch {unit}")
+        self.add_half(unit)
+        self.on_unit_error()
+        if w.rng.random() < 0.5:
+            raise ProcessExit("an exception inside a unit", restart=True)
+        return Failed("an exception inside a unit")
 
-    def hash_gradient(self, unit: int) -> int:
-        """Record the hash of a microbatch's gradient, and return the amount by which it is corrupted."""
-        raise NotImplementedError
+    def add_half(self, unit: int) -> None:
+        """Accumulate the partial gradient that an exception in the middle of a microbatch leaves behind."""
+        self.sums.add_half(self.state, self.step + 1, unit)
+
+    def on_unit_error(self) -> None:
+        """Clear the accumulated gradients after an exception, because they may include part of a microbatch."""
+        self.drop_gradients()
+
+    def drop_gradients(self) -> None:
+        """Drop the gradients that were accumulated since the last committed step."""
+        c = self.world.scenario
+        self.sums = SimAccumulator(c.units, c.validation_units, c.chunks)

@@ -79,7 +79,9 @@ class MicrobatchRunner:
             else:
                 error = yield from self.run(unit, folds)
             if not error and could_fold and not self.can_fold and r.reducer.started is None:
-                error = yield from self.on_late_change()
+                # Repair the accumulator before the all-reduce opens, so that rechecks compare complete gradients.
+                self.world.event_counts["recompute: before opening"] += 1
+                error = yield from self.recompute()
             if error:
                 return error
         return None
@@ -91,11 +93,6 @@ class MicrobatchRunner:
         if sums.basis and self.num_rollbacks > before:
             self.world.event_counts["recompute: quarantine"] += 1
             sums.is_invalid = True
-
-    def on_late_change(self) -> SimCoroutine:
-        """Repair the accumulator before the all-reduce opens, so that rechecks compare complete gradients."""
-        self.world.event_counts["recompute: before opening"] += 1
-        return (yield from self.recompute())
 
     def recompute(self) -> SimCoroutine:
         """Clear the accumulator and compute its microbatches again, without overlap. Return `Failed` or None."""

@@ -19,10 +19,8 @@ from outlast.sim.model import (
     FRESH,
     CachedUpdate,
     HostHistory,
-    SimAccumulator,
     Snapshot,
     add_partial_sums,
-    gradient,
     mix,
 )
 from outlast.sim.process import ProcessExit, SimCoroutine
@@ -54,10 +52,8 @@ class SimReplica(SimGroup):
         self.install(saved)
         self.unit_s = c.unit_s * c.speed[self.group]
         self.gradient_hashes = dict[int, int]()
-        """Unit -> hash of its most recently computed gradient."""
         yield w.between(0.02, 0.5)
-        self.cold_s = c.first_s
-        yield from self.warm_up()
+        yield c.first_s  # the warm-up, before any peer relies on this replica
         rules = ProtocolRules(
             name=self.name,
             units=self.work.size if self.work else c.units,
@@ -158,11 +154,6 @@ class SimReplica(SimGroup):
                 w.log(self, f"waiting: {reason}")
         return None
 
-    def warm_up(self) -> SimCoroutine:
-        """Spend the start-up time of a first microbatch, before any peer relies on this replica."""
-        cold_s, self.cold_s = self.cold_s, 0.0
-        yield cold_s
-
     @property
     def at_end(self) -> bool:
         """Whether the run has no step left to train."""
@@ -189,47 +180,6 @@ class SimReplica(SimGroup):
         p.verified_steps, p.unchecked, p.step_us = dict(hosts.verified_steps), dict(hosts.unchecked), hosts.step_us
         p.rollbacks = {**self.logged_rollbacks, **p.rollbacks, **hosts.rollbacks}
 
-    def hash_gradient(self, unit: int) -> int:
-        """Record the hash of a microbatch's gradient, which a simulated faulty machine may corrupt.
-
-        Return the amount by which the gradient was corrupted, or 0 if it is correct.
-        """
-        w, c = self.world, self.world.scenario
-        error = w.rng.randrange(1, 2**30) if self.group == c.faulty_group and w.rng.random() < c.corruption_p else 0
-        self.gradient_hashes[unit] = (gradient(self.state, self.step + 1, unit) + error) % 2**40
-        return error
-
-    def run_unit(self, unit: int) -> SimCoroutine:
-        """Spend the time of one microbatch. Return `Failed`, or exit the process, if a simulated exception occurs."""
-        yield self.draw_unit_s()
-        return self.end_unit(unit)
-
-    def draw_unit_s(self) -> float:
-        """Return the duration of the next microbatch."""
-        cold_s, self.cold_s = self.cold_s, 0.0
-        return cold_s + self.unit_s * self.world.between(0.7, 1.3)
-
-    def end_unit(self, unit: int) -> Failed | None:
-        """Count a microbatch as computed, or simulate an exception in it: return `Failed`, or exit the process."""
-        w = self.world
-        if not w.unlucky(w.scenario.unit_p):
-            w.event_counts["unit"] += 1
-            return None
-        w.log(self, f"exception inside microbatch {unit}")
-        self.add_half(unit)
-        self.on_unit_error()
-        if w.rng.random() < 0.5:
-            raise ProcessExit("an exception inside a unit", restart=True)
-        return Failed("an exception inside a unit")
-
-    def add_half(self, unit: int) -> None:
-        """Accumulate the partial gradient that an exception in the middle of a microbatch leaves behind."""
-        self.sums.add_half(self.state, self.step + 1, unit)
-
-    def on_unit_error(self) -> None:
-        """Clear the accumulated gradients after an exception, because they may include part of a microbatch."""
-        self.drop_gradients()
-
     def all_reduce(self, effect: effects.AllReduce) -> SimCoroutine:
         """Simulate the all-reduce of a step's gradient, and check that each microbatch is counted exactly once."""
         w, plan = self.world, self.protocol.plan
@@ -247,12 +197,6 @@ class SimReplica(SimGroup):
             w.fail("attempts", f"{self.name}: members of different attempts joined one all-reduce")
         self.total, self.reduced = total, CachedUpdate(bits, skipped, FRESH)
         return effects.AllReduced(counters.seal, f"{bits:x}")
-
-    def arrival_s(self) -> float:
-        """Return how long to wait at an all-reduce for the slowest peer, which may have all its microbatches left."""
-        run = self.protocol.plan
-        assert run is not None
-        return self.world.times.exchange + 3 * max(map(len, run.assignment.values())) * self.unit_s
 
     def update(self, effect: effects.ApplyUpdate) -> SimCoroutine:
         """Apply a step's update to the simulated weights, and have the simulator check it unless it is a replay."""
@@ -310,11 +254,6 @@ class SimReplica(SimGroup):
         """Replace the simulated training state with a snapshot, and drop the accumulated gradients."""
         self.step, self.state, self.corrupt = snapshot.step, snapshot.state, snapshot.corrupt
         self.drop_gradients()
-
-    def drop_gradients(self) -> None:
-        """Drop the gradients that were accumulated since the last committed step."""
-        c = self.world.scenario
-        self.sums = SimAccumulator(c.units, c.validation_units, c.chunks)
 
     def serve(self, effect: effects.ServeState) -> int | None:
         """Copy the state for lagging peers if they need it, and return the first step whose update is cached."""

@@ -8,7 +8,7 @@ from outlast.protocol.effects import Failed
 from outlast.sim.lighthouse import NumberedQuorum
 from outlast.sim.model import Snapshot
 from outlast.sim.process import SimCoroutine, SimProcess
-from outlast.sim.transport import SimProcessGroup, Slot
+from outlast.sim.transport import Rendezvous, SimProcessGroup, Slot
 from outlast.sim.world import World
 
 
@@ -61,10 +61,11 @@ class ReplicaIO(SimProcess):
         if size == 1:
             return None
         yield w.delay()
-        rendezvous = w.rendezvous(self, effect)
-        if rendezvous is None:
+        owner = w.by_address(effect.store)
+        if owner.dead or w.is_cut(self, owner):
             yield w.between(0.0, w.times.connect)
             return Failed("the store can't be reached", unanswered=1)
+        rendezvous = w.rendezvous_points.setdefault((effect.store, effect.key), Rendezvous(w))
         slot = Slot(self, self.ticket, self.quorum_number)
         rendezvous.arrive(effect.rank, size, slot)
         result = yield w.times.connect
@@ -89,12 +90,8 @@ class ReplicaIO(SimProcess):
             return
         w.last_beat(self, w.now)
         self.beat_from = math.inf
-        if (
-            w.lighthouse.is_outlast
-            and w.lighthouse.up
-            and not w.is_cut(self, None)
-            and not w.unlucky(w.scenario.loss_p)
-        ):
+        can_leave = w.lighthouse.is_outlast and w.lighthouse.up and not w.is_cut(self, None)
+        if can_leave and not w.unlucky(w.scenario.loss_p):
             w.after(w.delay(), w.lighthouse.leave, self.name, w.now)
 
     def fetch(self, effect: effects.FetchState) -> SimCoroutine:

@@ -78,7 +78,8 @@ class SemiSyncReplica(SimReplica):
         steps, done = [units[i : i + step_units] for i in range(0, len(units), step_units)], list[int]()
         for number, step in enumerate(steps, 1):
             for position in step:
-                if error := (yield from self.run_unit(position)):
+                yield self.draw_unit_s()
+                if error := self.end_unit(position):
                     return error
             done += step
             self.trained += len(step)
@@ -183,10 +184,8 @@ class SemiSyncReplica(SimReplica):
         if isinstance(update, Failed):
             return update
         w.event_counts["replay"] += 1
-        if (
-            mix(self.state, self.step % len(self.pending), update.bits, hash(update.after.extra[1]))
-            != update.after.state
-        ):
+        _, history = update.after.extra
+        if mix(self.state, self.step % len(self.pending), update.bits, hash(history)) != update.after.state:
             w.fail("mean", f"{self.name} replays round {self.step + 1} on another state than its peers had")
         self.cached_from = None
         self.install(update.after)

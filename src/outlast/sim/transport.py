@@ -1,60 +1,14 @@
 """Simulated process groups: a rendezvous per (store, prefix), and collectives that may succeed on some members only."""
 
-import random
-from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, Protocol
+from typing import Any
 
 from outlast.protocol.effects import Failed
 from outlast.sim.process import SimProcess
-from outlast.sim.scenario import Scenario
+from outlast.sim.world import World
 
 _RETRY_S = 0.25  # retransmission interval while two members are partitioned
 _SILENT_S = 1.4  # time for the kernel to retransmit three times
-
-
-class Network(Protocol):
-    """The clock, message delivery and fault control that process groups need. `World` implements it."""
-
-    now: float
-    rng: random.Random
-    scenario: Scenario
-
-    def after(self, seconds: float, callback: Callable[..., None], *args: Any) -> None:
-        """Schedule `callback(*args)` after `seconds` of simulated time."""
-        ...
-
-    def between(self, low: float, high: float) -> float:
-        """Return a uniformly distributed random number between `low` and `high`."""
-        ...
-
-    def delay(self) -> float:
-        """Return the latency of one message."""
-        ...
-
-    def unlucky(self, p: float) -> bool:
-        """Return whether a fault of probability `p` occurs."""
-        ...
-
-    def send(self, process: SimProcess, ticket: int, value: Any, delay: float | None = None) -> None:
-        """Send `value` to a simulated process, as the reply to its wait with the number `ticket`."""
-        ...
-
-    def is_cut(self, one: SimProcess, other: SimProcess | None) -> bool:
-        """Return whether two processes are partitioned from each other."""
-        ...
-
-    def any_cut(self, processes: list[SimProcess], /) -> bool:
-        """Return whether any two of these processes are partitioned from each other."""
-        ...
-
-    def strike(self, victim: SimProcess | None = None) -> None:
-        """Inject a random fault into `victim`, or into a random process."""
-        ...
-
-    def fail(self, kind: str, message: str) -> NoReturn:
-        """Report a violated invariant."""
-        ...
 
 
 @dataclass
@@ -70,7 +24,7 @@ class Slot:
 class Rendezvous:
     """A simulated rendezvous under one key prefix of a store. It keeps old entries, so reusing a prefix is detected."""
 
-    def __init__(self, world: Network) -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.slots: dict[int, Slot] = {}
         self.process_group: SimProcessGroup | None = None
@@ -120,7 +74,7 @@ class Collective:
 class SimProcessGroup:
     """A simulated process group, whose collectives may succeed on only some members. `members` is in rank order."""
 
-    def __init__(self, world: Network, members: list[SimProcess]) -> None:
+    def __init__(self, world: World, members: list[SimProcess]) -> None:
         self.world = world
         self.members = members
         self.left: set[int] = set()
@@ -159,9 +113,7 @@ class SimProcessGroup:
                 self.world.after(self.world.delay(), self._deliver, process, r.waiting[process.uid], parts)
             else:
                 self.world.send(process, r.waiting[process.uid], Failed("connection reset"))
-        if 0 < len(lucky) < len(waiting) and self.world.unlucky(
-            0.5
-        ):  # a partial commit is the worst moment for a fault
+        if 0 < len(lucky) < len(waiting) and self.world.unlucky(0.5):  # a partial commit: the worst moment for a fault
             self.world.after(self.world.between(0.0, 0.05), self.world.strike, self.world.rng.choice(lucky))
 
     def _report_unresponsive(self, r: Collective, waiting: list[SimProcess]) -> None:
