@@ -30,17 +30,17 @@ def accept_held(claims: Mapping[str, frozenset[int]]) -> dict[str, frozenset[int
 def assign_units(
     units: int, held: Mapping[str, frozenset[int]], paces: Mapping[str, float], validation_units: int = 0
 ) -> dict[str, frozenset[int]]:
-    """Assign each work unit (microbatch) of a step to one replica group, so that all finish at about the same time.
+    """Assign each microbatch of a step to one replica group, so that all finish at about the same time.
 
-    Each unassigned unit is counted toward the member that would finish it first. The units are then distributed as
-    consecutive numbers, which keeps the encoded ranges short. A member may get none (a spare). Validation units are
-    faster than training units and are distributed separately, so that no member gets all the slow ones.
+    Each unassigned microbatch is counted toward the member that would finish it first. They are then distributed as
+    consecutive numbers, which keeps the encoded ranges short. A member may get none (a spare). Validation microbatches
+    are faster than training ones and are distributed separately, so that no member gets all the slow ones.
 
     Args:
-        units: The number of training units.
-        held: Member -> units that it has already accumulated, which cost no time.
-        paces: Member -> time per unit. A member with 0 (unknown) gets one unit first and then counts as the median.
-        validation_units: The number of validation units, which are numbered from `units`.
+        units: The number of training microbatches.
+        held: Member -> microbatches that it has already accumulated, which cost no time.
+        paces: Member -> time per microbatch. A member with 0 (unknown) gets one first and then counts as the median.
+        validation_units: The number of validation microbatches, which are numbered from `units`.
     """
     known = sorted(pace for pace in paces.values() if pace > 0) or [1.0]
     median = median_high(known)

@@ -207,16 +207,16 @@ class DropGradients:
 
 @dataclass(frozen=True)
 class Compute:
-    """Run forward and backward on work units (microbatches), and accumulate their gradients.
+    """Run forward and backward on microbatches, and accumulate their gradients.
 
     Result: `Computed`, or `Failed` with the accumulated gradients cleared.
 
     Attributes:
-        units: The units to accumulate.
+        units: The microbatches to accumulate.
         hashed: The subset of `units` whose gradient is hashed for comparison with another group's.
-        rechecks: Units that are computed only for comparison, and not accumulated.
-        overlaps: Whether the all-reduce may start during the last training unit's backward pass. If so, `AllReduce` is
-            the next effect, and completes it.
+        rechecks: Microbatches that are computed only for comparison, and not accumulated.
+        overlaps: Whether the all-reduce may start during the last training microbatch's backward pass. If so,
+            `AllReduce` is the next effect, and completes it.
     """
 
     units: tuple[int, ...]
@@ -227,12 +227,12 @@ class Compute:
 
 @dataclass(frozen=True)
 class Computed:
-    """The result of `Compute`: which work units (microbatches) were computed, and how long they took.
+    """The result of `Compute`: which microbatches were computed, and how long they took.
 
     Attributes:
-        units: The units that were completely accumulated.
-        took_us: The duration of each training unit, in microseconds.
-        hashes: Unit -> gradient hash, for the units that are compared.
+        units: The microbatches that were completely accumulated.
+        took_us: The duration of each training microbatch, in microseconds.
+        hashes: Microbatch -> gradient hash, for the microbatches that are compared.
     """
 
     units: tuple[int, ...]
@@ -272,7 +272,7 @@ class ApplyUpdate:
     Attributes:
         lineage: The lineage of the step.
         key: The key of the quorum.
-        assignment: Member -> units that it contributed. Empty when a missed update is replayed.
+        assignment: Member -> microbatches that it contributed. Empty when a missed update is replayed.
     """
 
     lineage: str
@@ -285,7 +285,7 @@ class UpdateApplied:
     """The result of `ApplyUpdate`, reported after the optimizer has updated the weights.
 
     Attributes:
-        took_s: The duration of the step, from its first unit.
+        took_s: The duration of the step, from its first microbatch.
         cached_from: The first step whose update is cached, or None.
         work: The work of the next step, if it varies by step.
         update_hash: For a replayed update, the hash of its local outcome, if the lineage includes that.

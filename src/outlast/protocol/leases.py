@@ -1,9 +1,9 @@
 """Tracks which microbatches a semi-synchronous run has trained on, and which group trains on which next.
 
-The global sample order is divided into work units (microbatches). Uncommitted units form a queue: first those that were
+The global sample order is divided into microbatches. Uncommitted microbatches form a queue: first those that were
 assigned (leased) and never committed, then those that were never leased. Each round leases the front of the queue, by
-position, to the participating groups. The commit removes the completed units, and the rest stay queued for the next
-round. Each unit is therefore committed exactly once regardless of failures, and no lease outlives its round.
+position, to the participating groups. The commit removes the completed ones, and the rest stay queued for the next
+round. Each microbatch is therefore committed exactly once regardless of failures, and no lease outlives its round.
 """
 
 import itertools
@@ -14,17 +14,17 @@ from typing import Any
 
 @dataclass(frozen=True)
 class LeaseTable:
-    """Tracks which work units (microbatches) a semi-synchronous run has trained on, and assigns the rest to groups.
+    """Tracks which microbatches a semi-synchronous run has trained on, and assigns the rest to groups.
 
     A round is several local (inner) steps and one synchronization. The table is equal on all groups.
 
     Attributes:
-        total: The number of work units in the run.
-        step_units: The number of work units in one inner step.
+        total: The number of microbatches in the run.
+        step_units: The number of microbatches in one inner step.
         groups: The expected number of groups.
         round_steps: The maximum number of inner steps per group and round.
-        closing: The number of empty rounds after the last unit that are needed to synchronize all progress.
-        fresh: The first unit after the highest committed one.
+        closing: The number of empty rounds after the last microbatch that are needed to synchronize all progress.
+        fresh: The first microbatch after the highest committed one.
         returned: Sorted ranges [first, end) below `fresh` that are not committed yet.
         closed: The number of empty rounds so far.
         stopping: Whether all groups were asked to stop. If so, nothing more is leased and rounds only synchronize.
@@ -99,7 +99,7 @@ class LeaseTable:
         Args:
             held: Group -> positions of this round that it has trained on.
             names: The participating groups.
-            paces: Time per unit on heterogeneous hosts; see `steps_by_pace`. By default all groups are equally fast.
+            paces: Time per microbatch on heterogeneous hosts; see `steps_by_pace`. By default all are equal.
         """
         order = sorted(names)
         if any(held.values()):
@@ -150,7 +150,7 @@ def steps_by_pace(max_steps: int, paces: Mapping[str, int]) -> dict[str, int]:
 
     Args:
         max_steps: The number of steps of the fastest group.
-        paces: Group -> time per unit, or 0 if unknown.
+        paces: Group -> time per microbatch, or 0 if unknown.
     """
     fastest = min((pace for pace in paces.values() if pace), default=0)
     return {

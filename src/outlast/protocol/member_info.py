@@ -17,7 +17,7 @@ class ProtocolRules:
     """The protocol settings of a replica group, which are fixed from its start to its exit."""
 
     name: str  # unique to this incarnation: `g{group}:{incarnation}`
-    units: int  # work units per step; an upper bound if `StepStateMachine.work` is set
+    units: int  # microbatches per step; an upper bound if `StepStateMachine.work` is set
     steps: int  # total steps of the run
     num_groups: int  # expected number of groups
     min_groups: int  # no step is committed with fewer groups
@@ -26,14 +26,14 @@ class ProtocolRules:
     floor: int = 0  # the highest step known to be committed when this incarnation started
     address: str = ""  # where this group's snapshots are served
     store: str = ""  # where its rendezvous store listens
-    validation_units: int = 0  # extra units, numbered from `units`, that validate the weights before a step
+    validation_units: int = 0  # extra microbatches, numbered from `units`, that validate the weights before a step
     validation_interval: int = 1  # steps between validations; the first step validates too
     ranks: int = 1  # number of ranks in this group
     kind: str = ""  # hardware type; groups of one kind are assumed to be equally fast
     machine: str = ""  # identifies the hardware, so that a faulty machine can be quarantined
-    recheck: float = 0.0  # fraction of units that a second group recomputes
+    recheck: float = 0.0  # fraction of microbatches that a second group recomputes
     max_rollback_s: float = 0.0  # training time that may be repeated to remove a faulty machine's unchecked work
-    recheck_after_heal: bool = False  # a custom loop that has loaded its state must reproduce a peer's unit
+    recheck_after_heal: bool = False  # a custom loop that has loaded its state must reproduce a peer's microbatch
     checkpoints: bool = False  # whether the run writes checkpoints
     has_log: bool = False  # committed rounds are kept in a bucket, which a lagging group tries to replay first
 
@@ -56,7 +56,7 @@ class MemberInfo:
     nonce: int
     fingerprint: Mapping[str, str]
     window: Mapping[int, str]
-    held: frozenset[int]  # units of the next step that it has accumulated
+    held: frozenset[int]  # microbatches of the next step that it has accumulated
     process_group: str | None  # ID of its connected process group
     num_quorums: int  # quorums that it has received
     heals: int  # failed heals since its last commit
@@ -64,7 +64,7 @@ class MemberInfo:
     exclusions: int  # times that it was excluded since its last commit
     ran: bool  # it has taken part in an attempt
     floor: int  # as in `ProtocolRules`
-    pace: int  # microseconds per unit; 0 if unknown
+    pace: int  # microseconds per microbatch; 0 if unknown
     cached_from: int | None  # the first step whose update it has cached, if any
     catch_ups: int  # heals and replays since its last commit
     address: str
@@ -75,7 +75,7 @@ class MemberInfo:
     untried: bool = False  # its custom loop hasn't made an update since a start or a heal
     ranks: int = 1  # as in `ProtocolRules`
     kind: str = ""  # as in `ProtocolRules`
-    trained: int = 0  # committed units; only in semi-synchronous mode, where histories can differ in this
+    trained: int = 0  # committed microbatches; only in semi-synchronous mode, where histories can differ in this
     machine: str = ""  # as in `ProtocolRules`
     gradient_hashes: Mapping[int, tuple[int, ...]] = field(default_factory=dict)  # see `recheck.GradientHashes`
     verified_steps: Mapping[str, int] = field(default_factory=dict)  # machine -> the last step at which it was verified

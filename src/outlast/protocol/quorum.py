@@ -148,11 +148,11 @@ class Verify:
 
 @dataclass(frozen=True)
 class Attempt:
-    """The decision to compute the next step: which groups take part, and which work units (microbatches) each gets.
+    """The decision to compute the next step: which groups take part, and which microbatches each gets.
 
     Attributes:
         active: The participating groups.
-        assignment: Member -> its units.
+        assignment: Member -> its microbatches.
         drop: Whether this group must drop its accumulated gradients.
         connect: Whether a new process group is needed.
         exchange: Whether the attempt ends in an all-reduce. If not, the groups compute and request another quorum.
@@ -163,10 +163,10 @@ class Attempt:
         lanes: The number of ranks per group that all-reduce with their counterparts: all of them, or only rank 0 if the
             groups differ in size.
         unsharded: Whether joiners need the state as full tensors.
-        longest_s: The time that the slowest of heterogeneous groups needs for its units. 0 if the groups are
+        longest_s: The time that the slowest of heterogeneous groups needs for its microbatches. 0 if the groups are
             homogeneous, infinite if unknown.
-        checks: The units that are computed twice.
-        disputed: Units whose gradients differed between two groups. All groups recompute them and skip the all-reduce.
+        checks: The microbatches that are computed twice.
+        disputed: Microbatches whose gradients differed between two groups. All recompute them and skip the all-reduce.
         faulty: Member -> machine, for members that were just found to be faulty. They don't take part.
         machines: Member -> machine, for the active members.
         replaying: Members that catch up through updates that active groups have cached.

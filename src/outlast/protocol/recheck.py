@@ -45,16 +45,16 @@ class GroupLoad:
 def plan_rechecks(
     step: int, fraction: float, units: int, candidates: Mapping[str, Collection[int]], loads: Mapping[str, GroupLoad]
 ) -> tuple[Recheck, ...]:
-    """Choose the work units (microbatches) of the next step that a second group recomputes to detect corruption.
+    """Choose the microbatches of the next step that a second group recomputes to detect corruption.
 
     All groups wait for a single recheck, so rechecks are saved up until there is one for each group, and then run in
     parallel. That verifies every host, and takes about `fraction` of the time for any number of groups.
 
     Args:
         step: The number of committed steps.
-        fraction: The fraction of units to recheck.
-        units: The number of training units per step.
-        candidates: Member -> its units, excluding those that were already accumulated without being hashed.
+        fraction: The fraction of microbatches to recheck.
+        units: The number of training microbatches per step.
+        candidates: Member -> its microbatches, excluding those that were already accumulated without being hashed.
         loads: Member -> its load.
     """
     if len(candidates) < 2 or not fraction:
@@ -71,15 +71,15 @@ def plan_rechecks(
 
 
 def _interleave(candidates: Mapping[str, Collection[int]], units: int, turn: int) -> list[tuple[int, str]]:
-    """Return the training units with their owners: one of each group, then another of each, and so on."""
+    """Return the training microbatches with their owners: one of each group, then another of each, and so on."""
     columns = [[(unit, name) for unit in sorted(candidates[name]) if unit < units] for name in sorted(candidates)]
     return [pair for row in zip_longest(*(_rotate(column, turn) for column in columns)) for pair in row if pair]
 
 
 def _choose_checkers(owners: Sequence[str], loads: Mapping[str, GroupLoad]) -> list[str]:
-    """Return a checker for each unit, given the units' owners, so that the step ends as early as possible.
+    """Return a checker for each microbatch, given the microbatches' owners, so that the step ends as early as possible.
 
-    An unverified group that owns none of the units is always included, even if that makes more checkers than units.
+    An unverified group that owns none of the microbatches is always included, even if that makes extra checkers.
     """
     owned = Counter(owners)
     median = median_high([load.pace for load in loads.values() if load.pace] or [1.0])
@@ -92,7 +92,7 @@ def _choose_checkers(owners: Sequence[str], loads: Mapping[str, GroupLoad]) -> l
     queue = sorted(map(next_done, loads))
     while len(checkers) < len(owners):
         _, name = heapq.heappop(queue)
-        if counts[name] + owned[name] < len(owners):  # otherwise only its own units are left
+        if counts[name] + owned[name] < len(owners):  # otherwise only its own microbatches are left
             checkers.append(name)
             counts[name] += 1
             heapq.heappush(queue, next_done(name))
@@ -100,7 +100,7 @@ def _choose_checkers(owners: Sequence[str], loads: Mapping[str, GroupLoad]) -> l
 
 
 def _pair(chosen: Sequence[tuple[int, str]], checkers: Sequence[str], turn: int) -> tuple[Recheck, ...]:
-    """Give each checker one of the chosen units that it doesn't own. The pairs change from turn to turn."""
+    """Give each checker one of the chosen microbatches that it doesn't own. The pairs change from turn to turn."""
     targets, checkers = list(islice(cycle(chosen), len(checkers))), _rotate(checkers, turn + 1)
     for i, (_, owner) in enumerate(targets):
         if checkers[i] == owner:  # `_choose_checkers` leaves a pair in which this group has neither role
@@ -122,14 +122,14 @@ GradientHashes = Mapping[int, Sequence[int]]
 def heal_checks(
     units: int, healed: Collection[str], established: Mapping[str, tuple[GradientHashes, Collection[int]]]
 ) -> tuple[Recheck, ...]:
-    """Choose a work unit (microbatch) that each just-recovered group recomputes, to compare with a running peer.
+    """Choose a microbatch that each just-recovered group recomputes, to compare with a running peer.
 
     A user program may depend on state that it didn't register, which a heal doesn't restore.
 
     Args:
-        units: The number of training units per step.
+        units: The number of training microbatches per step.
         healed: The members that haven't made an update since they started or healed.
-        established: Each other member -> its gradient hashes, and the units that it has yet to compute.
+        established: Each other member -> its gradient hashes, and the microbatches that it has yet to compute.
     """
     if not established:
         return ()
@@ -160,9 +160,9 @@ class RecheckVerdict:
     """The outcome of comparing the gradient hashes that different groups computed for the same microbatches.
 
     Attributes:
-        disputed: Units that all members must compute again.
+        disputed: Microbatches that all members must compute again.
         faulty: Members that produced corrupt results.
-        undecidable: A unit for which no majority can be found.
+        undecidable: A microbatch for which no majority can be found.
     """
 
     disputed: frozenset[int] = frozenset()

@@ -256,7 +256,7 @@ class StepStateMachine:
                 return self._await_quorum(
                     reason, cancel=True, pause_s=0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
                 )
-            case Heal():  # keep the held units until the state arrives: the donors may be gone
+            case Heal():  # keep the held microbatches until the state arrives: the donors may be gone
                 self.process_group, self.heal = None, decision
                 return decision
             case Attempt():

@@ -51,17 +51,17 @@ class Scenario:
         exact: Whether accumulation is exact. Otherwise sums depend on grouping and order, like float rounding.
         groups: The expected number of groups. A "twin" fault can add more.
         min_groups: No step is committed with fewer groups.
-        units: The number of training units per step.
-        validation_units: The number of extra units, without gradients, in steps that validate.
+        units: The number of training microbatches per step.
+        validation_units: The number of extra microbatches, without gradients, in steps that validate.
         validation_interval: The number of steps between validations.
         steps: The number of steps in the run.
         save_every: The number of steps between checkpoints, or 0 for none.
         shared_run_dir: Whether a new incarnation can see which steps its peers committed.
-        unit_s: The typical duration of a unit.
+        unit_s: The typical duration of a microbatch.
         heal_s: The typical duration of a heal.
         save_s: The typical duration of a checkpoint.
         speed: Each group's multiplier for `unit_s`.
-        first_s: The extra time of an incarnation's first unit, for opening data and compiling.
+        first_s: The extra time of an incarnation's first microbatch, for opening data and compiling.
         pause_s: Invariant: the maximum time between commits once the run has started.
         allow_exits: Whether processes may exit and restart without being hit by a fault. If not, that is a violation.
         fault_p: The probability of a fault at each action of a process.
@@ -69,7 +69,7 @@ class Scenario:
         loss_p: The probability that a message to or from the lighthouse is lost.
         late_p: The probability that a lost quorum arrives as the reply to a later request.
         transport_p: The probability that a member gets an error from a collective or a rendezvous.
-        unit_p: The probability of an exception inside a unit.
+        unit_p: The probability of an exception inside a microbatch.
         faults_end_s: The time at which all faults end.
         faults: Fault kind -> relative frequency.
         outlast_lighthouse: Whether the lighthouse is `outlast lighthouse` instead of torchft's.
@@ -80,16 +80,16 @@ class Scenario:
         delay_steps: The number of inner steps that overlap with a fragment's all-reduce.
         sync_s: The maximum duration of a round's inner steps.
         outlier_percent: The percentage of updates that count as outliers, so that their groups must heal.
-        recheck: The fraction of units that a second group recomputes.
+        recheck: The fraction of microbatches that a second group recomputes.
         max_rollback_s: The training time that may be repeated to remove a faulty machine's unchecked work.
         faulty_group: The group whose machine has silent data corruption.
-        corruption_p: The probability that a unit of that group is corrupted.
+        corruption_p: The probability that a microbatch of that group is corrupted.
         flip: A (group, step) pair: one bit of that group's state flips after it commits that step.
         chunks: The number of chunks in which the gradient is all-reduced.
         classic_groups: The groups that never fold, and keep their sums intact. The others store means in place.
-        late_change_p: The fraction of units whose gradient changes after it would have been folded.
-        overflow_p: The fraction of units that don't fit the fixed-point range with which a step begins.
-        unfolded_p: The probability that a group that could fold a unit adds it without folding.
+        late_change_p: The fraction of microbatches whose gradient changes after it would have been folded.
+        overflow_p: The fraction of microbatches that don't fit the fixed-point range with which a step begins.
+        unfolded_p: The probability that a group that could fold a microbatch adds it without folding.
         protocol: The state machine class under test.
     """
 

@@ -1,6 +1,6 @@
 """A simulated replica in semi-synchronous training, which models `outlast.semisync`.
 
-A group's pseudo-gradient for a fragment is represented by the set of work units that it was learned from, so the
+A group's pseudo-gradient for a fragment is represented by the set of microbatches that it was learned from, so the
 simulator can check exactly what every average contains.
 """
 
