@@ -36,6 +36,13 @@ from outlast.errors import (
     report_exit,
 )
 from outlast.integrations.resume_check import stored_fingerprint
+from outlast.launch.rank_setup import (
+    configure_network,
+    is_collective_error,
+    new_incarnation_id,
+    start_heartbeat,
+    uses_nccl,
+)
 from outlast.log import logger
 from outlast.parallel import first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
@@ -52,7 +59,6 @@ from outlast.utils.shutdown import flush_files, shut_down
 from outlast.utils.signals import SignalRelay, exit_on_stop_signal
 from outlast.utils.sockets import listen, serve_store
 from outlast.utils.user_program import PROGRAM, Program, split_program
-from outlast.worker import configure_network, is_collective_error, new_incarnation_id, start_heartbeat, uses_nccl
 
 GROUP_ENV = "REPLICA_GROUP_ID"
 """Environment variable with this group's number. A command-line flag overrides it."""

@@ -1,8 +1,6 @@
-"""The main function of a rank process: builds the trainer, runs it, and shuts down gracefully."""
+"""The main function of the built-in trainer's ranks: builds the trainer, runs it, and shuts down gracefully."""
 
-import dataclasses
 import os
-import uuid
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -10,21 +8,21 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
-from outlast.config import Config, FaultTolerance, host_and_port, lighthouse_address, with_run_dir
+from outlast.config import Config, with_run_dir
 from outlast.config.timeouts import Timeouts
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_OK,
     EXIT_REFUSED,
     EXIT_STOPPED,
-    ConfigError,
     HurriedError,
     UserError,
     report_exit,
 )
 from outlast.events import EventLog, NullEventLog
+from outlast.launch.rank_setup import configure_network, is_collective_error, start_heartbeat, uses_nccl
+from outlast.launch.rank_setup import new_incarnation_id as new_incarnation_id
 from outlast.parallel import Ranks, first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, set_numerics
 from outlast.storage import checkpoint_files, rollback
@@ -34,12 +32,6 @@ from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 from outlast.utils.signals import install_graceful_stop, shield_loader_workers
-from outlast.utils.sockets import address_of, is_local_host, is_loopback, listen, select_interface
-
-
-def new_incarnation_id() -> str:
-    """Return a unique id for one incarnation (start or restart) of a process."""
-    return uuid.uuid4().hex[:8]
 
 
 def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], None] = lambda: None) -> int:
@@ -114,62 +106,6 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         events.emit("exit", code=code, step=trainer.step if trainer else 0, reason=reason)
         events.close()
     return code
-
-
-def start_heartbeat(settings: FaultTolerance, rank_env: RankEnv) -> None:
-    """Start the process that sends this group's heartbeats, independently of the training process."""
-    from outlast.lighthouse.heartbeat import Heartbeat
-
-    Heartbeat.current = Heartbeat(
-        lighthouse_address(settings), Timeouts.from_config(settings), is_sender=rank_env.rank == 0
-    )
-
-
-def uses_nccl(settings: FaultTolerance) -> bool:
-    """Return whether gradients are reduced across groups with NCCL."""
-    return settings.enable and settings.process_group == "nccl"
-
-
-def configure_network(config: Config, rank_env: RankEnv) -> Config:
-    """Resolve the configured network address, restrict connections to it, and return the updated config.
-
-    A plain run on a single host is restricted to loopback.
-
-    Raises:
-        UserError: The address doesn't belong to this host, or other groups couldn't reach it.
-    """
-    ft = config.fault_tolerance
-    if ft.interface:
-        address = address_of(ft.interface)
-        if ft.host not in (FaultTolerance.host, address):
-            raise ConfigError(
-                f"fault_tolerance.host = {ft.host!r}, but fault_tolerance.interface = {ft.interface!r} has {address}: "
-                "expected one of the two settings"
-            )
-        ft = dataclasses.replace(ft, host=address)
-    if ft.enable:
-        listen(ft.host).close()
-        lighthouse = lighthouse_address(ft)
-        if ft.bucket and is_loopback(ft.host):  # NCCL would otherwise listen on a network interface
-            os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
-        elif is_loopback(ft.host) and is_local_host(host_and_port(lighthouse)[0]) is False:
-            raise ConfigError(
-                f"fault_tolerance.host = {ft.host!r} is loopback, but the lighthouse at {lighthouse} is on another "
-                "host, so other groups couldn't reach this one; set fault_tolerance.host or fault_tolerance.interface"
-            )
-    single_host = (
-        rank_env.local_size == rank_env.size
-        if rank_env.local_size
-        else is_loopback(os.environ.get("MASTER_ADDR", ft.host))
-    )
-    if ft.enable or rank_env.size == 1 or single_host:
-        select_interface(ft.host)
-    return dataclasses.replace(config, fault_tolerance=ft)
-
-
-def is_collective_error(error: RuntimeError) -> bool:
-    """Return whether an error came from a collective. torch has no exception class for Gloo's errors."""
-    return isinstance(error, dist.DistError) or "gloo/transport" in str(error) or "Gloo" in str(error)
 
 
 def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:

@@ -38,7 +38,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from outlast import trainer_loader
 from outlast.config import DEFAULT_TRAINER, Config, custom_sections
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
@@ -57,8 +56,11 @@ _NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 def config_from_dict(values: dict[str, Any]) -> Config:
     """Rebuild a config from `dataclasses.asdict` output, using the config class of its trainer."""
-    trainer = values["job"]["trainer"]
-    cls = Config if trainer == DEFAULT_TRAINER else trainer_loader.config_class(trainer_loader.load_trainer(trainer))
+    cls, trainer = Config, values["job"]["trainer"]
+    if trainer != DEFAULT_TRAINER:
+        from outlast.trainer_loader import config_class, load_trainer  # a script's ranks don't import the trainer
+
+        cls = config_class(load_trainer(trainer))
     return custom_sections.config_from_dict(cls, values)
 
 

@@ -13,9 +13,8 @@ from outlast.launch import ipc
 from outlast.utils.signals import block_stop_signals
 
 ENTRY = "outlast.worker:run_rank"
-PRELOAD: tuple[str, ...] = (
-    "outlast.worker",
-    "outlast.data.grain_shuffle",
+SCRIPT_ENTRY = "outlast.script:run_script"
+_PRELOAD_COMMON = (
     "outlast.replication.coordinator",
     # torch imports this at the first step, with sympy and 900 modules in total: 1.1 s per restart.
     "torch._dynamo",
@@ -27,7 +26,11 @@ PRELOAD: tuple[str, ...] = (
     "grpc._simple_stubs",
     "encodings.idna",
 )
-"""Modules that the fork server preloads. outlast's are required; the others only speed up restarts."""
+"""Modules that the fork server preloads for every rank. outlast's are required; the others only speed up restarts."""
+PRELOAD: tuple[str, ...] = ("outlast.worker", "outlast.data.grain_shuffle", *_PRELOAD_COMMON)
+"""Modules that the fork server preloads for the built-in trainer."""
+PRELOAD_SCRIPT: tuple[str, ...] = ("outlast.script", *_PRELOAD_COMMON)
+"""Modules that the fork server preloads for a user's program."""
 PRELOAD_HF = ("transformers.modeling_utils", "transformers.models.auto.modeling_auto")
 """Additional modules that the fork server preloads for transformers models, which saves seconds per restart."""
 PRELOAD_LORA = ("peft",)

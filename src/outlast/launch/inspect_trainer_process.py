@@ -15,46 +15,45 @@ from typing import Any
 
 from outlast.config import Config, check_section, load_config
 from outlast.config.code_hash import code_hash
-from outlast.config.custom_sections import config_from_dict, describe_config_class, with_options
+from outlast.config.custom_sections import describe_config_class, with_options
 from outlast.config.reserved_names import shadowing_warnings
 from outlast.errors import ConfigError
 from outlast.launch import ipc
+from outlast.launch.forkserver import config_from_dict
 from outlast.log import STDERR, logger
-from outlast.trainer_loader import config_class, load_trainer, replaces_hook
 from outlast.utils.entry_point import run_command
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.user_program import Program
 
 
-def _check_module(program: Program) -> dict[str, Any]:
-    try:
-        program.check_module()
-    except ConfigError as e:
-        return {"error": str(e)}
-    return {}
+def _describe_trainer(spec: str) -> dict[str, Any]:
+    from outlast.trainer_loader import config_class, load_trainer, replaces_hook
+
+    trainer = load_trainer(spec)
+    config = describe_config_class(config_class(trainer))
+    for line in shadowing_warnings(trainer):
+        logger.warning(f"outlast: {line}", extra=STDERR)
+    return {"reads_corpus": not replaces_hook(trainer, "open_data"), "code": code_hash(trainer), "config": config}
 
 
-def _handle_request(request: dict[str, Any], loaded: dict[str, type[Config]]) -> dict[str, Any]:
+def _check_config(config: Config) -> None:
     from outlast.backends import load_backends
     from outlast.callbacks import load_callbacks
 
+    load_callbacks(config.job.callbacks)
+    load_backends(config.metrics)
+    for section in dataclasses.fields(config):
+        check_section(config, section.name)
+
+
+def _handle_request(request: dict[str, Any]) -> dict[str, Any]:
     try:
         if "trainer" in request:
-            trainer = load_trainer(request["trainer"])
-            loaded["config"] = config_class(trainer)
-            for line in shadowing_warnings(trainer):
-                logger.warning(f"outlast: {line}", extra=STDERR)
-            reads_corpus = not replaces_hook(trainer, "open_data")
-            return {
-                "reads_corpus": reads_corpus,
-                "code": code_hash(trainer),
-                "config": describe_config_class(loaded["config"]),
-            }
-        config = config_from_dict(loaded.get("config", Config), request["check"])
-        load_callbacks(config.job.callbacks)
-        load_backends(config.metrics)
-        for section in dataclasses.fields(config):
-            check_section(config, section.name)
+            return _describe_trainer(request["trainer"])
+        if "program" in request:
+            Program.from_dict(request["program"]).check_module()
+        else:
+            _check_config(config_from_dict(request["check"]))
     except ConfigError as e:
         return {"error": str(e)}
     return {}
@@ -62,6 +61,7 @@ def _handle_request(request: dict[str, Any], loaded: dict[str, type[Config]]) ->
 
 def _print_help(args: list[str]) -> int:
     from outlast.launch.options import LaunchConfig  # slow, and only needed here
+    from outlast.trainer_loader import config_class, load_trainer
 
     cls = with_options(LaunchConfig, config_class(load_trainer(args[0])))
     load_config(None, ["--help"], cls=cls, prog="outlast launch")
@@ -72,12 +72,10 @@ def _main(args: list[str]) -> int:
     if args[0] == "--help":
         return run_command(_print_help, args[1:])
     die_with_parent(int(args[1]))  # importing the user's module may take a long time
-    loaded: dict[str, type[Config]] = {}
     with socket.socket(fileno=int(args[0])) as sock:
         sock.set_inheritable(False)
         while (request := ipc.receive(sock)[0]) is not None:
-            program = request.get("program")
-            ipc.send(sock, _check_module(Program.from_dict(program)) if program else _handle_request(request, loaded))
+            ipc.send(sock, _handle_request(request))
     return 0
 
 
