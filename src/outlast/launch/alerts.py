@@ -6,16 +6,15 @@ import json
 import os
 import shlex
 import shutil
-import subprocess
-import sys
 import time
 from dataclasses import asdict
+from subprocess import PIPE, Popen, TimeoutExpired
 
 from outlast.config import Alerts, is_address
 from outlast.errors import ConfigError
 from outlast.launch.event_loop import EventLoop
+from outlast.launch.helper_process import start_helper
 from outlast.launch.output_lines import LineSplitter
-from outlast.utils.signals import block_stop_signals
 
 SHUTDOWN_TIMEOUT_S = 20.0
 """Maximum wait for the final alerts at shutdown."""
@@ -63,7 +62,7 @@ class AlertProcess:
 
     def __init__(self, loop: EventLoop, alerts: Alerts, save_every: int) -> None:
         self._loop, self._alerts, self._save_every = loop, alerts, save_every
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Popen[bytes] | None = None
         self._lines = LineSplitter()
 
     def start(self) -> None:
@@ -71,20 +70,10 @@ class AlertProcess:
         if not self._alerts.to:
             return
         run_dir = self._loop.run_dir
-        settings = asdict(self._alerts) | {
-            "run_dir": str(run_dir),
-            "began": time.time(),
-            "save_every": self._save_every,
-        }
+        settings = dict(asdict(self._alerts), run_dir=str(run_dir), began=time.time(), save_every=self._save_every)
         try:
-            with (run_dir / "logs" / "alerts.log").open("ab") as log, block_stop_signals():
-                self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", "outlast.alerts.process"],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=log,
-                    start_new_session=True,
-                )
+            with (run_dir / "logs" / "alerts.log").open("ab") as log:
+                self._process = start_helper("outlast.alerts.process", stdin=PIPE, stdout=PIPE, stderr=log)
             assert self._process.stdin and self._process.stdout
             self._process.stdin.write(json.dumps(settings).encode() + b"\n")
             self._process.stdin.flush()
@@ -109,7 +98,7 @@ class AlertProcess:
         output = b""
         try:
             output, _ = process.communicate(b"over\n", timeout=SHUTDOWN_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
+        except TimeoutExpired:
             process.kill()
             with contextlib.suppress(ValueError):
                 output, _ = process.communicate()

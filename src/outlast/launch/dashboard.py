@@ -5,15 +5,14 @@ import os
 import secrets
 import socket
 import subprocess
-import sys
 import time
 from urllib.parse import urlsplit
 
 from outlast.config import host_port
 from outlast.errors import ConfigError
 from outlast.launch.event_loop import EventLoop
+from outlast.launch.helper_process import start_helper
 from outlast.utils.process_handle import ProcessHandle
-from outlast.utils.signals import block_stop_signals
 from outlast.utils.sockets import family_of, is_loopback
 
 DEFAULT_ADDRESS = "127.0.0.1:6070"
@@ -72,6 +71,7 @@ class DashboardListener:
 
     def __init__(self, loop: EventLoop, at: str) -> None:
         self._loop, self._at, self._token = loop, at, ""
+        self._log = loop.run_dir / "logs" / "page.log"
         self._listener: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._handle: ProcessHandle | None = None
@@ -95,18 +95,11 @@ class DashboardListener:
         fd = self._listener.fileno()
         self._loop.unwatch(fd)
         self._started_at = time.monotonic()
-        run_dir = self._loop.run_dir
-        command = [sys.executable, "-P", "-m", "outlast.dashboard.process", str(os.getpid()), str(fd), str(run_dir)]
+        args, env = (os.getpid(), fd, self._loop.run_dir), os.environ | {TOKEN_ENV: self._token}
         try:
-            with (run_dir / "logs" / "page.log").open("ab") as log, block_stop_signals():
-                self._process = subprocess.Popen(
-                    command,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    pass_fds=[fd],
-                    env=os.environ | {TOKEN_ENV: self._token},
-                    start_new_session=True,
+            with self._log.open("ab") as log:
+                self._process = start_helper(
+                    "outlast.dashboard.process", *args, stdout=log, stderr=log, pass_fds=[fd], env=env
                 )
             self._handle = ProcessHandle(self._process.pid)
             self._loop.watch(self._handle.fileno(), self._on_exit)
@@ -119,7 +112,7 @@ class DashboardListener:
         if time.monotonic() > self._started_at + MIN_UPTIME_S:
             self._loop.watch(self._listener.fileno(), self._start)
         else:
-            self._loop.log(f"the dashboard exited right after starting: see {self._loop.run_dir / 'logs' / 'page.log'}")
+            self._loop.log(f"the dashboard exited right after starting: see {self._log}")
             self._close_listener()
 
     def _close_listener(self) -> None:

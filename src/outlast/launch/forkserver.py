@@ -43,15 +43,15 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.forkserver_client import ENTRY
+from outlast.launch.helper_process import module_command
 from outlast.log import logger
+from outlast.utils.default_env import default_env_vars
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import start_time
 from outlast.utils.rank_env import STORE_FD
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import reset_stop_signals
-
-_NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 def config_from_dict(values: dict[str, Any]) -> Config:
@@ -224,9 +224,7 @@ def preload_modules(modules: Sequence[str]) -> str | None:
         ImportError: An outlast module can't be imported.
     """
     # Many libraries call torch.cuda.is_available() on import. Through NVML, that leaves the driver uninitialized.
-    was_set = _NVML_CHECK in os.environ
-    os.environ.setdefault(_NVML_CHECK, "1")
-    try:
+    with default_env_vars(PYTORCH_NVML_BASED_CUDA_CHECK="1"):
         for module in modules:
             try:
                 importlib.import_module(module)
@@ -235,10 +233,7 @@ def preload_modules(modules: Sequence[str]) -> str | None:
                     raise
             if is_gpu_driver_initialized():
                 return module
-        return None
-    finally:
-        if not was_set:
-            os.environ.pop(_NVML_CHECK, None)
+    return None
 
 
 def main(args: list[str]) -> int:
@@ -259,8 +254,8 @@ def main(args: list[str]) -> int:
             "each rank imports that module after the fork, so restarts take longer"
         )
         sock.set_inheritable(True)
-        command = [sys.executable, "-P", "-m", "outlast.launch.forkserver", *args[:2]]
-        os.execve(sys.executable, [*command, ",".join(modules[: modules.index(unsafe)])], environment)
+        safe = ",".join(modules[: modules.index(unsafe)])
+        os.execve(sys.executable, module_command("outlast.launch.forkserver", *args[:2], safe), environment)
     gc.collect()
     gc.freeze()  # keeps a rank's garbage collector from touching, and thereby copying, pages shared with this process
     with contextlib.suppress(ConnectionError):

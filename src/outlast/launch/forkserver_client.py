@@ -4,13 +4,12 @@ import dataclasses
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from outlast.config import Config
 from outlast.launch import ipc
-from outlast.utils.signals import block_stop_signals
+from outlast.launch.helper_process import start_helper
 
 ENTRY = "outlast.worker:run_rank"
 SCRIPT_ENTRY = "outlast.script:run_script"
@@ -64,22 +63,12 @@ class ForkServerClient:
         assert self.process is None
         parent_end, child_end = ipc.pair()
         read_end, write_end = os.pipe()
-        with child_end, block_stop_signals():
-            self.process = subprocess.Popen(
-                [
-                    *(sys.executable, "-P", "-m", "outlast.launch.forkserver"),
-                    *(str(child_end.fileno()), str(os.getpid()), ",".join(self.preload)),
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=write_end,
-                stderr=write_end,
-                pass_fds=[child_end.fileno()],
-                env=os.environ | self._env,
-                start_new_session=True,  # Ctrl-C reaches only the launcher, which shuts down gracefully
-            )
+        fd, env = child_end.fileno(), os.environ | self._env
+        with child_end:
+            args = "outlast.launch.forkserver", fd, os.getpid(), ",".join(self.preload)
+            self.process = start_helper(*args, stdout=write_end, stderr=write_end, pass_fds=[fd], env=env)
         os.close(write_end)
         self.sock = parent_end
-        self.ready = False
         return read_end
 
     def fork(

@@ -9,17 +9,16 @@ import os
 import socket
 import subprocess
 import sys
-from types import TracebackType
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER, Config
 from outlast.config.custom_sections import rebuild_config_class
 from outlast.errors import ConfigError
 from outlast.launch import ipc
-from outlast.utils.signals import block_stop_signals
+from outlast.launch.helper_process import module_command, start_helper
 from outlast.utils.user_program import Program
 
-_COMMAND = (sys.executable, "-P", "-m", "outlast.launch.inspect_trainer_process")
+_MODULE = "outlast.launch.inspect_trainer_process"
 
 
 class TrainerInspector:
@@ -35,7 +34,6 @@ class TrainerInspector:
     """
 
     def __init__(self, spec: str) -> None:
-        self.spec = spec
         self.config_class: type[Config] = Config
         self.reads_corpus = True
         """Whether the trainer reads the corpus at `data.path`."""
@@ -44,7 +42,7 @@ class TrainerInspector:
         self._sock: socket.socket | None = None
         self._child: subprocess.Popen[bytes] | None = None
         if spec != DEFAULT_TRAINER:
-            description = self._request({"trainer": spec})
+            description = self._request({"trainer": spec}, f"job.trainer = {spec!r}")
             self.reads_corpus, self.code_hash = description["reads_corpus"], description["code"]
             self.config_class = rebuild_config_class(description["config"])
 
@@ -55,7 +53,7 @@ class TrainerInspector:
             ConfigError: One of them rejects the config.
         """
         if self._sock is not None or config.job.callbacks or config.metrics.backends:
-            self._request({"check": dataclasses.asdict(config)})
+            self._request({"check": dataclasses.asdict(config)}, "job.callbacks or metrics.backends")
 
     def check_module(self, program: Program) -> None:
         """Check in the subprocess that the module given with `-m` exists, which imports its parent packages.
@@ -63,17 +61,16 @@ class TrainerInspector:
         Raises:
             ConfigError: The module can't be run with `-m`.
         """
-        self._request({"program": dataclasses.replace(program, args=()).to_dict()})
+        self._request({"program": dataclasses.replace(program, args=()).to_dict()}, f"-m {program.target}")
 
-    def _request(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _request(self, request: dict[str, Any], subject: str) -> dict[str, Any]:
+        """Return the subprocess's response. `subject` names the user's code, in case the subprocess dies."""
         if self._sock is None:
             self._sock, child_end = ipc.pair()
-            with child_end, block_stop_signals():
-                self._child = subprocess.Popen(
-                    [*_COMMAND, str(child_end.fileno()), str(os.getpid())],
-                    stdin=subprocess.DEVNULL,
-                    stdout=sys.__stderr__,  # keeps output printed during imports off stdout
-                    pass_fds=[child_end.fileno()],
+            with child_end:  # what the user's code prints on import goes to stderr
+                fd = child_end.fileno()
+                self._child = start_helper(
+                    _MODULE, fd, os.getpid(), stdout=sys.__stderr__, pass_fds=[fd], start_new_session=False
                 )
         try:
             ipc.send(self._sock, request)
@@ -82,9 +79,6 @@ class TrainerInspector:
             response = None
         if response is None:
             assert self._child is not None
-            subject = f"job.trainer = {self.spec!r}" if "trainer" in request else "job.callbacks or metrics.backends"
-            if "program" in request:
-                subject = f"-m {Program.from_dict(request['program']).target}"
             raise ConfigError(f"{subject}: the process exited with code {self._child.wait()} while importing it")
         if "error" in response:
             raise ConfigError(response["error"])
@@ -101,10 +95,10 @@ class TrainerInspector:
     def __enter__(self) -> "TrainerInspector":
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
 def show_help(spec: str) -> int:
     """Print the help of `outlast launch`, including a custom trainer's config sections, and return the exit code."""
-    return subprocess.run([*_COMMAND, "--help", spec], check=False).returncode
+    return subprocess.run(module_command(_MODULE, "--help", spec), check=False).returncode

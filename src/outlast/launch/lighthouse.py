@@ -6,16 +6,15 @@ import os
 import random
 import socket
 import subprocess
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from outlast.config import FaultTolerance, host_and_port
+from outlast.config import FaultTolerance, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
+from outlast.launch.helper_process import start_helper
 from outlast.utils.process_handle import ProcessHandle
-from outlast.utils.signals import block_stop_signals
 from outlast.utils.sockets import listen
 
 READY_TIMEOUT_S = 15.0
@@ -69,16 +68,14 @@ def choose_address(configured: str, external: str = "") -> LighthouseAddress:
         from outlast.lighthouse.client import LighthouseClient, LighthouseError  # imports gRPC, which is slow
 
         try:
-            LighthouseClient(configured, "launch").check(
-                RESPONSE_TIMEOUT_S
-            )  # a placeholder for the token that the groups will have
+            LighthouseClient(configured, "launch").check(RESPONSE_TIMEOUT_S)  # a placeholder for the groups' token
         except LighthouseError as e:
-            reason = "no lighthouse responds there; start one, or use http:// so that the launcher runs its own"
-            if not secure:
-                reason = (
-                    f"port {port} is in use, but no lighthouse responds there ({e}); stop the process that uses it, "
-                )
-                reason += "or remove the setting to get a free port"
+            reason = (
+                "no lighthouse responds there; start one, or use http:// so that the launcher runs its own"
+                if secure
+                else f"port {port} is in use, but no lighthouse responds there ({e}); stop the process that uses it, "
+                "or remove the setting to get a free port"
+            )
             raise ConfigError(f"fault_tolerance.lighthouse = {configured}: {reason}") from None
         is_managed = False
     return LighthouseAddress(configured, host, port, is_managed)
@@ -133,10 +130,9 @@ class LighthouseProcess:
         self.handle: ProcessHandle | None = None
         self.started_at = 0.0
         self._standby: subprocess.Popen[bytes] | None = None
-        host = f"[{address.host}]" if ":" in address.host else address.host
         timeouts = Timeouts.from_config(settings)
         self._args = [
-            f"--bind={host}:{address.port}",
+            f"--bind={host_port(address.host, address.port)}",
             f"--min-replicas={settings.min_replica_size}",
             f"--join-timeout-ms={round(1000 * timeouts.busy_member)}",
             f"--heartbeat-timeout-ms={round(1000 * timeouts.heartbeat)}",
@@ -173,11 +169,9 @@ class LighthouseProcess:
 
     def _spawn_standby(self) -> subprocess.Popen[bytes]:
         """Spawn a spare lighthouse process for a fast restart. It does its imports, then waits for a byte on stdin."""
-        command = [sys.executable, "-P", "-m", "outlast.launch.lighthouse_main", str(os.getpid())]
-        with self.log.open("ab") as log, block_stop_signals():
-            return subprocess.Popen(
-                [*command, *self._args], stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True
-            )
+        args = "outlast.launch.lighthouse_main", os.getpid(), *self._args
+        with self.log.open("ab") as log:
+            return start_helper(*args, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def wait_ready(self) -> None:
         """Wait until the lighthouse accepts connections.
@@ -197,9 +191,9 @@ class LighthouseProcess:
                     f"the lighthouse is not listening on {self.address.url} after {READY_TIMEOUT_S:g} s; see {self.log}"
                 )
             time.sleep(0.01)
-        raise UserError(
-            f"the lighthouse exited at startup (code {self.process.returncode}): {_last_line(self.log)}; see {self.log}"
-        )
+        lines = self.log.read_text(errors="replace").strip().splitlines() if self.log.exists() else []
+        cause, code = lines[-1] if lines else "no output", self.process.returncode
+        raise UserError(f"the lighthouse exited at startup (code {code}): {cause}; see {self.log}")
 
     def reap(self) -> int:
         """Collect the exited lighthouse process and return its exit code (negative: a signal)."""
@@ -217,8 +211,3 @@ class LighthouseProcess:
         if self.process is not None:
             self.process.kill()  # the run is over, so there is no state to preserve
             self.reap()
-
-
-def _last_line(path: Path) -> str:
-    lines = path.read_text(errors="replace").strip().splitlines() if path.exists() else []
-    return lines[-1] if lines else "no output"

@@ -6,7 +6,6 @@ import dataclasses
 import json
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ from pathlib import Path
 from outlast.config import last_value
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, check_outlast_options, is_torchtitan_train
 from outlast.errors import EXIT_OK, EXIT_REFUSED, ConfigError
+from outlast.launch.helper_process import module_command
 from outlast.utils.user_program import Program
 
 PRELOAD_TITAN = (
@@ -41,7 +41,7 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
     request = json.dumps({"module_root": program.module_root, "args": program.args, "options": options})
     with tempfile.TemporaryDirectory(prefix="outlast-titan-") as directory:
         file = Path(directory, "resolved.json")
-        command = [sys.executable, "-P", "-m", "outlast.titan.torchft_settings", str(file), request]
+        command = module_command("outlast.titan.torchft_settings", file, request)
         try:
             code = subprocess.run(command, stdin=subprocess.DEVNULL, timeout=RESOLVE_TIMEOUT_S, check=False).returncode
         except subprocess.TimeoutExpired:
