@@ -52,16 +52,14 @@ from outlast.unmodified.after_training import AfterTraining
 from outlast.unmodified.supervision import prepare_script
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.memory import retain_freed_memory
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.rank_env import STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, torchrun_variables
+from outlast.utils.parent_death import die_with_torchrun
+from outlast.utils.rank_env import GROUP_ENV, STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, torchrun_variables
 from outlast.utils.safe_stdout import ignore_output_errors
 from outlast.utils.shutdown import flush_files, shut_down
 from outlast.utils.signals import SignalRelay, exit_on_stop_signal
 from outlast.utils.sockets import listen, serve_store
 from outlast.utils.user_program import PROGRAM, Program, split_program
 
-GROUP_ENV = "REPLICA_GROUP_ID"
-"""Environment variable with this group's number. A command-line flag overrides it."""
 _stores: list[object] = []
 """The rendezvous store, which serves for as long as it is referenced."""
 
@@ -80,9 +78,8 @@ def run_script(config: Config, incarnation: str) -> int:
 def _run(config: Config, incarnation: str, program: Program) -> int:
     """Run a program as one rank of a replica group, and return the exit code."""
     start_heartbeat(config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
-    return run_program(
-        config, incarnation, program, functools.partial(prepare_script, program, config, ScriptOptions.from_env())
-    )
+    prepare = functools.partial(prepare_script, program, config, ScriptOptions.from_env())
+    return run_program(config, incarnation, program, prepare)
 
 
 def run_program(config: Config, incarnation: str, program: Program, prepare: Callable[[], AfterTraining]) -> int:
@@ -232,20 +229,6 @@ def _keep_accelerate_single_process(module: Any) -> None:
     module.PartialState.__init__ = initialize_without_local_rank
 
 
-def _read_program(args: Sequence[str]) -> tuple[Program, list[str]]:
-    """Return the program that the arguments name, and the remaining settings.
-
-    Raises:
-        UserError: The program doesn't exist.
-    """
-    program, settings, _ = split_program(args)
-    if program is None:
-        raise UserError("script not found: expected a Python script, an installed Python command or -m MODULE")
-    if not program.module_root:
-        program = dataclasses.replace(program, target=str(program.find_script()))
-    return program, settings
-
-
 def _resolve_torchtitan(program: Program, options: list[str]) -> tuple[Program, list[str]]:
     """Move the fault-tolerance settings of `torchtitan.train`, from its flags and its config, to outlast's."""
     check_outlast_options(options)
@@ -271,10 +254,13 @@ def main(args: Sequence[str]) -> int:
     ignore_output_errors()
     exit_on_stop_signal()
     atexit.register(flush_files)
-    if UNDER_TORCHRUN in os.environ:
-        die_with_parent(os.getppid(), signal.SIGKILL if STORE in os.environ else signal.SIGTERM)
+    die_with_torchrun()
     try:
-        program, settings = _read_program(args)
+        program, settings, _ = split_program(args)
+        if program is None:
+            raise UserError("script not found: expected a Python script, an installed Python command or -m MODULE")
+        if not program.module_root:
+            program = dataclasses.replace(program, target=str(program.find_script()))
         if is_torchtitan_train(program):
             program, settings = _resolve_torchtitan(program, settings)
         if number := os.environ.get(GROUP_ENV, ""):

@@ -29,11 +29,8 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
 from outlast.utils import bounded_json
 from outlast.utils.rank_env import STORE
 from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
-from outlast.utils.signals import Handler, handle_stop_signals
+from outlast.utils.signals import AFTER_GRACE_S, Handler, handle_stop_signals
 from outlast.utils.sockets import serve_store
-
-AFTER_GRACE_S = 5.0
-"""Extra time after `checkpoint.stop_grace_s` before ranks that were asked to stop are killed."""
 
 
 def main(args: Sequence[str]) -> int:

@@ -5,7 +5,6 @@ torch is imported only after the config is parsed, so that help and errors appea
 
 import os
 import shlex
-import signal
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -31,13 +30,10 @@ from outlast.storage.hf_hub import with_downloads
 from outlast.storage.run_lock import RunLock, lock_holder_for
 from outlast.trainer_loader import config_class, load_trainer, replaces_hook
 from outlast.utils.entry_point import run_command
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.rank_env import STORE, UNDER_TORCHRUN, RankEnv, SchedulerTask
+from outlast.utils.parent_death import die_with_torchrun
+from outlast.utils.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv, SchedulerTask
 from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
 from outlast.utils.signals import exit_on_stop_signal, ignore_stop_signals
-
-GROUP_ENV = "REPLICA_GROUP_ID"
-"""Environment variable with this group's number. A command-line flag overrides it."""
 
 
 def train_command(args: Sequence[str]) -> int:
@@ -48,10 +44,7 @@ def train_command(args: Sequence[str]) -> int:
     """
     ignore_output_errors()
     exit_on_stop_signal()
-    if UNDER_TORCHRUN in os.environ:  # otherwise a killed torchrun would leave its ranks running
-        # Stock torchrun dies of some signals, and of a second signal while the ranks are still checkpointing. SIGTERM
-        # lets them finish without it.
-        die_with_parent(os.getppid(), signal.SIGKILL if STORE in os.environ else signal.SIGTERM)
+    die_with_torchrun()
     file, rest = take_config_file(with_long_names(args))
     if number := os.environ.get(GROUP_ENV, ""):
         rest = [f"--fault_tolerance.replica_id={number}", *rest]  # a later flag wins

@@ -40,7 +40,13 @@ class FaultInjector:
         self._started_s = time.monotonic()
 
     def start(self) -> None:
-        """Start the clock from which the `--chaos` schedule's times are measured."""
+        """Log the `--chaos` schedule and its problems, and start the clock from which its times are measured."""
+        options, schedule = self._options, self._options.schedule
+        if schedule.statements:
+            self._loop.log(f"chaos (seed {schedule.seed}): {schedule}")
+        size, has_lighthouse = (options.groups, options.ranks), self._monitor.lighthouse is not None
+        for problem in chaos_schedule.find_problems(schedule, size, options.config.training.steps, has_lighthouse):
+            self._loop.log(f"chaos: {problem}")
         self._started_s = time.monotonic()
 
     def poll(self, now_s: float) -> None:
@@ -65,9 +71,10 @@ class FaultInjector:
             self._inject(action)
             self._loop.log(f"chaos: {action.verb} {action.target} ({action.reason})")
 
-    def describe_unfired(self) -> list[str]:
-        """Return a message for each `--chaos` statement that fired less often than requested."""
-        return list(chaos_schedule.describe_unfired(self._options.schedule, self._state))
+    def log_unfired(self) -> None:
+        """Log each `--chaos` statement that fired less often than requested."""
+        for text in chaos_schedule.describe_unfired(self._options.schedule, self._state):
+            self._loop.log(f"chaos: {text}")
 
     def kill(self, targets: Sequence[str]) -> None:
         """Send SIGKILL to each target.

@@ -27,6 +27,7 @@ import importlib
 import io
 import mmap
 import os
+import pkgutil
 import select
 import signal
 import socket
@@ -184,9 +185,7 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     """Call a rank's entry point, and then let the interpreter shut down."""
     code, why, pid = EXIT_FAILED, "", os.getpid()
     try:
-        module, _, name = message["entry"].partition(":")
-        entry = getattr(importlib.import_module(module), name)
-        code = entry(config_from_dict(message["config"]), message["life"])
+        code = pkgutil.resolve_name(message["entry"])(config_from_dict(message["config"]), message["life"])
     except UserError as e:
         print(error_line(str(e)), flush=True)
         code, why = e.exit_code, str(e)

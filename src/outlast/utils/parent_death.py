@@ -4,6 +4,8 @@ import ctypes
 import os
 import signal
 
+from outlast.utils.rank_env import STORE, UNDER_TORCHRUN
+
 _PR_SET_PDEATHSIG = 1
 
 
@@ -22,3 +24,11 @@ def die_with_parent(parent: int, number: signal.Signals = signal.SIGKILL) -> Non
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:
         os._exit(1)
+
+
+def die_with_torchrun() -> None:
+    """End this rank with torchrun, if that started it. A killed torchrun would otherwise leave its ranks running."""
+    if UNDER_TORCHRUN in os.environ:
+        # Stock torchrun dies of some signals, and of a second signal while the ranks are still checkpointing. SIGTERM
+        # lets them finish without it.
+        die_with_parent(os.getppid(), signal.SIGKILL if STORE in os.environ else signal.SIGTERM)

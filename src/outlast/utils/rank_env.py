@@ -13,6 +13,8 @@ UNDER_TORCHRUN = "TORCHELASTIC_RUN_ID"
 """Environment variable that torchrun sets for its workers."""
 STORE = "OUTLAST_STORE"
 """Environment variable with the host:port of a rendezvous store that the ranks' parent process hosts."""
+GROUP_ENV = "REPLICA_GROUP_ID"
+"""Environment variable with this group's number. A command-line flag overrides it."""
 RENDEZVOUS_ID = "OUTLAST_RENDEZVOUS_ID"
 """Environment variable with the incarnation id of a group that `outlast launch` has spread over several hosts."""
 

@@ -30,6 +30,9 @@ STOP_SIGNALS = (
 )
 """The signals that make a run write a checkpoint and exit."""
 
+AFTER_GRACE_S = 5.0
+"""Extra time after `checkpoint.stop_grace_s` before ranks that were asked to stop are killed."""
+
 _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 ONE_PRESS_S = 1.0
 """Signals within this many seconds count as one Ctrl-C, which may be delivered through several processes."""
