@@ -200,12 +200,8 @@ def _parse_statement(text: str) -> Statement:
 
 
 def _parse_target(word: str) -> Target | None:
-    if word == "all":
-        return Target("all")
-    if word == LIGHTHOUSE:
-        return Target("lighthouse")
-    if word == "rank":
-        return Target("rank")
+    if word in ("all", "lighthouse", "rank"):
+        return Target(word)
     if match := re.fullmatch(r"g([0-9]{1,9})(?:\.([0-9]{1,9}))?", word):
         return Target("one rank", int(match[1]), int(match[2])) if match[2] else Target("group", int(match[1]))
     return Target("random", int(word)) if re.fullmatch(_COUNT, word) else None
@@ -279,7 +275,7 @@ class Action:
 
 @dataclass(frozen=True)
 class StatementState:
-    """How often a `--chaos` statement has fired, and when it is next due."""
+    """How often a `--chaos` statement has fired, and when it is next due if it is periodic."""
 
     times: int = 0
     due_s: float = 0.0
@@ -305,10 +301,8 @@ class ScheduleState:
 
 def initial_state(schedule: Schedule) -> ScheduleState:
     """Return a `--chaos` schedule's state at the start of the launch, before any fault is injected."""
-    due = {Every: "period_s", AtTime: "time_s"}
-    return ScheduleState(
-        tuple(StatementState(0, getattr(s.when, due.get(type(s.when), ""), 0.0)) for s in schedule.statements)
-    )
+    due_s = (s.when.period_s if isinstance(s.when, Every) else 0.0 for s in schedule.statements)
+    return ScheduleState(tuple(StatementState(0, time_s) for time_s in due_s))
 
 
 def advance(schedule: Schedule, state: ScheduleState, now: JobState) -> tuple[ScheduleState, tuple[Action, ...]]:
@@ -386,8 +380,7 @@ def _choose_targets(target: Target, live: set[str], running: set[str], rng: rand
         return [rng.choice(ranks)] if ranks else []
     if target.kind == "all":
         return sorted((n for n in running if n.startswith("g") and "." not in n), key=_sort_key) if groups else []
-    name = LIGHTHOUSE if target.kind == "lighthouse" else str(target)
-    return [name] if name in live else []
+    return [str(target)] if str(target) in live else []
 
 
 def _choose_joiners(target: Target, left: set[int], total: int) -> list[str]:

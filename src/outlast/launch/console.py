@@ -112,10 +112,8 @@ class Progress:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}
         elif kind == "undo":
-            self.step, self.previous_launch_step = (
-                min(self.step, event["step"]),
-                min(self.previous_launch_step, event["step"]),
-            )
+            self.step = min(self.step, event["step"])
+            self.previous_launch_step = min(self.previous_launch_step, event["step"])
             self._recent.clear()
         elif kind == "launch":
             first = event.get("first", 0)
@@ -130,8 +128,7 @@ class Progress:
             self.incarnations.pop(event["group"], None)
             self.holders.pop(event["group"], None)
             self.training.discard(event["group"])
-        incident = _describe_incident(event)
-        if incident:
+        if incident := _describe_incident(event):
             self.incident, self.incident_t = incident, event["t"]
 
     def _add_commit(self, event: dict[str, Any]) -> None:
@@ -178,9 +175,8 @@ class Progress:
             return ""
         last = max(self._rounds, key=lambda c: c["t"])
         sent = sum(c.get("sent_bytes", 0) for c in self._rounds) / len(self._rounds)
-        computing = sum(c.get("steps_seconds", 0) for c in self._rounds) / max(
-            sum(c["seconds"] for c in self._rounds), 1e-3
-        )
+        total_s = max(sum(c["seconds"] for c in self._rounds), 1e-3)
+        computing = sum(c.get("steps_seconds", 0) for c in self._rounds) / total_s
         position = f"round {last['round']} (fragment {last['fragment']})"
         return f"{position}  sent {sent / 1e6:.2f} MB per group  computing {min(computing, 1.0):.0%}"
 

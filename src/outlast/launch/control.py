@@ -115,9 +115,7 @@ class ControlServer:
                 f"cannot add {requested!r} groups to the current {present}: at most {MAX_GROUPS} in total"
             )
         shared = self._options.with_others or self._options.lighthouse
-        if (
-            shared and max(numbers) >= pool.numbers.start + REPLICA_IDS_PER_LAUNCHER
-        ):  # higher numbers belong to another launch
+        if shared and max(numbers) >= pool.numbers.start + REPLICA_IDS_PER_LAUNCHER:  # those are another launch's
             raise ConfigError(
                 f"cannot add {requested!r} groups to the current {present}: "
                 f"at most {REPLICA_IDS_PER_LAUNCHER} per launch"
@@ -196,9 +194,8 @@ def join_command(args: Sequence[str]) -> int:
     for sockets, numbers in _route(options.run_dir, options.numbers):
         response = _request_any(options.run_dir, sockets, {"join": numbers or options.groups}, RESPONSE_TIMEOUT_S)
         names = [f"g{n}" for n in response["groups"]]
-        spare = (
-            f"; {n} of the groups are spares: there are no microbatches for them" if (n := response["spare"]) else ""
-        )
+        count = response["spare"]
+        spare = f"; {count} of the groups are spares: there are no microbatches for them" if count else ""
         print(f"outlast join: added {', '.join(names)}{spare}; see {options.run_dir / 'logs' / names[0]}.log")
     return EXIT_OK
 

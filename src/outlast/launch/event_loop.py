@@ -8,7 +8,6 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 from outlast.event_checks import DamageReporter, EventChecker
@@ -40,7 +39,9 @@ class EventLoop:
         """Signals that were received and not yet handled."""
         self._read_at = 0.0
         self._selector = selectors.DefaultSelector()
-        self._restore = self._install_signal_handlers()
+        self._cleanup = contextlib.ExitStack()
+        if in_main_thread():
+            self._install_signal_handlers()
         self.events = EventLog(run_dir, f"launch.{secrets.token_hex(4)}")  # process ids repeat across hosts
         self.tail = EventTail(run_dir, past=False, on_damaged=DamageReporter(self.log), check=EventChecker().check)
         """Reads the groups' events. The launcher's own reach `progress` through `emit`."""
@@ -77,36 +78,23 @@ class EventLoop:
             if event["kind"] not in PER_LAUNCHER_EVENTS:
                 self.progress.add(event)
 
-    def _install_signal_handlers(self) -> Callable[[], None]:
-        """Install signal handlers that wake the loop, and return a function that restores the previous ones."""
-        if not in_main_thread():
-            return lambda: None
+    def _install_signal_handlers(self) -> None:
+        """Make stop signals wake the loop, until `close`."""
         reader, writer = socket.socketpair()
         for end in (reader, writer):
-            end.setblocking(False)
-
-        def record(number: int, frame: FrameType | None) -> None:
-            self.signals.append(number)
+            self._cleanup.enter_context(end).setblocking(False)
 
         def drain() -> None:
             with contextlib.suppress(BlockingIOError):
                 reader.recv(4096)
 
-        restore_handlers = handle_stop_signals(record)
-        previous_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        self._cleanup.callback(handle_stop_signals(lambda number, _: self.signals.append(number)))
+        self._cleanup.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False))
         self.watch(reader.fileno(), drain)
-
-        def restore() -> None:
-            signal.set_wakeup_fd(previous_fd)
-            restore_handlers()
-            reader.close()
-            writer.close()
-
-        return restore
 
     def close(self) -> None:
         """Restore the signal handlers, and close the selector, the event log and the console."""
-        self._restore()
+        self._cleanup.close()
         self._selector.close()
         self.events.close()
         self.screen.close()

@@ -4,13 +4,13 @@ gRPC is imported only in the background thread.
 """
 
 import queue
-import socket
 import threading
 import time
 
 from outlast.config import host_and_port
 from outlast.errors import ConfigError
 from outlast.launch.multinode.registration import Registration
+from outlast.utils.sockets import accepts_connections
 
 RETRY_INTERVAL_S = 0.05
 """Interval between attempts to reach a restarting lighthouse."""
@@ -65,9 +65,7 @@ class ExitNotifier:
                     return False  # a rejection is a response too
                 except LighthouseError:  # after a failure, gRPC may briefly fail without trying to connect
                     time.sleep(RETRY_INTERVAL_S)
-                try:
-                    socket.create_connection(host_and_port(self._address), timeout_s).close()
-                except OSError:
+                if not accepts_connections(host_and_port(self._address), timeout_s):
                     return False  # the process is down, which the launcher detects separately
             return True
 

@@ -1,9 +1,9 @@
 """Detects whether this process has initialized a GPU driver, after which its forks can't use the GPU."""
 
-import contextlib
 import ctypes
 import os
-from pathlib import Path
+
+from outlast.utils.sockets import open_descriptors
 
 _CUDA_SUCCESS = 0
 
@@ -13,7 +13,7 @@ def is_gpu_driver_initialized() -> bool:
 
     `torch.cuda.is_initialized()` can't tell: `torch.cuda.is_available()` calls `cuInit` and leaves that flag unset.
     """
-    return _is_cuda_initialized() or _is_open("/dev/kfd")
+    return _is_cuda_initialized() or "/dev/kfd" in open_descriptors().values()
 
 
 def _is_cuda_initialized() -> bool:
@@ -23,11 +23,3 @@ def _is_cuda_initialized() -> bool:
         return False
     # Before cuInit, this returns CUDA_ERROR_NOT_INITIALIZED.
     return driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == _CUDA_SUCCESS
-
-
-def _is_open(device: str) -> bool:
-    for link in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):  # the descriptor that listed the directory
-            if str(link.readlink()) == device:
-                return True
-    return False

@@ -4,7 +4,6 @@
 """
 
 import contextlib
-import math
 import os
 import secrets
 import signal
@@ -23,6 +22,7 @@ from outlast.launch.exit_notifier import ExitNotifier
 from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.options import group_config
 from outlast.launch.replica_process import ProcessOutput, RankProcess, ReplicaGroup
+from outlast.launch.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
 from outlast.launch.traceback_dedup import ExceptionInfo
 from outlast.lighthouse.hang_limits import longest_killed_s
@@ -75,15 +75,12 @@ class ReplicaPool:
         exit_notifier: ExitNotifier,
     ) -> None:
         self.groups: list[ReplicaGroup] = []
-        self.fatal_error: restart_policy.LaunchResult | None = None
+        self.fatal_error: LaunchResult | None = None
         """The launch's result if the fork server keeps failing, so that no group can be started. Otherwise None."""
         self.ending = False
         """Whether the launcher is shutting down, so that nothing is started or restarted."""
-        self._loop = loop
-        self._run_dir = run_dir
-        self._job = job
-        self._fork_server = fork_server
-        self._exit_notifier = exit_notifier
+        self._loop, self._run_dir, self._job = loop, run_dir, job
+        self._fork_server, self._exit_notifier = fork_server, exit_notifier
         self._shown_errors: list[ExceptionInfo] = []
         self._shown_notices: set[str] = set()
         self._fork_server_output = ProcessOutput(
@@ -91,7 +88,7 @@ class ReplicaPool:
         )
         self._fork_server_due_s: float | None = 0.0
         self._fork_server_failures = 0
-        self._exits: list[restart_policy.Outcome] = []
+        self._exits: list[Outcome] = []
         self._replaced_restarts = 0
         """Restarts of the groups whose numbers have since been reused."""
 
@@ -165,7 +162,7 @@ class ReplicaPool:
                 self._fork(group)
                 forking += len(group.members)
 
-    def take_exits(self) -> list[restart_policy.Outcome]:
+    def take_exits(self) -> list[Outcome]:
         """Return the outcomes of the groups that have exited since the last call."""
         exits, self._exits = self._exits, []
         return exits
@@ -193,9 +190,7 @@ class ReplicaPool:
         self._loop.read_events()
         for group in self.groups:
             if group.state == "running" and self._loop.progress.is_in_first_microbatch(group.incarnation):
-                self._loop.log(f"killing {group.name}: the run has finished, and it is still in its first microbatch")
-                group.killed = True
-                group.signal(signal.SIGKILL)
+                self._kill_on_purpose(group, "the run has finished, and it is still in its first microbatch")
 
     def kill_unfinished(self) -> list[str]:
         """Kill the groups that haven't reached the end of a finished run. Return the other running groups' names."""
@@ -203,9 +198,7 @@ class ReplicaPool:
         running = [g for g in self.groups if g.state == "running"]
         past_loop = [g for g in running if self._loop.progress.is_past_loop(g.incarnation)]
         for group in (g for g in running if past_loop and g not in past_loop):
-            self._loop.log(f"killing {group.name}: the run has finished without it")
-            group.killed = True
-            group.signal(signal.SIGKILL)
+            self._kill_on_purpose(group, "the run has finished without it")
         return [g.name for g in past_loop]
 
     def kill(self, reason: str) -> None:
@@ -246,6 +239,11 @@ class ReplicaPool:
         group.terminate = True
         group.signal(signal.SIGTERM)
         group.signal(signal.SIGCONT)  # fault injection may have paused it
+
+    def _kill_on_purpose(self, group: ReplicaGroup, reason: str) -> None:
+        self._loop.log(f"killing {group.name}: {reason}")
+        group.killed = True
+        group.signal(signal.SIGKILL)
 
     def _fork(self, group: ReplicaGroup) -> None:
         group.begin_incarnation(secrets.token_hex(4))
@@ -296,17 +294,22 @@ class ReplicaPool:
 
     def _release(self, group: ReplicaGroup) -> None:
         for member in group.members:
-            self._loop.unwatch(member.exit_fd)
-            self._close_output(member.output)
-            member.mark_exited()
+            self._release_rank(member)
         group.state = "out"
+
+    def _release_rank(self, member: RankProcess) -> None:
+        self._loop.unwatch(member.exit_fd)
+        self._close_output(member.output)
+        if member.handle:
+            member.handle.close()
+        member.state, member.handle, member.exit_fd = "out", None, -1
 
     def _on_forked(self, group: ReplicaGroup, member: RankProcess, handle: ProcessHandle) -> None:
         if member.state != "forking":  # abandoned while the fork was pending
             handle.send_signal(signal.SIGKILL)
             handle.close()
             return
-        member.mark_running(handle)
+        member.state, member.pid, member.handle = "running", handle.pid, handle
         if group.mark_running_if_forked() and group.members[0].rank == 0:
             pids = {"pids": [m.pid for m in group.members]} if len(group.members) > 1 else {}
             self._loop.emit("spawn", group=group.number, pid=group.pid, **pids)
@@ -322,17 +325,14 @@ class ReplicaPool:
         if is_last or grace_s is not None:
             # Do this first, because the other groups are waiting for this one.
             self._exit_notifier.notify(f"{group.name}:{group.incarnation}", restart_policy.describe_exit(code))
-        self._loop.unwatch(member.exit_fd)
-        self._close_output(member.output)
-        member.mark_exited()
+        self._release_rank(member)
         group.mark_running_if_forked()
         if not (group.survivors_killed and code == -signal.SIGKILL):
             group.exits.append((member.rank, code, detail or (member.output.last if code == EXIT_FAILED else "")))
-        if not is_last:
-            if grace_s is not None:
-                group.kill_at_s = min(time.monotonic() + grace_s, group.kill_at_s or math.inf)
-            return
-        self._on_group_exit(group)
+        if is_last:
+            self._on_group_exit(group)
+        elif grace_s is not None:
+            group.kill_by(time.monotonic() + grace_s)
 
     def _on_group_exit(self, group: ReplicaGroup) -> None:
         """Decide on the restart of a group whose ranks have all exited."""
@@ -348,7 +348,7 @@ class ReplicaPool:
             extra_fields = {"rank": rank}
             reason = f"rank {rank}: {reason}" if code else reason
         if (self.ending or group.leaving) and decision.outcome == "restart":
-            decision = restart_policy.RestartDecision("stopped", reason)
+            decision = RestartDecision("stopped", reason)
         wait_s = decision.restart_in_s
         self._loop.emit(
             "died", group=group.number, pid=group.pid, code=code, restart_in=wait_s, reason=reason, **extra_fields
@@ -365,7 +365,7 @@ class ReplicaPool:
         step, commits = progress.reached.get(group.incarnation, 0) + 1, progress.committed[group.incarnation]
         group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out))
 
-    def _apply_decision(self, group: ReplicaGroup, decision: restart_policy.RestartDecision, reason: str) -> None:
+    def _apply_decision(self, group: ReplicaGroup, decision: RestartDecision, reason: str) -> None:
         self._release(group)
         group.outcome, group.reason = decision.outcome, reason
         if (wait_s := decision.restart_in_s) is not None:
@@ -419,8 +419,6 @@ class ReplicaPool:
         self._loop.log(f"fork server: {decision.reason}")
         if decision.restart_in_s is None:
             exit_code = EXIT_REFUSED if decision.outcome == "refused" else EXIT_FAILED
-            self.fatal_error = restart_policy.LaunchResult(
-                exit_code, f"cannot start any group: see {self._fork_server_output.log}"
-            )
+            self.fatal_error = LaunchResult(exit_code, f"cannot start any group: see {self._fork_server_output.log}")
         else:
             self._fork_server_due_s = time.monotonic() + decision.restart_in_s

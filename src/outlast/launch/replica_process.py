@@ -77,14 +77,9 @@ class ProcessOutput:
         """Forward the remaining output of an exited process without blocking, and close the pipe."""
         if self.fd < 0:
             return
-        while True:
-            try:
-                data = os.read(self.fd, 1 << 16)
-            except BlockingIOError:
-                break
-            if not data:
-                break
-            self._write(self._lines.feed(data))
+        with contextlib.suppress(BlockingIOError):
+            while data := os.read(self.fd, 1 << 16):
+                self._write(self._lines.feed(data))
         self._write(self._lines.end())
         self._show(self._tracebacks.end())
         os.close(self.fd)
@@ -124,17 +119,6 @@ class RankProcess:
         """Send a signal to the rank's process, never to another process that reuses its id."""
         if self.handle:
             self.handle.send_signal(number)
-
-    def mark_running(self, handle: ProcessHandle) -> None:
-        """Record that the rank's process was created."""
-        self.state, self.pid, self.handle = "running", handle.pid, handle
-
-    def mark_exited(self) -> None:
-        """Record that the rank's process has exited or will never be created."""
-        self.output.finish()
-        if self.handle:
-            self.handle.close()
-        self.state, self.handle, self.exit_fd = "out", None, -1
 
 
 @dataclass
@@ -195,6 +179,10 @@ class ReplicaGroup:
         """Send a signal to every rank."""
         for member in self.members:
             member.signal(number)
+
+    def kill_by(self, time_s: float) -> None:
+        """Set the monotonic time at which the remaining ranks are killed, unless an earlier one is set."""
+        self.kill_at_s = min(time_s, self.kill_at_s or time_s)
 
     def begin_incarnation(self, incarnation: str) -> None:
         """Reset the group's state for a start or restart, just before its ranks are forked."""

@@ -96,9 +96,8 @@ class RunDirectory:
         self.path = path
         self.socket, self._job_file = path / "launch.sock", path / "job.json"
         self._owns_files = not others
-        self._lock = RunLock(
-            path, LockHolder("launch", port, None if others else SchedulerTask.from_env(), others=others)
-        )
+        task = None if others else SchedulerTask.from_env()
+        self._lock = RunLock(path, LockHolder("launch", port, task, others=others))
         self._lock.start_heartbeat()
 
     def name_files(self, first: int, *, owns_groups: bool = True) -> None:

@@ -81,16 +81,12 @@ class TrainerHooks:
         return train
 
     def _survive(self, trainer: Any, name: str, integration: str) -> None:
-        label, arguments = (
-            f"{type(trainer).__name__}.{name}",
-            {**self._titan_builds.survive_arguments(trainer), **self._arguments},
-        )
+        """Call `survive` on a trainer whose method `name` was called, or exit if the launch doesn't suit it."""
+        label = f"{type(trainer).__name__}.{name}"
+        arguments = {**self._titan_builds.survive_arguments(trainer), **self._arguments}
         if self.trainer is not None and Run.launched:
-            raise exit_for_error(
-                ConfigError(
-                    f"{label} was called on a second trainer: expected one run per launch; launch each by itself"
-                )
-            )
+            message = f"{label} was called on a second trainer: expected one run per launch; launch each by itself"
+            raise exit_for_error(ConfigError(message))
         for option, owner, library in (("sequential", _LIGHTNING, "Lightning"), ("data_shards", _TITAN, "torchtitan")):
             if option in arguments and integration != owner:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))

@@ -61,7 +61,8 @@ def remove(directory: Path, marker: str = "") -> None:
     """
     hidden_path = _staging_path(directory)
     if not _rename(directory, hidden_path):
-        (directory / marker).unlink(missing_ok=True) if marker else None
+        if marker:
+            (directory / marker).unlink(missing_ok=True)
         hidden_path = directory
     shutil.rmtree(hidden_path, ignore_errors=True)
 
@@ -146,12 +147,9 @@ def writer_progress(parent: Path) -> int:
     for directory in _staging_dirs(parent):
         lock = _lock_path(directory)
         with contextlib.suppress(OSError), _liveness(directory) as alive:
-            beats = (
-                alive is None
-                and lock.exists()
-                and file_heartbeat.observed_silence_s(lock) < file_heartbeat.MIN_SILENCE_S
-            )
-            if alive or beats:
+            if alive is None and lock.exists():
+                alive = file_heartbeat.observed_silence_s(lock) < file_heartbeat.MIN_SILENCE_S
+            if alive:
                 found += 1
                 found += sum(file.stat().st_size for file in directory.iterdir())
     return found
@@ -192,9 +190,7 @@ def claim(destination: Path) -> Iterator[bool]:
     """
     with staging_dir(destination) as staged:
         others = [
-            directory
-            for directory in _staging_dirs(destination.parent, destination.name) - {staged}
-            if not _is_local(directory)
+            each for each in _staging_dirs(destination.parent, destination.name) - {staged} if not _is_local(each)
         ]
         alive = file_heartbeat.find_alive([_lock_path(directory) for directory in others], file_heartbeat.MIN_SILENCE_S)
         for directory in others:
@@ -300,9 +296,8 @@ def _staging_path(destination: Path) -> Path:
     name = destination.name
     if _UNFINISHED in name:  # already hidden: keep the name from growing
         name = name[1:].rpartition(_UNFINISHED)[0]
-    return destination.with_name(
-        f".{name}{_UNFINISHED}{file_heartbeat.lock_domain(destination.parent)}-{unique_suffix()}"
-    )
+    domain = file_heartbeat.lock_domain(destination.parent)
+    return destination.with_name(f".{name}{_UNFINISHED}{domain}-{unique_suffix()}")
 
 
 def _create_locked_path(destination: Path) -> tuple[Path, int]:

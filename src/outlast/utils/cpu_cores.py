@@ -17,7 +17,8 @@ def usable_cores(root: Path = Path("/")) -> int:
     Args:
         root: The file system root under which /proc and the cgroup files are read.
     """
-    return max(1, min([len(os.sched_getaffinity(0)), *map(math.ceil, _cpu_quotas(root))]))
+    quotas = [math.ceil(quota) for group in cgroup_dirs("cpu", root) for quota in _cpu_quota(group)]
+    return max(1, min([len(os.sched_getaffinity(0)), *quotas]))
 
 
 def standalone_thread_count() -> int:
@@ -72,11 +73,6 @@ def cgroup_dirs(controller: str, root: Path = Path("/")) -> Iterator[Path]:
             inside = Path(path.removeprefix(top if top != "/" else "").lstrip("/"))
             for group in (inside, *inside.parents):
                 yield root / mounted.lstrip("/") / group
-
-
-def _cpu_quotas(root: Path) -> Iterator[float]:
-    for group in cgroup_dirs("cpu", root):
-        yield from _cpu_quota(group)
 
 
 def _cpu_quota(group: Path) -> Iterator[float]:

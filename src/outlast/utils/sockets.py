@@ -84,6 +84,13 @@ def is_local_host(host: str) -> bool | None:
     return False
 
 
+def accepts_connections(address: tuple[str, int], timeout_s: float) -> bool:
+    """Return whether a TCP connection to an address succeeds within the timeout."""
+    with contextlib.suppress(OSError), socket.create_connection(address, timeout_s):
+        return True
+    return False
+
+
 def wait_for_listener(address: tuple[str, int], wait_s: float, pause_s: float) -> str:
     """Wait up to `wait_s` for an address to accept connections. Return "" on success, else the last error."""
     deadline = time.monotonic() + wait_s
@@ -197,17 +204,18 @@ def gloo_address(host: str) -> str:
     return "" if named and (named not in matching or addresses_by_interface[named][0] == address) else address
 
 
-def open_sockets() -> dict[int, str]:
-    """Return this process's open sockets, as a map from descriptor to identity (`socket:[INODE]`)."""
+def open_descriptors() -> dict[int, str]:
+    """Return this process's open descriptors, each with the path or identity of what it refers to."""
     out: dict[int, str] = {}
     for name in os.listdir("/proc/self/fd"):
-        try:
-            link = os.readlink(f"/proc/self/fd/{name}")
-        except OSError:
-            continue
-        if link.startswith("socket:"):
-            out[int(name)] = link
+        with contextlib.suppress(OSError):  # closed meanwhile, as the one that listed the directory is
+            out[int(name)] = os.readlink(f"/proc/self/fd/{name}")
     return out
+
+
+def open_sockets() -> dict[int, str]:
+    """Return this process's open sockets, as a map from descriptor to identity (`socket:[INODE]`)."""
+    return {fd: link for fd, link in open_descriptors().items() if link.startswith("socket:")}
 
 
 def has_peer(fd: int, others: set[int]) -> bool:
@@ -222,12 +230,9 @@ def has_peer(fd: int, others: set[int]) -> bool:
 def shut_down(sockets: dict[int, str]) -> None:
     """Shut down the given sockets if they are still open, so that calls blocked on them fail immediately."""
     for fd, link in sockets.items():
-        try:
-            with socket.socket(fileno=os.dup(fd)) as s:
-                if os.readlink(f"/proc/self/fd/{s.fileno()}") == link:  # otherwise the descriptor was reused
-                    s.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            continue
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as s:
+            if os.readlink(f"/proc/self/fd/{s.fileno()}") == link:  # otherwise the descriptor was reused
+                s.shutdown(socket.SHUT_RDWR)
 
 
 def hosts_sending_data(sockets: dict[int, str], within_s: float) -> set[str]:
@@ -286,29 +291,20 @@ class TrafficCounter:
     def __init__(self) -> None:
         self._preexisting = set(open_sockets().values())
         self._open: dict[str, tuple[int, int]] = {}
-        self._closed = (0, 0)
+        """The bytes sent and received on each connection that was open at the last call."""
+        self._sent = self._received = 0
 
     def total(self) -> tuple[int, int]:
         """Return the TCP bytes that this process has sent and received since the counter was created."""
-        now = {link: _byte_counts(fd) for fd, link in open_sockets().items() if link not in self._preexisting}
-        for link, before in self._open.items():  # the kernel resets the counters of an aborted connection
-            if link in now:
-                now[link] = max(before[0], now[link][0]), max(before[1], now[link][1])
-        for link, counts in self._open.items():
-            if link not in now:
-                self._closed = _add(self._closed, counts)
-        self._open = now
-        return _add(self._closed, *now.values())
-
-
-def _add(*pairs: tuple[int, int]) -> tuple[int, int]:
-    return sum(p[0] for p in pairs), sum(p[1] for p in pairs)
-
-
-def _byte_counts(fd: int) -> tuple[int, int]:
-    """Return the bytes acknowledged and the bytes received on a TCP connection."""
-    acknowledged, received = _tcp_info(fd, "<QQ", 120)
-    return acknowledged, received
+        previous, self._open = self._open, {}
+        for link, fd in {link: fd for fd, link in open_sockets().items() if link not in self._preexisting}.items():
+            before = previous.get(link, (0, 0))
+            # `tcpi_bytes_acked` and `tcpi_bytes_received`, which the kernel resets when a connection is aborted
+            sent, received = map(max, before, _tcp_info(fd, "<QQ", 120))
+            self._open[link] = sent, received
+            self._sent += sent - before[0]
+            self._received += received - before[1]
+        return self._sent, self._received
 
 
 def _tcp_info(fd: int, form: str, offset: int) -> tuple[int, ...]:

@@ -33,7 +33,7 @@ from outlast.errors import StorageError
 from outlast.storage.run_lock import GONE_S
 from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix, write_atomic
-from outlast.utils.sockets import address_towards
+from outlast.utils.sockets import accepts_connections, address_towards
 
 POLL_INTERVAL_S = 0.5
 """Seconds between checks of the shared run directory and of the lighthouse."""
@@ -140,9 +140,8 @@ class SharedDirDiscovery:
             return True
         try:
             holder = _read(file)
-            if abs(file_heartbeat.apparent_age_s(file)) <= GONE_S or file_heartbeat.find_alive(
-                [file], file_heartbeat.MIN_SILENCE_S
-            ):
+            is_recent = abs(file_heartbeat.apparent_age_s(file)) <= GONE_S
+            if is_recent or file_heartbeat.find_alive([file], file_heartbeat.MIN_SILENCE_S):
                 return False
             # Several launches may find the same holder dead. Only one of them can create this file.
             successor = file.with_suffix(f".after-{hashlib.sha256(holder.encode()).hexdigest()[:16]}")
@@ -164,9 +163,7 @@ class SharedDirDiscovery:
         if self.serving:
             with contextlib.suppress(OSError):
                 os.utime(self._dir / f"lighthouse-{self.serving}")
-        if self.serving > (
-            published.number if published else 0
-        ):  # this host's lighthouse is starting and isn't published yet
+        if self.serving > (published.number if published else 0):  # this host's is starting, and isn't published yet
             if self.lighthouse and _is_reachable(self.lighthouse):
                 self._publish(self.lighthouse)
             return ""
@@ -227,8 +224,8 @@ class SharedDirDiscovery:
             pass  # NFS reports ESTALE while another host replaces the file; that does not mean there is no lighthouse
         return self._last_published
 
-    def _publish(self, beacon: LighthouseRecord) -> None:
-        write_atomic(self._dir / "lighthouse", json.dumps(asdict(beacon)))
+    def _publish(self, record: LighthouseRecord) -> None:
+        write_atomic(self._dir / "lighthouse", json.dumps(asdict(record)))
 
     # Background polling ----------------------------------------------------------------------------
 
@@ -257,19 +254,14 @@ class SharedDirDiscovery:
                 self._slot_file.unlink()
 
 
-def _is_reachable(beacon: LighthouseRecord) -> bool:
-    try:
-        socket.create_connection((beacon.host, beacon.port), CONNECT_TIMEOUT_S).close()
-    except OSError:
-        return False
-    return True
+def _is_reachable(record: LighthouseRecord) -> bool:
+    return accepts_connections((record.host, record.port), CONNECT_TIMEOUT_S)
 
 
 def _read(file: Path) -> str:
     """Return a file's current contents. A network file system revalidates its cache on open, but not on stat."""
     refresh(file.parent)
-    with file.open(encoding="utf-8") as f:
-        return f.read()
+    return file.read_text(encoding="utf-8")
 
 
 def create_exclusive(file: Path, text: str) -> bool:

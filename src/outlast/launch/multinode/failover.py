@@ -95,16 +95,15 @@ class LighthouseFailover:
 
     def poll(self) -> None:
         """If the lighthouse has moved, redirect the relay, and start or stop the local lighthouse."""
-        beacon = self._discovery.lighthouse
-        if beacon is None or beacon == self._record:
+        record = self._discovery.lighthouse
+        if record is None or record == self._record:
             return
-        self._record = beacon
-        self._relay.redirect((beacon.host, beacon.port))
-        if beacon.number == self._discovery.serving:
-            url = f"http://{host_port(beacon.host, beacon.port)}"
-            self._monitor.replace(
-                self._make(LighthouseAddress(url, beacon.host, beacon.port, is_managed=True), self._state_dir)
-            )
+        self._record = record
+        self._relay.redirect((record.host, record.port))
+        if record.number == self._discovery.serving:
+            url = f"http://{host_port(record.host, record.port)}"
+            address = LighthouseAddress(url, record.host, record.port, is_managed=True)
+            self._monitor.replace(self._make(address, self._state_dir))
         elif self._monitor.lighthouse:
             self._monitor.replace(None)
 

@@ -1,7 +1,6 @@
 """Runs this host's share of a replica group that spans several hosts. `roster` makes the decisions."""
 
 import contextlib
-import math
 import secrets
 import signal
 import socket
@@ -258,10 +257,10 @@ class HostPool(ReplicaPool):
     def _follow_peers(self, group: ReplicaGroup, placed: Group, now_s: float) -> None:
         if placed.is_draining and not group.terminate:
             self._terminate(group)
-            group.kill_at_s = min(now_s + self._grace_s, group.kill_at_s or math.inf)
+            group.kill_by(now_s + self._grace_s)
         for report in placed.exits:
             if (grace_s := restart_policy.peer_grace_s(report.code)) is not None:
-                group.kill_at_s = min(now_s + grace_s, group.kill_at_s or math.inf)
+                group.kill_by(now_s + grace_s)
                 if report.host != self._id and not group.exits:  # so that the kill isn't taken for the cause
                     group.exits.append((report.rank, report.code, report.detail))
         if placed.has_exited(self._id) and all(e.code == EXIT_OK for e in placed.exits):
