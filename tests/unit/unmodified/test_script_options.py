@@ -31,6 +31,20 @@ def test_built_in_trainer_is_told_its_own_batch_size_setting() -> None:
         launch_command(["--batch-multiplier", "2"])
 
 
+@pytest.mark.parametrize("flag", ["--run-dir", "--job.run_dir"])
+def test_either_flag_for_the_run_directory_resumes_its_script(tmp_path: Path, flag: str) -> None:
+    (tmp_path / "script.json").write_text('{"script": ["train.py"]}')
+    with pytest.raises(ConfigError, match="records the run's script, is damaged"):
+        launch_command([flag, str(tmp_path)])
+
+
+def test_a_script_file_in_the_working_directory_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "script.json").write_text("{}")
+    with pytest.raises(ConfigError, match="applies only to a script"):
+        launch_command(["--batch-multiplier", "2"])
+
+
 def test_later_starts_reuse_the_values_and_may_change_them_only_before_training(tmp_path: Path) -> None:
     first = fix_options(tmp_path, ScriptOptions(batch_multiplier=2), 11, is_only_user=True)
     assert first == fix_options(tmp_path, ScriptOptions(), 22, is_only_user=False) == ScriptOptions(2, 11)
