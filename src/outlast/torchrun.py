@@ -65,10 +65,12 @@ def main(args: Sequence[str]) -> int:
 
 def _stop_grace_s(args: Sequence[str]) -> float:
     """Return the ranks' `checkpoint.stop_grace_s`, or the default if it is invalid, which the ranks then report."""
-    with contextlib.suppress(ValueError, UserError):
+    with contextlib.suppress(ValueError, TypeError, UserError):
         value = last_value(args, "checkpoint.stop_grace_s")
         file, _ = take_config_file(args)
-        return float(value or value_in_file(file, "checkpoint", "stop_grace_s") or Checkpoint.stop_grace_s)
+        grace_s = float(value or value_in_file(file, "checkpoint", "stop_grace_s") or Checkpoint.stop_grace_s)
+        if math.isfinite(grace_s):
+            return grace_s
     return Checkpoint.stop_grace_s
 
 
