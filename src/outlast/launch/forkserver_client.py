@@ -24,6 +24,7 @@ _PRELOAD_COMMON = (
     "grpc._channel",
     "grpc._simple_stubs",
     "encodings.idna",
+    "numpy.ctypeslib",  # imported lazily when training starts
 )
 """Modules that the fork server preloads for every rank. outlast's are required; the others only speed up restarts."""
 PRELOAD: tuple[str, ...] = ("outlast.worker", "outlast.data.grain_shuffle", *_PRELOAD_COMMON)

@@ -12,7 +12,7 @@ def module_command(module: str, *args: object) -> list[str]:
     return [sys.executable, "-P", "-m", module, *map(str, args)]
 
 
-def start_helper(module: str, *args: object, **options: Any) -> subprocess.Popen[bytes]:
+def start_helper(module: str, *args: object, **options: Any) -> subprocess.Popen[Any]:
     """Run a module in a process that stop signals and Ctrl-C don't reach. `options` are those of `Popen`."""
     defaults: dict[str, Any] = {"stdin": subprocess.DEVNULL, "start_new_session": True}
     with block_stop_signals():
