@@ -29,11 +29,8 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
 from outlast.utils import bounded_json
 from outlast.utils.rank_env import STORE
 from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
-from outlast.utils.signals import Handler, handle_stop_signals
+from outlast.utils.signals import AFTER_GRACE_S, Handler, handle_stop_signals
 from outlast.utils.sockets import serve_store
-
-AFTER_GRACE_S = 5.0
-"""Extra time after `checkpoint.stop_grace_s` before ranks that were asked to stop are killed."""
 
 
 def main(args: Sequence[str]) -> int:
@@ -68,10 +65,12 @@ def main(args: Sequence[str]) -> int:
 
 def _stop_grace_s(args: Sequence[str]) -> float:
     """Return the ranks' `checkpoint.stop_grace_s`, or the default if it is invalid, which the ranks then report."""
-    with contextlib.suppress(ValueError, UserError):
+    with contextlib.suppress(ValueError, TypeError, UserError):
         value = last_value(args, "checkpoint.stop_grace_s")
         file, _ = take_config_file(args)
-        return float(value or value_in_file(file, "checkpoint", "stop_grace_s") or Checkpoint.stop_grace_s)
+        grace_s = float(value or value_in_file(file, "checkpoint", "stop_grace_s") or Checkpoint.stop_grace_s)
+        if math.isfinite(grace_s):
+            return grace_s
     return Checkpoint.stop_grace_s
 
 

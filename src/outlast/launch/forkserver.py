@@ -27,6 +27,7 @@ import importlib
 import io
 import mmap
 import os
+import pkgutil
 import select
 import signal
 import socket
@@ -38,13 +39,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from outlast import trainer_loader
 from outlast.config import DEFAULT_TRAINER, Config, custom_sections
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.forkserver_client import ENTRY
+from outlast.launch.helper_process import module_command
 from outlast.log import logger
+from outlast.utils.default_env import default_env_vars
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import start_time
 from outlast.utils.rank_env import STORE_FD
@@ -52,13 +54,14 @@ from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import reset_stop_signals
 
-_NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
-
 
 def config_from_dict(values: dict[str, Any]) -> Config:
     """Rebuild a config from `dataclasses.asdict` output, using the config class of its trainer."""
-    trainer = values["job"]["trainer"]
-    cls = Config if trainer == DEFAULT_TRAINER else trainer_loader.config_class(trainer_loader.load_trainer(trainer))
+    cls, trainer = Config, values["job"]["trainer"]
+    if trainer != DEFAULT_TRAINER:
+        from outlast.trainer_loader import config_class, load_trainer  # a script's ranks don't import the trainer
+
+        cls = config_class(load_trainer(trainer))
     return custom_sections.config_from_dict(cls, values)
 
 
@@ -182,9 +185,7 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     """Call a rank's entry point, and then let the interpreter shut down."""
     code, why, pid = EXIT_FAILED, "", os.getpid()
     try:
-        module, _, name = message["entry"].partition(":")
-        entry = getattr(importlib.import_module(module), name)
-        code = entry(config_from_dict(message["config"]), message["life"])
+        code = pkgutil.resolve_name(message["entry"])(config_from_dict(message["config"]), message["life"])
     except UserError as e:
         print(error_line(str(e)), flush=True)
         code, why = e.exit_code, str(e)
@@ -222,9 +223,7 @@ def preload_modules(modules: Sequence[str]) -> str | None:
         ImportError: An outlast module can't be imported.
     """
     # Many libraries call torch.cuda.is_available() on import. Through NVML, that leaves the driver uninitialized.
-    was_set = _NVML_CHECK in os.environ
-    os.environ.setdefault(_NVML_CHECK, "1")
-    try:
+    with default_env_vars(PYTORCH_NVML_BASED_CUDA_CHECK="1"):
         for module in modules:
             try:
                 importlib.import_module(module)
@@ -233,10 +232,7 @@ def preload_modules(modules: Sequence[str]) -> str | None:
                     raise
             if is_gpu_driver_initialized():
                 return module
-        return None
-    finally:
-        if not was_set:
-            os.environ.pop(_NVML_CHECK, None)
+    return None
 
 
 def main(args: list[str]) -> int:
@@ -257,8 +253,8 @@ def main(args: list[str]) -> int:
             "each rank imports that module after the fork, so restarts take longer"
         )
         sock.set_inheritable(True)
-        command = [sys.executable, "-P", "-m", "outlast.launch.forkserver", *args[:2]]
-        os.execve(sys.executable, [*command, ",".join(modules[: modules.index(unsafe)])], environment)
+        safe = ",".join(modules[: modules.index(unsafe)])
+        os.execve(sys.executable, module_command("outlast.launch.forkserver", *args[:2], safe), environment)
     gc.collect()
     gc.freeze()  # keeps a rank's garbage collector from touching, and thereby copying, pages shared with this process
     with contextlib.suppress(ConnectionError):

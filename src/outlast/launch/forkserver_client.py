@@ -4,18 +4,16 @@ import dataclasses
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from outlast.config import Config
 from outlast.launch import ipc
-from outlast.utils.signals import block_stop_signals
+from outlast.launch.helper_process import start_helper
 
 ENTRY = "outlast.worker:run_rank"
-PRELOAD: tuple[str, ...] = (
-    "outlast.worker",
-    "outlast.data.grain_shuffle",
+SCRIPT_ENTRY = "outlast.script:run_script"
+_PRELOAD_COMMON = (
     "outlast.replication.coordinator",
     # torch imports this at the first step, with sympy and 900 modules in total: 1.1 s per restart.
     "torch._dynamo",
@@ -26,8 +24,13 @@ PRELOAD: tuple[str, ...] = (
     "grpc._channel",
     "grpc._simple_stubs",
     "encodings.idna",
+    "numpy.ctypeslib",  # imported lazily when training starts
 )
-"""Modules that the fork server preloads. outlast's are required; the others only speed up restarts."""
+"""Modules that the fork server preloads for every rank. outlast's are required; the others only speed up restarts."""
+PRELOAD: tuple[str, ...] = ("outlast.worker", "outlast.data.grain_shuffle", *_PRELOAD_COMMON)
+"""Modules that the fork server preloads for the built-in trainer."""
+PRELOAD_SCRIPT: tuple[str, ...] = ("outlast.script", *_PRELOAD_COMMON)
+"""Modules that the fork server preloads for a user's program."""
 PRELOAD_HF = ("transformers.modeling_utils", "transformers.models.auto.modeling_auto")
 """Additional modules that the fork server preloads for transformers models, which saves seconds per restart."""
 PRELOAD_LORA = ("peft",)
@@ -61,22 +64,12 @@ class ForkServerClient:
         assert self.process is None
         parent_end, child_end = ipc.pair()
         read_end, write_end = os.pipe()
-        with child_end, block_stop_signals():
-            self.process = subprocess.Popen(
-                [
-                    *(sys.executable, "-P", "-m", "outlast.launch.forkserver"),
-                    *(str(child_end.fileno()), str(os.getpid()), ",".join(self.preload)),
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=write_end,
-                stderr=write_end,
-                pass_fds=[child_end.fileno()],
-                env=os.environ | self._env,
-                start_new_session=True,  # Ctrl-C reaches only the launcher, which shuts down gracefully
-            )
+        fd, env = child_end.fileno(), os.environ | self._env
+        with child_end:
+            args = "outlast.launch.forkserver", fd, os.getpid(), ",".join(self.preload)
+            self.process = start_helper(*args, stdout=write_end, stderr=write_end, pass_fds=[fd], env=env)
         os.close(write_end)
         self.sock = parent_end
-        self.ready = False
         return read_end
 
     def fork(
