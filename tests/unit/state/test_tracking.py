@@ -104,6 +104,11 @@ RESTORED = {
         "update": "sums[step % 2][step % 3] += 1\nif step == 2:\n    best = copy.deepcopy(rnn)",
         "result": "[dict(each) for each in sums.values()], best(dataset.x)[0].tolist(), dataset.scores.tolist()",
     },
+    "a list that is filled, then replaced by one that another list shares": {
+        "setup": "current, groups = [], []",
+        "update": "current.append(int(step))\nif step % 5 == 0:\n    current = []; groups.append(current)",
+        "result": "current, groups",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"

@@ -16,7 +16,7 @@ import json
 import math
 import random
 import weakref
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
@@ -115,6 +115,8 @@ class RecordWriter(_References, Encoder):
     ) -> None:
         super().__init__(snapshot, saved)
         self._at, self._clocks, self._earlier = at, clocks, dict[int, tuple[Any, list[Any]]]()
+        self._num_mentioned = Counter[str]()
+        """How many objects each name's records have numbered. A variable and its initial object share a name."""
 
     def write(self, change: Change) -> Record:
         """Return the record of a change."""
@@ -165,7 +167,8 @@ class RecordWriter(_References, Encoder):
         try:
             if kind is Kind.VALUE or isinstance(value, tuple):
                 return self._immutable(value)
-            number = len(self._seen)
+            number = self._num_mentioned[self._name]
+            self._num_mentioned[self._name] += 1
             self._seen[id(value)] = value, ["same", self._name, number]
             return ["new", number, self._mutable(value, kind)]
         except (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError):
