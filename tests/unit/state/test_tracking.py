@@ -109,6 +109,12 @@ RESTORED = {
         "update": "current.append(int(step))\nif step % 5 == 0:\n    current = []; groups.append(current)",
         "result": "current, groups",
     },
+    "opening code that reads a list which is both filled and replaced": {
+        "setup": "recent = []",
+        "head": "model.shift = lambda count=len(recent): count + 1",
+        "microbatch": "loss = loss * model.shift()",
+        "update": "recent.append(1)\nif step in (5, 10):\n    recent = [1] * 2",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"

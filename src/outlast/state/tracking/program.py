@@ -57,7 +57,7 @@ class TrackedProgram:
         self._passed, self.clocks = dict(self.roots), ClockReadings()
         self.untracked: Collection[str] = ()
         self.per_group = set[str]()
-        self.ignored, self._listed, self._unstored = dict[str, str](), set[str](), dict[str, Record]()
+        self.ignored, self._listed, self._unstored = dict[str, str](), set[str](), dict[object, Record]()
         self.release()
 
     def release(self) -> None:
@@ -141,29 +141,30 @@ class TrackedProgram:
     def write(self, changes: Sequence[Change], at: Snapshot | None = None) -> list[Record]:
         """Return the records of some changes. A value that has been too large once isn't encoded again."""
         writer, sizes = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at), Counter[str]()
-        pairs = [(change, self._unstored.get(change.name) or writer.write(change)) for change in changes]
+        pairs = [(change, self._unstored.get(change.subject) or writer.write(change)) for change in changes]
         too_large = set[str]()
         for change, record in pairs:
             sizes[change.dataset] += sum(t.numel() * t.itemsize for t in record.tensors)
             if not record.text and change.entry.kind not in (Kind.ITERATOR, Kind.OPAQUE):
-                self._unstored[record.name] = record
+                self._unstored[change.subject] = record
                 too_large.add(change.dataset)
         too_large |= {name for name, size in sizes.items() if size > MAX_DATASET_BYTES}
         for change, record in pairs:  # a part of a cache would mark samples as present that aren't
             if change.dataset and change.dataset in too_large and type(change.value) not in (int, float):
-                self._unstored[record.name] = Record(record.name, "", (), "is part of very large changes to a dataset")
-        return [self._unstored.get(record.name, record) for _, record in pairs]
+                self._unstored[change.subject] = Record.unstored(change, "is part of very large changes to a dataset")
+        return [self._unstored.get(change.subject, record) for change, record in pairs]
 
     def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
         """Make the recorded changes, and undo all others under `roots`. Return the records that couldn't be applied.
 
         New variables and attributes stay, and so does what couldn't have been recorded.
         """
-        names = {record.name for record in records} | self.clocks.names
+        recorded = {record.subject for record in records}
         others = [
             change
             for change in self.changes()
-            if change.name not in names and change.entry.owners[0].key in roots
+            if change.subject not in recorded and change.name not in self.clocks.names
+            if change.entry.owners[0].key in roots
             if change.key is MISSING or change.old is not MISSING or change.entry.kind is Kind.DICT
             if id(change.entry.value) not in self._before_load
         ]

@@ -62,6 +62,7 @@ class Record(NamedTuple):
         tensors: The large tensors that the text refers to.
         problem: Why a new process can't rebuild the value, if so. A process that has made a similar one updates it.
         is_optional: Whether it is a resource, or a variable whose absence Python would report.
+        is_in_place: Whether the object with that name has changed, as opposed to being replaced.
     """
 
     name: str
@@ -69,6 +70,17 @@ class Record(NamedTuple):
     tensors: Sequence[Tensor] = ()
     problem: str = ""
     is_optional: bool = False
+    is_in_place: bool = False
+
+    @classmethod
+    def unstored(cls, change: Change, problem: str = "") -> "Record":
+        """Return a record that only says that something has changed."""
+        return cls(change.name, "", problem=problem, is_in_place=change.key is MISSING)
+
+    @property
+    def subject(self) -> tuple[str, bool]:
+        """The `Change.subject` of the recorded change."""
+        return self.name, self.is_in_place
 
     def digest(self) -> str:
         """Return a short hash of the value."""
@@ -146,7 +158,7 @@ class RecordWriter(_References, Encoder):
         problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
         is_resource = [*self._problems] == [Kind.RESOURCE] and text.endswith(', ["keep"]]')
         is_optional = is_resource or (change.is_new_variable and bool(text) and problem != ITERATOR)
-        return Record(self._name, text, self.tensors, problem, is_optional)
+        return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
         if self._is_history or not (reading := self._clocks.describe(name, value, initial)):

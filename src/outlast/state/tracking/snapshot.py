@@ -132,6 +132,11 @@ class Change(NamedTuple):
         return self.entry.name if self.key is MISSING else self.entry.name_of(self.key)
 
     @property
+    def subject(self) -> tuple[str, bool]:
+        """The name, and whether the change is in place. An object may be edited and then replaced under its name."""
+        return self.name, self.key is MISSING
+
+    @property
     def old(self) -> Any:
         """The member's earlier value, or `MISSING`."""
         return MISSING if self.key is MISSING else self.entry.contents.get(self.key, MISSING)

@@ -111,12 +111,12 @@ class StateTracker:
         """Record the values with which a restarted process repeats an epoch's opening code, and return the changes."""
         changes = self.program.changes()
         if str(epoch) not in self._epoch_starts:
-            records, budget = {change.name: Record(change.name, "") for change in changes}, _EPOCH_START_BYTES
+            records, budget = {change.subject: Record.unstored(change) for change in changes}, _EPOCH_START_BYTES
             short = [c for c in changes if c.action != "append" or len(c.value) <= _EPOCH_START_ITEMS]
             for record in self.program.write(short):
                 is_on_cpu = all(type(t) is Tensor and t.is_cpu and t.layout is torch.strided for t in record.tensors)
                 if is_on_cpu and (size := sum(t.nbytes for t in record.tensors)) <= budget:
-                    records[record.name] = record._replace(tensors=[t.clone() for t in record.tensors])
+                    records[record.subject] = record._replace(tensors=[t.clone() for t in record.tensors])
                     budget -= size
             self._epoch_starts = {number: each for number, each in self._epoch_starts.items() if int(number) in kept}
             self._epoch_starts[str(epoch)] = [*records.values()]
@@ -128,11 +128,10 @@ class StateTracker:
 
         It yields a list that receives the changes which can't be stored, and which so need no warning.
         """
-        before = {
-            c.name: _parts(c) for c in (self.program.changes() if epoch is None else self.begin_epoch(epoch, kept))
-        }
+        changes = self.program.changes() if epoch is None else self.begin_epoch(epoch, kept)
+        before = {change.subject: _parts(change) for change in changes}
         yield (found := [])
-        new = [change for change in self.program.changes() if not is_same(before.get(change.name), _parts(change))]
+        new = [c for c in self.program.changes() if not is_same(before.get(c.subject), _parts(c))]
         found += [change for change, record in zip(new, self.program.write(new), strict=True) if record.problem]
         self._recreated_in_epoch = {change.name for change in found}
         self.recreated |= self._recreated_in_epoch if epoch is None else set()
