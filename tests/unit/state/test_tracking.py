@@ -115,6 +115,11 @@ RESTORED = {
         "microbatch": "loss = loss * model.shift()",
         "update": "recent.append(1)\nif step in (5, 10):\n    recent = [1] * 2",
     },
+    "the first attribute of a list's subclass": {
+        "setup": "class Ring(list):\n    at = 0\nring = Ring()",
+        "update": "ring.at += 1",
+        "result": "ring.at",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"

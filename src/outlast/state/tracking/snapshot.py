@@ -225,7 +225,7 @@ class Snapshot:
                 for key, child in children
                 if type(child) not in SCALARS and id(child) not in skipped
             ]
-            if entry.kind in _COLLECTIONS and attributes(value) and scope.is_users(type(value).__module__):
+            if entry.kind in _COLLECTIONS and type(value).__dictoffset__ and scope.is_users(type(value).__module__):
                 pending.append((entry, "__dict__", attributes(value), entry.sample_of))
 
     def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
