@@ -18,7 +18,7 @@ import torch
 import xxhash
 
 from outlast.api.resume_verification import DATA, MAX_MICROBATCHES
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.api.step_driver import StepDriver
 from outlast.api.workload import CustomLoop
 from outlast.config import remedies
@@ -151,7 +151,7 @@ class DataCheck:
             self._loop.accumulator.clear()
         self._state.origin = {**origin, "command": self._command}
 
-    def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Unit, None, None]:
+    def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch, None, None]:
         self._driver.begin_microbatches(step)
         engine, accumulator, plan = self._engine, self._loop.accumulator, StepPlan(lambda _: iter(()))
         tasks = accumulator.rank_tasks(range(len(numbers)))

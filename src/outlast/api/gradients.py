@@ -76,8 +76,8 @@ class GradientManager:
         ranges = GradientRanges(mesh.slots if mesh else trained, self._num_microbatches, "tracking")
 
         def make(params: Sequence[Tensor]) -> GradientAccumulator:
-            ranks, units = self._ranks if mesh else Ranks(device=self._ranks.device), self._num_microbatches
-            return make_accumulator(self._kind, params, units, NOMINAL_TARGETS, ranks, 0, ranges, self._in_place)
+            ranks, count = self._ranks if mesh else Ranks(device=self._ranks.device), self._num_microbatches
+            return make_accumulator(self._kind, params, count, NOMINAL_TARGETS, ranks, 0, ranges, self._in_place)
 
         self.accumulator: GradientAccumulator | ReplicatedModelAccumulator | ShardedModelAccumulator
         if mesh:

@@ -17,7 +17,7 @@ from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.plain_backward import BackwardWatcher, hook_name
-from outlast.api.step import BATCH, Scaling, Unit
+from outlast.api.step import BATCH, Microbatch, Scaling
 from outlast.api.workload import CustomLoop
 from outlast.errors import UserError
 from outlast.numerics.microbatch_check import (
@@ -97,7 +97,7 @@ class MicrobatchRunner:
             return checking_pipeline_scale(lambda: self._scalings[self.phase].was_read)
         return always_reducing()
 
-    def check_first(self, slot: int, number: int) -> Generator[Unit, None, dict[str, int] | None]:
+    def check_first(self, slot: int, number: int) -> Generator[Microbatch, None, dict[str, int] | None]:
         """If this is the process's first microbatch of its phase, compute it twice and compare the results.
 
         An integration that has healed skips that: its peer has passed the check, and the recheck after the heal
@@ -142,7 +142,7 @@ class MicrobatchRunner:
 
     def trial(
         self, slot: int, number: int, before: dict[str, int] | None, samples: list[torch.Tensor | None] | None = None
-    ) -> Generator[Unit, None, tuple[float, int, int]]:
+    ) -> Generator[Microbatch, None, tuple[float, int, int]]:
         """Compute a microbatch on all ranks without accumulating it. Return its loss, target count and gradient hash.
 
         If the modules' hashes from `before` are given, check that it leaves them unchanged. The first
@@ -151,64 +151,66 @@ class MicrobatchRunner:
         loop, is_first = self._loop, samples is not None
         with loop.gradients.discarding(is_first):
             loop.gradients.start_hash()
-            unit, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
+            microbatch, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
             if before is not None:
                 check_unchanged(loop.objects.modules(), before, number)
             if samples is not None:
                 samples.append(gradient_sample(loop.gradients.params))
-            self.trial_batch = unit.records.get(BATCH)
-            result = unit.loss, unit.weight, loop.gradients.finish_hash()
+            self.trial_batch = microbatch.records.get(BATCH)
+            result = microbatch.loss, microbatch.weight, loop.gradients.finish_hash()
             is_wrong = not loop.gradients.verify_folding() and not is_first
             self._engine.clear_gradients()
         return (yield from self.trial(slot, number, before)) if is_wrong else result
 
     def compute(
         self, slot: int, number: int, is_padding: bool, is_repeat: bool, before: dict[str, int] | None = None
-    ) -> Generator[Unit, None, tuple[Unit, float, dict[str, Any]]]:
+    ) -> Generator[Microbatch, None, tuple[Microbatch, float, dict[str, Any]]]:
         """Compute a microbatch that counts. Return it with the multiplier for its gradients, and its side values.
 
         `before` is the result of `check_first`.
         """
         with self._unapplied.watching_clears({} if slot or is_padding else self._loop.gradients.clearable) as cleared:
-            unit, factor = yield from self._compute(slot, number, is_padding, is_repeat)
+            microbatch, factor = yield from self._compute(slot, number, is_padding, is_repeat)
         if before is not None and self.check == "buffers":
             check_unchanged(self._loop.objects.modules(), before, number)
-        return unit, factor, unit.values | unit.records | ({CLEARED: cleared} if cleared else {})
+        return microbatch, factor, microbatch.values | microbatch.records | ({CLEARED: cleared} if cleared else {})
 
-    def accumulate(self, task: Task, number: int, is_repeat: bool) -> Generator[Unit, None, None]:
+    def accumulate(self, task: Task, number: int, is_repeat: bool) -> Generator[Microbatch, None, None]:
         """Compute a microbatch that the protocol doesn't know of, and add it to slot `task.index` of the sums."""
-        unit, factor, values = yield from self.compute(task.index, number, task.is_padding, is_repeat)
+        microbatch, factor, values = yield from self.compute(task.index, number, task.is_padding, is_repeat)
         if task.is_padding:
             self._loop.accumulator.add_padding()
         else:
-            loss = torch.tensor(unit.loss, dtype=torch.float64)
-            self._loop.accumulator.add(task.index, loss, unit.weight, 0, factor, values)
+            loss = torch.tensor(microbatch.loss, dtype=torch.float64)
+            self._loop.accumulator.add(task.index, loss, microbatch.weight, 0, factor, values)
 
     def _compute(
         self, slot: int, number: int, is_padding: bool, is_repeat: bool
-    ) -> Generator[Unit, None, tuple[Unit, float]]:
+    ) -> Generator[Microbatch, None, tuple[Microbatch, float]]:
         loop, user_values = self._loop, self._user_values
         is_empty = not self._has_data(number)
         if is_empty and self._is_computed(number):
-            yield from self._yield_to_script(slot, Unit(number, 0.0, loop, self._scalings[self.phase], True))
-        unit = Unit(number, 0.0 if is_padding else loop.accumulator.scale, loop, self._scalings[self.phase], is_repeat)
+            yield from self._yield_to_script(slot, Microbatch(number, 0.0, loop, self._scalings[self.phase], True))
+        microbatch = Microbatch(
+            number, 0.0 if is_padding else loop.accumulator.scale, loop, self._scalings[self.phase], is_repeat
+        )
         if is_empty:
-            unit.count(0.0, 0)
-            return unit, unit.close()
+            microbatch.count(0.0, 0)
+            return microbatch, microbatch.close()
         saved_values = copy.deepcopy(dict(user_values)) if is_repeat else None
         updates = self._count_updates()
         is_cold, self._is_cold = self._is_cold, False
         with self._computing_first() if is_cold else nullcontext():
-            yield from self._yield_to_script(slot, unit, is_padding)
+            yield from self._yield_to_script(slot, microbatch, is_padding)
         if self._count_updates() != updates:
             raise UserError(
                 f"an optimizer or scheduler stepped inside microbatch {number}, which only one group computes: call "
                 "step() after the loop over the microbatches"
             )
-        factor = unit.close()
+        factor = microbatch.close()
         loop.gradients.check_untrained(number)
         if self._changes and not slot and self._scalings[self.phase].reports_losses:
-            self._warn_of_hooks(unit)
+            self._warn_of_hooks(microbatch)
         if not self._warned_of_graph and any(grad.requires_grad for grad in loop.gradients.assigned()):
             self._warned_of_graph = True
             self._engine.log(
@@ -218,12 +220,12 @@ class MicrobatchRunner:
         if saved_values is not None and repr(saved_values) != repr(dict(user_values)):
             user_values.clear()
             user_values.update(saved_values)
-        return unit, factor
+        return microbatch, factor
 
-    def _warn_of_hooks(self, unit: Unit) -> None:
+    def _warn_of_hooks(self, microbatch: Microbatch) -> None:
         """Name the hooks that see a gradient at another scale than in a plain loop, which divides each loss first."""
-        loop, terms = self._loop, self._summed_losses(unit.number)
-        is_undivided = terms > 1 and 0 < (unit.factor or 0) <= unit.weight * loop.accumulator.scale
+        loop, terms = self._loop, self._summed_losses(microbatch.number)
+        is_undivided = terms > 1 and 0 < (microbatch.factor or 0) <= microbatch.weight * loop.accumulator.scale
         if not (is_undivided or self._scalings[self.phase].was_read or loop.gradients.mesh):
             return
         owners = [*loop.gradients.params, *(module for root in loop.objects.modules() for module in root.modules())]
@@ -252,43 +254,45 @@ class MicrobatchRunner:
         is_sharded = isinstance(self._loop.accumulator, ShardedModelAccumulator)
         return self._has_data(number) or (is_sharded and not self.is_skipping)
 
-    def _yield_to_script(self, slot: int, unit: Unit, is_padding: bool = False) -> Generator[Unit, None, None]:
+    def _yield_to_script(
+        self, slot: int, microbatch: Microbatch, is_padding: bool = False
+    ) -> Generator[Microbatch, None, None]:
         """Seed the RNGs, yield a microbatch to the script, and record its side effects."""
-        loop, changes, terms = self._loop, self._changes, self._summed_losses(unit.number)
+        loop, changes, terms = self._loop, self._changes, self._summed_losses(microbatch.number)
         layout, stream = loop.engine.ranks.layout, loop.rng_stream
         suffix = [self.phase, 0, 0, 0, stream] if stream else [self.phase, 0, 0, 0] if self.phase else []
-        seed_section(loop, unit.number, *suffix)
+        seed_section(loop, microbatch.number, *suffix)
         records = {hook.key: dict[str, Any]() for hook in self.hooks}
         if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
-            unit.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
-        unit.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
+            microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
+        microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
         with ExitStack() as stack:
             if changes:  # an integration's callbacks may run while a microbatch is open, so it encloses less
-                stack.enter_context(loop.side_effects.computing(unit.is_repeat, self.phase, unit))
+                stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
             for hook in self.hooks:
                 stack.enter_context(hook.recording(slot, records[hook.key]))
-            expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, unit, terms)
-            unit.backward_pass = partial(loop.gradients.backward_pass, expected)
+            expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
+            microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
             with self.watcher.collecting() as losses, ExitStack() as folding:
                 if changes and not layout:  # an integration, or a mesh's microbatch, encloses only the backward pass
-                    folding.enter_context(unit.backward_pass())
+                    folding.enter_context(microbatch.backward_pass())
                 if changes:
                     folding.enter_context(loop.gradients.watching_reads())
-                yield unit
+                yield microbatch
             if len(losses) > 1 and loop.gradients.has_freed_gradients:  # the script may have cleared the first's
                 loop.accumulator.folder.disable()
             if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
                 losses.clear()
             reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then
-            unit.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
-        unit.records |= {key: record for key, record in records.items() if record}
+            microbatch.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
+        microbatch.records |= {key: record for key, record in records.items() if record}
 
-    def _expected(self, slot: int, unit: Unit, terms: float) -> Expected | None:
+    def _expected(self, slot: int, microbatch: Microbatch, terms: float) -> Expected | None:
         """Return the weight of a microbatch whose backward pass is running, or None if its gradients must stay."""
         if self._engine.ranks.layout:
-            weighting = unit.expected_on_mesh(is_known=not self._unapplied.is_watching)
+            weighting = microbatch.expected_on_mesh(is_known=not self._unapplied.is_watching)
         else:
-            weighting = None if self._unapplied.is_watching else unit.expected_weighting(1 / terms)
+            weighting = None if self._unapplied.is_watching else microbatch.expected_weighting(1 / terms)
         return weighting and Expected(slot, *weighting)
 
     def _summed_losses(self, number: int) -> float:

@@ -8,20 +8,20 @@ step, it computes the missing microbatches itself. Exact accumulation makes the 
 from collections.abc import Callable, Generator
 from itertools import count
 
-from outlast.api.step import Unit
+from outlast.api.step import Microbatch
 from outlast.api.workload import CustomLoop
 from outlast.engine.rescaling import rescale
 from outlast.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.optim.accumulator import Exchange, Totals
 from outlast.tasks import Task
 
-ComputeTask = Callable[[Task], Generator[Unit, None, None]]
+ComputeTask = Callable[[Task], Generator[Microbatch, None, None]]
 """Yields the microbatch in slot `task.index` to the script, and adds the result to the accumulator."""
 
 
 def reduce_phase(
     loop: CustomLoop, num_slots: int, compute: ComputeTask, is_shared: bool
-) -> Generator[Unit, None, Totals]:
+) -> Generator[Microbatch, None, Totals]:
     """Yield this rank's microbatches of a phase, and return the phase's totals.
 
     Args:

@@ -21,9 +21,9 @@ from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
 from outlast.parallel.parallelize import full_tensor, reshard
 
 BATCH = "outlast.batch"
-"""The key of the side value that `Unit.report_batch` sets."""
+"""The key of the side value that `Microbatch.report_batch` sets."""
 OWN_MEAN = "outlast.own_mean"
-"""The key of the side value that `Unit.report_own_mean` sets."""
+"""The key of the side value that `Microbatch.report_own_mean` sets."""
 
 
 class Scaling:
@@ -41,7 +41,7 @@ class Scaling:
     reports_losses: bool | None = None
 
 
-class Unit:
+class Microbatch:
     """One microbatch of a step. Its loss and gradient must depend only on its number and the weights.
 
     Attributes:
@@ -300,6 +300,10 @@ class Unit:
         self.factor = factor
 
 
+Unit = Microbatch
+"""The original name of `Microbatch`."""
+
+
 class Step(int):
     """One optimizer step. It is also an `int`: the step's number, counted from 1.
 
@@ -325,8 +329,8 @@ class Step(int):
     settled: bool = False
     has_begun: bool = False
     is_replaced: bool = False
-    microbatch: Unit
-    units: Generator[Unit, None, None]
+    microbatch: Microbatch
+    microbatches: Generator[Microbatch, None, None]
     _loop: CustomLoop
     _iterate: Callable[["Step"], Iterator[Any]]
     values: Sequence[dict[str, Any]] = ()
@@ -336,7 +340,7 @@ class Step(int):
 
     def close(self) -> None:
         """Abandon the microbatch that is being computed, if any."""
-        self.units.close()
+        self.microbatches.close()
 
     @property
     def grad_norm(self) -> float:
@@ -390,7 +394,7 @@ class Evaluation:
         self._is_shared = is_shared
         """Whether all groups reach this evaluation in the same step."""
 
-    def __iter__(self) -> Iterator[Unit]:
+    def __iter__(self) -> Iterator[Microbatch]:
         state, engine = self._loop.state, self._loop.engine
         if state.replayed_losses:
             self.loss = state.replayed_losses.pop(0)
@@ -413,7 +417,7 @@ class Evaluation:
         if self._is_logged:
             engine.events.emit("validation", step=engine.step + 1, loss=as_json, samples=self._microbatches)
 
-    def _compute(self, indices: Sequence[int]) -> Iterator[Unit]:
+    def _compute(self, indices: Sequence[int]) -> Iterator[Microbatch]:
         """Yield the given evaluation microbatches to the script, and return their results summed over the ranks.
 
         The int64 result has a column per microbatch: times computed, target count, and float64 bits of the loss.
@@ -426,19 +430,19 @@ class Evaluation:
         try:
             for task in loop.accumulator.rank_tasks(indices):
                 self._seed(task.index, *([loop.rng_stream] if loop.rng_stream else []))
-                unit = Unit(task.index, 0.0, ranks=ranks)
+                microbatch = Microbatch(task.index, 0.0, ranks=ranks)
                 with loop.engine.coordinator.busy(), torch.no_grad():
-                    yield unit
+                    yield microbatch
                 if ranks.layout:
-                    unit.close()
-                if not unit.counted:
+                    microbatch.close()
+                if not microbatch.counted:
                     raise UserError(
-                        f"microbatch {unit.number} of an evaluation was skipped: call microbatch.count(loss, "
+                        f"microbatch {microbatch.number} of an evaluation was skipped: call microbatch.count(loss, "
                         "num_targets) for every microbatch"
                     )
                 if not task.is_padding and not (ranks.layout and ranks.rank):
-                    results[0, task.index], results[1, task.index] = 1, unit.weight
-                    results[2].view(torch.float64)[task.index] = unit.loss
+                    results[0, task.index], results[1, task.index] = 1, microbatch.weight
+                    results[2].view(torch.float64)[task.index] = microbatch.loss
         finally:
             for model in models:
                 reshard(model)

@@ -15,7 +15,7 @@ from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner, seed_sectio
 from outlast.api.phases import reduce_phase
 from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
-from outlast.api.step import BATCH, Step, Unit
+from outlast.api.step import BATCH, Microbatch, Step
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -81,13 +81,13 @@ class StepDriver:
         if in_step:
             self._unapplied.assign(self._loop.objects, self._loop.gradients.zeros_like)
 
-    def body(self, step: Step, units: Generator[Unit, None, None]) -> Iterator[Step]:
+    def body(self, step: Step, microbatches: Generator[Microbatch, None, None]) -> Iterator[Step]:
         """Yield a step to the script's loop body.
 
         Raises:
             UserError: The body didn't finish the loop over the microbatches, or a new run would cut a schedule short.
         """
-        step._loop, step.units, step._iterate = self._loop, units, self._iterate
+        step._loop, step.microbatches, step._iterate = self._loop, microbatches, self._iterate
         while self._feed and self._unchecked_schedulers:
             if message := self._feed.describe_unfinished(self._unchecked_schedulers.pop(), self._engine.total_steps):
                 if step == 1 and not self._engine.checkpoints.is_read_only:
@@ -115,17 +115,17 @@ class StepDriver:
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""
         self.runner.is_skipping = True
-        yielded = next(step.units, None)  # outside the assert, which `python -O` removes
+        yielded = next(step.microbatches, None)  # outside the assert, which `python -O` removes
         assert yielded is None
 
     def _iterate(self, step: Step) -> Iterator[Any]:
         """Return an iterator over the microbatches or batches of a step's first phase, or after that of a new one."""
         if step.settled:
-            step.units = self._later_phase(step)
-        return self._yielded(step, step.units)
+            step.microbatches = self._later_phase(step)
+        return self._yielded(step, step.microbatches)
 
-    def _yielded(self, step: Step, units: Iterator[Unit]) -> Iterator[Any]:
-        for step.microbatch in units:
+    def _yielded(self, step: Step, microbatches: Iterator[Microbatch]) -> Iterator[Any]:
+        for step.microbatch in microbatches:
             if self._feed:
                 step.microbatch.report_batch(batch := self._feed.read(step.microbatch.number))
                 yield batch
@@ -171,13 +171,13 @@ class StepDriver:
         self._loop.gradients.begin_step()
         return is_new
 
-    def microbatches(self, step: Step, plan: StepPlan) -> Iterator[Unit]:
+    def microbatches(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:
         """Yield the microbatches that this rank has to compute, until the step's gradient is all-reduced."""
         self.begin_microbatches(step)
         for task in plan:
             yield from self._run_task(task, plan)
 
-    def _run_task(self, task: Task, plan: StepPlan) -> Iterator[Unit]:
+    def _run_task(self, task: Task, plan: StepPlan) -> Iterator[Microbatch]:
         loop, engine, runner, started_at = self._loop, self._engine, self.runner, time.perf_counter()
         slot, number = engine.sync.slot(task.index), loop.microbatch_number(task.index)
         self._numbers[slot] = number
@@ -188,36 +188,37 @@ class StepDriver:
         needs_hash = engine.needs_gradient_hash(task)
         if needs_hash:
             loop.gradients.start_hash()
-        unit, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
+        microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         if needs_hash:
-            plan.gradient_hashes[task.index] = self._comparable((unit.loss, unit.weight, loop.gradients.finish_hash()))
+            result = microbatch.loss, microbatch.weight, loop.gradients.finish_hash()
+            plan.gradient_hashes[task.index] = self._comparable(result)
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
-        proxy = unit.loss if engine.sync.is_synchronous and math.isfinite(unit.loss) else 0.0
-        data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, unit.weight)) % 2**HASH_BITS
-        loss, samples = torch.tensor(unit.loss, dtype=torch.float64), range(number, number + 1)
-        engine.record(task, MicrobatchResult(loss, unit.weight, data_hash, samples, started_at, factor, values))
+        proxy = microbatch.loss if engine.sync.is_synchronous and math.isfinite(microbatch.loss) else 0.0
+        data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, microbatch.weight)) % 2**HASH_BITS
+        loss, samples = torch.tensor(microbatch.loss, dtype=torch.float64), range(number, number + 1)
+        engine.record(task, MicrobatchResult(loss, microbatch.weight, data_hash, samples, started_at, factor, values))
         if loop.verifier.expected and runner.check == "buffers" and not slot and engine.ranks.size == 1:
-            yield from self._check_reproducible(unit, loop.verifier.expected["losses"][0])
+            yield from self._check_reproducible(microbatch, loop.verifier.expected["losses"][0])
 
-    def _check_reproducible(self, unit: Unit, expected: str) -> Iterator[Unit]:
+    def _check_reproducible(self, microbatch: Microbatch, expected: str) -> Iterator[Microbatch]:
         """If a resumed microbatch has an unexpected loss, find out whether it has another one each time."""
-        if self._loop.verifier.is_enabled and not is_close(expected, repr(unit.loss / max(unit.weight, 1))):
-            loss, *_ = yield from self.runner.trial(0, unit.number, None)
-            if repr(loss) != repr(unit.loss):
-                self.runner.note_irreproducible(f"microbatch {unit.number} has another loss each time")
+        if self._loop.verifier.is_enabled and not is_close(expected, repr(microbatch.loss / max(microbatch.weight, 1))):
+            loss, *_ = yield from self.runner.trial(0, microbatch.number, None)
+            if repr(loss) != repr(microbatch.loss):
+                self.runner.note_irreproducible(f"microbatch {microbatch.number} has another loss each time")
 
     def _comparable(self, result: Sequence[object]) -> int:
         """Return the hash by which groups compare a microbatch, which is constant if they can't reproduce it."""
         return combine_hashes(result if self._loop.state.is_reproducible else ())
 
-    def record_first_microbatch(self, step: Step) -> Iterator[Unit]:
+    def record_first_microbatch(self, step: Step) -> Iterator[Microbatch]:
         """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
         if not self.runner.is_skipping:
             self.begin_microbatches(step)
             loss, weight, _ = yield from self.runner.trial(0, self._loop.microbatch_number(0), None)
             self._loop.verifier.on_losses([loss / max(weight, 1)], self.runner.trial_batch)
 
-    def _later_phase(self, step: Step) -> Generator[Unit, None, None]:
+    def _later_phase(self, step: Step) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a further loop over a step, then assign the new gradient."""
         loop, engine, runner = self._loop, self._engine, self.runner
         if engine.sync.is_synchronous:
@@ -233,7 +234,7 @@ class StepDriver:
         self._unapplied.assign_kept(loop.objects)
         is_new, step.settled, done = self._begin_phase(runner.phase + 1), False, set[int]()
 
-        def compute(task: Task) -> Generator[Unit, None, None]:
+        def compute(task: Task) -> Generator[Microbatch, None, None]:
             yield from runner.check_first(task.index, numbers[task.index])
             yield from runner.accumulate(task, numbers[task.index], is_repeat=task.index in done)
             done.add(task.index)

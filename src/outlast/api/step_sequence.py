@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.data_check import DataCheck
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.api.step_driver import END, StepDriver
 from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
@@ -125,7 +125,7 @@ class StepSequence:
         if not self._loop.verifier.needs_record or engine.ranks.any(engine.stop.must_abandon_step()):
             return
 
-        def microbatches() -> Generator[Unit, None, None]:
+        def microbatches() -> Generator[Microbatch, None, None]:
             yield from self._driver.record_first_microbatch(step)
             raise Ended(self._exit_code())
 
@@ -138,7 +138,7 @@ class StepSequence:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
         self._driver.seed(self._engine.step, END, *self._loop.state.end_salt)
 
-    def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Unit, None, None]:
+    def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         yield from self._driver.microbatches(step, plan)
         if not plan.totals and not plan.skipped:

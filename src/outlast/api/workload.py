@@ -63,7 +63,7 @@ class CustomLoop(Workload):
         self._recheck_rate = recheck_rate
         self.objects = objects
         self.is_inspected = False
-        """Whether a replay examines the current step; see `Unit.report_own_mean`."""
+        """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
