@@ -92,7 +92,7 @@ class EpochLoop:
             tracker.restore(self._number)
             if feed.epoch_steps != 1 and not sequence.is_stopping:
                 self._until_steps.enter_context(tracker.opening_code(self._number))
-            self._driver.seed(EPOCH, self._number)
+            self._loop.seed(EPOCH, self._number)
             epoch = Epoch(self._number + start)
             epoch._loop, self._has_jumped, self._has_steps = self, False, True
             yield epoch
@@ -120,7 +120,7 @@ class EpochLoop:
             tracker.restore()
         while step is not None:
             self._variables.bind(variables)
-            self._driver.seed(step, TOP)
+            self._loop.seed(step, TOP)
             yield feed.position(step)[1] // feed.microbatches, step
             if sequence.is_last_of_epoch():
                 return

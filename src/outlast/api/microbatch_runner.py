@@ -1,7 +1,6 @@
 """Yields single microbatches to a custom loop, with their RNG state, and checks that they are reproducible."""
 
 import copy
-import struct
 from collections import defaultdict
 from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -9,9 +8,8 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
-import xxhash
 
-from outlast.api.batch_feed import BatchFeed
+from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.forward_buffers import ForwardBuffers
 from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
@@ -27,12 +25,9 @@ from outlast.numerics.microbatch_check import (
     impure_error,
     module_hashes,
 )
-from outlast.numerics.rng import seed_all
 from outlast.optim.folding import PADDING, Expected
 from outlast.optim.rank_accumulator import ShardedModelAccumulator
-from outlast.state.structure_changes import StructureChanges
 from outlast.state.tracking.ownership import summarize
-from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.tasks import Task
 from outlast.utils.batch_multiplier import batch_multiplier
 
@@ -44,21 +39,12 @@ CLEARED = "outlast.cleared"
 Check = bool | Literal["buffers"]
 
 
-def seed_section(loop: CustomLoop, *section: int) -> None:
-    """Seed the global RNGs for a section of the run, identically on every group."""
-    key = struct.pack(f"<{len(section)}q", *section)
-    seed_all(xxhash.xxh3_64_intdigest(key, seed=loop.engine.config.training.seed), loop.engine.ranks.device)
-
-
 class MicrobatchRunner:
     """Has the script compute one microbatch at a time.
 
     Args:
         loop: Gives access to the engine, the model and its gradients.
-        user_values: The script's `run.state` dictionary, which a repeated microbatch must not change.
-        unapplied: The gradients that earlier steps have left.
-        changes: Tracks the layers and hooks that the script changes. None for an integration.
-        feed: The run's data, if it was passed to `outlast.run`.
+        built_in: The parts of the state that outlast manages.
         check: Whether to verify that this process's first microbatch is reproducible; see `outlast.run`.
 
     Attributes:
@@ -68,20 +54,12 @@ class MicrobatchRunner:
         accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast.
     """
 
-    def __init__(
-        self,
-        loop: CustomLoop,
-        user_values: dict[str, Any],
-        unapplied: UnappliedGradients,
-        changes: StructureChanges | None,
-        feed: BatchFeed | None,
-        check: Check,
-    ) -> None:
-        self._loop, self._engine, self._changes, self._feed = loop, loop.engine, changes, feed
-        self._user_values, self._unapplied, self.check = user_values, unapplied, check
+    def __init__(self, loop: CustomLoop, built_in: BuiltInObjects, check: Check) -> None:
+        self._loop, self._engine, self._changes, self._feed = loop, loop.engine, built_in.changes, built_in.feed
+        self._user_values, self._unapplied, self.check = built_in.user_values, built_in.unapplied, check
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
         buffers = ForwardBuffers(loop, is_checked=check is not False)
-        self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([feed] if feed else [])]
+        self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]
         self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
         self.trial_batch: int | None = None
@@ -89,7 +67,7 @@ class MicrobatchRunner:
         self._is_cold = False
         """Whether the next microbatch is the first that this process computes, and not a trial."""
         self._schedulers = loop.objects.schedulers()
-        self._multiplier, self._warned_of_graph, self._warned_of_hooks = batch_multiplier(), False, {""}
+        self._multiplier = batch_multiplier()
 
     def overriding_accumulation(self) -> AbstractContextManager[None]:
         """Return a context manager for a script's run, in which each microbatch yields its complete gradient."""
@@ -211,9 +189,8 @@ class MicrobatchRunner:
         loop.gradients.check_untrained(number)
         if self._changes and not slot and self._scalings[self.phase].reports_losses:
             self._warn_of_hooks(microbatch)
-        if not self._warned_of_graph and any(grad.requires_grad for grad in loop.gradients.assigned()):
-            self._warned_of_graph = True
-            self._engine.log(
+        if any(grad.requires_grad for grad in loop.gradients.assigned()):
+            loop.log_once(
                 "warning: backward ran with create_graph=True, but p.grad has no graph after the microbatch loop: "
                 "compute Hessian-vector products inside the microbatch"
             )
@@ -231,9 +208,8 @@ class MicrobatchRunner:
         owners = [*loop.gradients.params, *(module for root in loop.objects.modules() for module in root.modules())]
         kinds = "_backward_hooks", "_backward_pre_hooks", "_post_accumulate_grad_hooks"
         found = {hook_name(hook) for o in owners for kind in kinds for hook in (getattr(o, kind, None) or {}).values()}
-        for name in sorted((found | self.watcher.hooks) - self._warned_of_hooks):
-            self._warned_of_hooks.add(name)
-            self._engine.log(
+        for name in sorted((found | self.watcher.hooks) - {""}):
+            loop.log_once(
                 f"warning: the gradient hook {name} runs before microbatches are averaged, so it sees another scale "
                 "than after (loss / N).backward(). If it clamps, keep that call, or clip p.grad in the update"
             )
@@ -261,7 +237,7 @@ class MicrobatchRunner:
         loop, changes, terms = self._loop, self._changes, self._summed_losses(microbatch.number)
         layout, stream = loop.engine.ranks.layout, loop.rng_stream
         suffix = [self.phase, 0, 0, 0, stream] if stream else [self.phase, 0, 0, 0] if self.phase else []
-        seed_section(loop, microbatch.number, *suffix)
+        loop.seed(microbatch.number, *suffix)
         records = {hook.key: dict[str, Any]() for hook in self.hooks}
         if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight

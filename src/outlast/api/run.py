@@ -10,7 +10,6 @@ with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatc
 """
 
 import sys
-import threading
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
@@ -35,12 +34,13 @@ from outlast.api.arguments import (
     recheck_rate,
 )
 from outlast.api.batch_feed import BatchFeed
+from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.data_check import DataCheck
+from outlast.api.diagnostics import hint_for, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
 from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimizers, describe_split_data, weights_of
-from outlast.api.resume_verification import DATA
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
 from outlast.api.step_sequence import Ended, StepSequence
@@ -56,16 +56,13 @@ from outlast.data.open_source import was_read_by_index
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
-from outlast.fingerprint.entries import FingerprintEntries, has_integration
+from outlast.fingerprint.entries import has_integration
 from outlast.log import logger
 from outlast.optim.optimizer import norm_by_rows
 from outlast.parallel import Ranks
 from outlast.parallel.devices import nondeterminism_message, use_script_device
 from outlast.parallel.mesh import MeshLayout
-from outlast.state.earlier_attributes import earlier_formats
-from outlast.state.stateful_objects import StatefulObjects, UserValues
-from outlast.state.structure_changes import STRUCTURE, StructureChanges
-from outlast.state.unapplied_gradients import UnappliedGradients
+from outlast.state.stateful_objects import StatefulObjects
 from outlast.storage import checkpoint_files
 from outlast.storage.run_lock import RunLock, lock_holder_for
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
@@ -100,40 +97,30 @@ class Run:
     the group leads the rest of the script."""
     before_start: ClassVar[Callable[..., None] | None] = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
-    _threads: ClassVar[list[threading.Thread]] = []
-    """The threads that are inside a run now."""
 
     def __init__(
-        self,
-        loop: CustomLoop,
-        changes: StructureChanges | None,
-        check: Check,
-        check_data: bool,
-        epochs: int | None = None,
+        self, loop: CustomLoop, built_in: BuiltInObjects, check: Check, check_data: bool, epochs: int | None
     ) -> None:
+        changes, feed = built_in.changes, built_in.feed
         self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
         self.group: int = loop.engine.events.common["group"]
         self.microbatches: int = loop.engine.config.training.global_batch_size
-        others = loop.objects.others
-        self.state: dict[str, Any] = next(o for o in reversed(others) if isinstance(o, UserValues))
-        self._unapplied = next(o for o in others if isinstance(o, UnappliedGradients))
-        self._feed = feed = next((o for o in others if isinstance(o, BatchFeed)), None)
-        self._runner = runner = MicrobatchRunner(loop, self.state, self._unapplied, changes, feed, check)
-        variables = [o for o in others if isinstance(o, ScriptVariables)]
-        for each in variables:
+        self.state: dict[str, Any] = built_in.user_values
+        self._unapplied, self._feed = built_in.unapplied, feed
+        self._runner = runner = MicrobatchRunner(loop, built_in, check)
+        for each in (o for o in built_in.in_order if isinstance(o, ScriptVariables)):
             each.device, each.on_copies = self._ranks.device, self._warn_of_copies
-        runner.hooks += variables
-        run_variables = next((each for each in variables if not each.is_per_epoch), None)
-        self._driver = driver = StepDriver(loop, runner, self._unapplied, changes, feed, run_variables)
+            runner.hooks.append(each)
+        self._driver = driver = StepDriver(loop, runner, built_in)
         data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
-        self._epochs = feed and EpochLoop(loop, sequence, driver, feed, variables[-1], lambda: self.is_leader)
+        self._epochs = None
         if feed:
+            self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
             loop.side_effects.watch_data(feed.source, [feed.data])
         self._verifies = bool(check) and (check_data or not changes)
         if changes:
             changes.log = loop.engine.log
-        self._copied_variables = set[str]()
         self._until_exit = ExitStack()
         self._resumed_values: dict[str, Any] = {}
         self._leads_after_end: bool | None = None
@@ -147,11 +134,8 @@ class Run:
     @property
     def is_leader_group(self) -> bool:
         """Whether this process belongs to the leading group. Use it around collectives, such as a sharded export."""
-        if (
-            self._sequence.is_checking_data
-            or self._sequence.is_repeating
-            or (self._sequence.is_stopping and self._changes)
-        ):
+        sequence = self._sequence
+        if sequence.is_checking_data or sequence.is_repeating or (sequence.is_stopping and self._changes):
             return False
         return self._engine.is_leader() if self._leads_after_end is None else self._leads_after_end
 
@@ -201,7 +185,7 @@ class Run:
             )
         step = self._sequence.current
         is_shared = step is not None and step.settled and not self._sequence.is_checking_data
-        seed = partial(self._driver.seed, EVALUATION, self.step)
+        seed = partial(self._loop.seed, EVALUATION, self.step)
         return Evaluation(self._loop, units, seed, is_shared, is_logged=not self._sequence.is_repeating)
 
     def end(self) -> None:
@@ -253,9 +237,8 @@ class Run:
         self._sequence.seed_end()
 
     def _warn_of_copies(self, name: str) -> None:
-        if name not in self._copied_variables and self.microbatches > batch_multiplier() and self.is_leader:
-            self._copied_variables.add(name)
-            self._engine.log(
+        if self.microbatches > batch_multiplier() and self.is_leader:
+            self._loop.log_once(
                 f"warning: each microbatch of a step has its own copy of {name}, and the update sees the last one; for "
                 "a total over the step, use step.loss or microbatch.values"
             )
@@ -271,7 +254,7 @@ class Run:
                 lock = RunLock(engine.run_dir, replace(lock_holder_for(config, copy), script=True))
                 until_exit.callback(lock.close)
                 lock.start_heartbeat()
-            self._warn_if_concurrent()
+            until_exit.enter_context(warning_if_concurrent(engine.log))
             until_exit.callback(install_graceful_stop(engine.stop))
             self._runner.accelerate_steps = until_exit.enter_context(
                 without_accumulation([objects.model, *objects.others], engine.log)
@@ -310,16 +293,6 @@ class Run:
             self.report_batch_size(self._feed and self._feed.batch_size)
         return self
 
-    def _warn_if_concurrent(self) -> None:
-        current = threading.current_thread()
-        Run._threads.append(current)
-        self._until_exit.callback(Run._threads.remove, current)
-        if any(thread is not current and thread.is_alive() for thread in [*Run._threads]):
-            self._engine.log(
-                "warning: another run is active in this process. Both seed the global RNG, so neither is reproducible; "
-                "run concurrent trials in separate processes"
-            )
-
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -332,7 +305,7 @@ class Run:
                 self._epochs.restore()
         except (UserError, Ended, KeyboardInterrupt) as e:
             error = e
-        if error and (hint := self._hint(error)):
+        if error and (hint := hint_for(error, self._loop, self._sequence.current, self._runner.phase)):
             error.add_note(f"outlast: {hint}")
         is_early = self._loop.state.is_ending and self._leads_after_end is None and error is None
         if (is_early or type(error) is SystemExit) and self._loop.tracker.hint:
@@ -355,9 +328,8 @@ class Run:
             code = int(str(error.code))
             reason = "stopped as asked" if code else reason
             if code and not Run.occupied:
-                is_saved = (
-                    checkpoint_files.newest_unverified_step(engine.run_dir) >= engine.step
-                )  # otherwise a peer has the state
+                # Without a checkpoint, a peer has the state.
+                is_saved = checkpoint_files.newest_unverified_step(engine.run_dir) >= engine.step
                 engine.log(
                     f"stopped after step {engine.step} of {engine.total_steps}{', with a checkpoint' * is_saved}: "
                     "run the same command to resume"
@@ -371,22 +343,6 @@ class Run:
             follow_leader(engine, self.is_leader_group)
         if kind is None and isinstance(error, Ended):
             raise error
-
-    def _hint(self, error: BaseException) -> str:
-        """Return advice on an exception that typically comes from using what another group has computed."""
-        if isinstance(error, NameError | RuntimeError) and self._runner.phase:
-            return (
-                "another group may have computed the step's earlier microbatch loop. Compute tensors with a graph "
-                "again in this loop, and list other values that it needs in outlast.run(variables=…)"
-            )
-        if self._loop.gradients.has_freed_gradients and "NoneType" in str(error):
-            return "with accumulate_in_backward=True, p.grad is None until the loop over the microbatches has ended"
-        if isinstance(error, NameError) and (step := self._sequence.current) is not None and step.settled:
-            return (
-                "a group may get no microbatch in a step. After the microbatch loop, use step.loss, or list the "
-                "variables that the loop assigns in outlast.run(variables=…)"
-            )
-        return self._loop.tracker.hint if isinstance(error, Exception) else ""
 
     def _leave_loop(self) -> None:
         """End the run because the script has left the loop over the steps with `break` or `return`."""
@@ -554,14 +510,8 @@ def run(
         if device.type != "cpu" and not is_deterministic:
             check, recheck = False, 0.0
 
-        changes = None if is_integration else StructureChanges([model, *others], STRUCTURE in allow_change)
-        floats, attributes, omitted = earlier_formats(model, others)
-        built_in = [UserValues(), UnappliedGradients(not is_integration), floats]
-        built_in += [
-            *((attributes, changes, omitted) if changes else ()),
-            *_loop_objects(feed, epochs, variables, check_data),
-        ]
-        objects = StatefulObjects(model, [*others, *built_in])
+        built_in = BuiltInObjects(model, others, feed, epochs, variables, allow_change, check_data)
+        objects = StatefulObjects(model, [*others, *built_in.in_order])
         events = _open_events(config, incarnation, ranks)
         loop = CustomLoop(
             config,
@@ -577,22 +527,9 @@ def run(
         loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
             loop.tracker.program.scope.package = caller
-        return Run(loop, changes, check, check_data, epochs)
+        return Run(loop, built_in, check, check_data, epochs)
     except UserError as e:
         raise exit_for_error(e) from None
-
-
-def _loop_objects(
-    feed: BatchFeed | None, epochs: int | None, variables: Callable[[], Any] | None, check_data: bool
-) -> list[Any]:
-    """Return the stateful objects that `data`, `epochs` and `variables` need. Their order is a checkpoint format."""
-    objects: list[Any] = [ScriptVariables(variables)] if variables else []
-    settings = {"variables": objects[0].values()} if objects else {}
-    if feed:
-        objects += [feed, feed.source, ScriptVariables(is_per_epoch=True)]
-        settings |= {"epochs": epochs, "batch_size": feed.batch_size, "batches per epoch": feed.source.length}
-    hashed = {DATA: feed.source.read(0, 0, {})} if feed and feed.source.is_indexed and check_data else {}
-    return [*objects, FingerprintEntries(hashed, settings, is_integration=False)] if objects else []
 
 
 def _process_config(run_dir: str) -> tuple[Config, str]:

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 import xxhash
 
-from outlast.api.batch_feed import BatchFeed
-from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner, seed_section
+from outlast.api.built_in_objects import BuiltInObjects
+from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner
 from outlast.api.phases import reduce_phase
 from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
@@ -23,8 +23,6 @@ from outlast.errors import UserError
 from outlast.events import HASH_BITS
 from outlast.numerics.microbatch_check import combine_hashes
 from outlast.optim.accumulator import Totals
-from outlast.state.structure_changes import StructureChanges
-from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 from outlast.tasks import Task, TaskKind
 
@@ -39,23 +37,12 @@ class StepDriver:
     Args:
         loop: Gives access to the engine, the model and its gradients.
         runner: Yields single microbatches.
-        unapplied: Carries over gradients that a script accumulates across steps before it calls `optimizer.step`.
-        changes: Tracks the layers and hooks that the script changes. None for an integration.
-        feed: The run's data, if it was passed to `outlast.run`.
-        variables: The script's variables that last for the run, if any.
+        built_in: The parts of the state that outlast manages.
     """
 
-    def __init__(
-        self,
-        loop: CustomLoop,
-        runner: MicrobatchRunner,
-        unapplied: UnappliedGradients,
-        changes: StructureChanges | None,
-        feed: BatchFeed | None,
-        variables: ScriptVariables | None,
-    ) -> None:
-        self._loop, self._engine, self.runner, self._changes = loop, loop.engine, runner, changes
-        self._unapplied, self._feed, self._variables = unapplied, feed, variables
+    def __init__(self, loop: CustomLoop, runner: MicrobatchRunner, built_in: BuiltInObjects) -> None:
+        self._loop, self._engine, self.runner, self._changes = loop, loop.engine, runner, built_in.changes
+        self._unapplied, self._feed, self._variables = built_in.unapplied, built_in.feed, built_in.variables
         self._forgotten, self._hold = UnregisteredOptimizerCheck(loop.objects), ScheduleHold(loop.objects)
         self._unchecked_schedulers = loop.objects.schedulers()
         self._last_values: Sequence[dict[str, Any]] = ()
@@ -69,10 +56,6 @@ class StepDriver:
     def has_changed_structure(self) -> bool:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
         return bool(self._changes and self._changes.state_dict()["changes"])
-
-    def seed(self, *section: int) -> None:
-        """Seed the global RNGs for a section of the run, identically on every group."""
-        seed_section(self._loop, *section)
 
     def assign_loaded(self, in_step: bool) -> None:
         """Give the script the variables of a loaded state, and within a step, the gradients that earlier ones left."""
@@ -95,7 +78,7 @@ class StepDriver:
                 self._engine.log(f"warning: {message}, in a new run")
         self.runner.phase, self.runner.is_skipping, self._numbers = 0, False, {}
         self.assign_loaded(in_step=True)
-        self.seed(step, TOP)
+        self._loop.seed(step, TOP)
         with self._scheduling(step), self._until_update_ends:
             yield step
         if not step.has_begun:
@@ -256,8 +239,6 @@ class StepDriver:
         if totals:
             self._assign_gradient(step, totals)
         else:  # the script may expect gradients
-            if self._changes:
-                self._changes.after_microbatches()
             self._last_values, step.values, step.is_replaced = self._no_values(), self._no_values(), True
             self._loop.accumulator.clear()  # which lends its memory to the zeros
             self._loop.gradients.assign_zeros()
@@ -265,8 +246,6 @@ class StepDriver:
 
     def _assign_gradient(self, step: Step, totals: Totals) -> None:
         loop, engine, accumulator, scaling = self._loop, self._engine, self._loop.accumulator, self.runner.loss_scaling
-        if self._changes:
-            self._changes.after_microbatches()
         self._last_values = step.values = accumulator.side_values()
         cleared, self._batch_hash = step.values[0].pop(CLEARED, {}), step.values[0].pop(BATCH, None)
         for hook in self.runner.hooks:
@@ -286,8 +265,6 @@ class StepDriver:
 
         This happens only in semi-synchronous training. `step.loss` and `step.values` repeat the last known ones.
         """
-        if self._changes:
-            self._changes.after_microbatches()
         self._last_values = step.values = self._last_values or self._no_values()
         step.loss, step.norm = self._loop.state.loss, 0.0
         self._engine.clear_gradients()
@@ -298,6 +275,8 @@ class StepDriver:
 
     def _enter_update(self, step: Step) -> None:
         loop, phase = self._loop, self.runner.phase
+        if self._changes:
+            self._changes.after_microbatches()
         loop.gradients.fill_flat_buffers(bool(step.skipped))
         step.settled = True
         self._unapplied.begin_update(loop.objects, bool(step.skipped))
@@ -305,7 +284,7 @@ class StepDriver:
             loop.gradients.assign_zeros()
         if step.skipped or not step.weight:
             self._until_update_ends.enter_context(self.runner.loss_scaling.bypassed())
-        self.seed(step, TAIL, *([phase] if phase else []))
+        self._loop.seed(step, TAIL, *([phase] if phase else []))
 
     def _end_update(self, step: Step) -> None:
         """Keep the gradients that the script has neither applied nor cleared."""

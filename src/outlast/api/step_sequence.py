@@ -136,7 +136,7 @@ class StepSequence:
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
-        self._driver.seed(self._engine.step, END, *self._loop.state.end_salt)
+        self._loop.seed(self._engine.step, END, *self._loop.state.end_salt)
 
     def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a step, then assign its gradient."""

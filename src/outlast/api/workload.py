@@ -1,9 +1,12 @@
 """The adapter through which the engine drives a custom training loop."""
 
+import functools
+import struct
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
+import xxhash
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
@@ -12,6 +15,7 @@ from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.engine_factory import make_coordinator, make_strategy
 from outlast.events import EventLog
+from outlast.numerics.rng import seed_all
 from outlast.optim.accumulator import GradientAccumulator, Totals
 from outlast.optim.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
 from outlast.parallel import Ranks
@@ -67,6 +71,7 @@ class CustomLoop(Workload):
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
+        self.log_once = functools.cache(self.engine.log)
         self.state = CustomLoopState(self.engine, objects, may_reopen, folds)
         self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
         self.side_effects = SideEffects(self.tracker)
@@ -85,6 +90,11 @@ class CustomLoop(Workload):
     def microbatch_number(self, index: int) -> int:
         """Return the run-wide number of a microbatch of the current step."""
         return self.engine.sync.microbatch_number(self.engine.step + 1, index)
+
+    def seed(self, *section: int) -> None:
+        """Seed the global RNGs for a section of the run, identically on every group."""
+        key = struct.pack(f"<{len(section)}q", *section)
+        seed_all(xxhash.xxh3_64_intdigest(key, seed=self.engine.config.training.seed), self.engine.ranks.device)
 
     def learning_rate(self, step: int) -> float | None:
         """Return the first optimizer's current learning rate. Semi-synchronous groups each have their own."""
