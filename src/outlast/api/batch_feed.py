@@ -111,6 +111,11 @@ class BatchFeed:
         """Return whether the next synchronous step would continue an epoch."""
         return not self._is_semi_sync and self._epoch == epoch
 
+    def continues(self, epoch: int, step: int) -> bool:
+        """Return whether the next step is in an epoch that has begun, and no rollback has undone its opening code."""
+        number, index = self.position(step)
+        return number == epoch and (index > 0 or self._is_semi_sync)
+
     def begin_step(self, step: int) -> None:
         """Select a step's batches. A stream may have to be read up to them first.
 

@@ -125,17 +125,12 @@ class EpochLoop:
             if sequence.is_last_of_epoch():
                 return
             step = sequence.advance()
-            if step is not None and not self._continues(step):
+            if step is not None and not feed.continues(self._number, step):
                 break
             if step is not None:
                 tracker.restore()
         self._has_jumped = True
         self._save()
-
-    def _continues(self, step: Step) -> bool:
-        """Return whether a step is in the current epoch, and no rollback has undone that epoch's head."""
-        epoch, index = self._feed.position(step)
-        return epoch == self._number and (index > 0 or not self._loop.engine.sync.is_synchronous)
 
     def _end_epoch(self) -> Step | None:
         """Move to the first step of the next epoch. If the script left a step before training on it, that is reused."""

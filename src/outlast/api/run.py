@@ -248,6 +248,7 @@ class Run:
     def __enter__(self) -> "Run":
         engine, objects, until_exit = self._engine, self._loop.objects, self._until_exit
         config = engine.config  # resuming a run that ended early shortens `training.steps`
+        is_verifiable = engine.sync.is_synchronous
         try:
             if not Run.occupied and self._ranks.rank == 0:
                 copy = SchedulerTask.from_env() if Run.launched is None else None
@@ -273,9 +274,7 @@ class Run:
                 until_exit.callback(self._loop.tracker.close)
             engine.resume()
             self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
-            self._loop.verifier.is_enabled = (
-                self._verifies and engine.sync.is_synchronous and not engine.checkpoints.is_read_only
-            )
+            self._loop.verifier.is_enabled = self._verifies and is_verifiable and not engine.checkpoints.is_read_only
             engine.checkpoints.check_disk_space(engine.tensors())
             self._resumed_values = dict(self.state)
             if self._ranks.first(engine.is_done()):
@@ -287,7 +286,7 @@ class Run:
             self._close(EXIT_FAILED, f"{type(e).__name__}: {e}")
             raise
         engine.emit_start("a script", 1, self._loop.gradients.num_elements, config.training.steps)
-        if self._runner.check is False and engine.sync.is_synchronous and not (engine.step or self.group):
+        if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if self._changes:  # an integration knows its batch size
             self.report_batch_size(self._feed and self._feed.batch_size)

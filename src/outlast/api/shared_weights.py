@@ -1,6 +1,6 @@
 """Evaluation with the weights that semi-synchronous groups share, and warnings of what they don't share."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -13,6 +13,7 @@ from outlast.numerics.tensor_hash import tensor_bytes
 from outlast.parallel.parallelize import local
 from outlast.semisync.strategy import SemiSync
 from outlast.state.stateful_objects import UserValues, display_name
+from outlast.state.tracking.ownership import differing_names
 
 _HASHED_NUMEL = 256
 
@@ -20,10 +21,10 @@ _HASHED_NUMEL = 256
 class SharedWeights:
     """Gives a program's evaluations the outer weights. It does nothing in synchronous training."""
 
-    def __init__(self, engine: Engine, state: CustomLoopState) -> None:
-        self._engine, self._state = engine, state
+    def __init__(self, engine: Engine, state: CustomLoopState, log_once: Callable[[str], None]) -> None:
+        self._engine, self._state, self._log_once = engine, state, log_once
         self._sync = engine.sync if isinstance(engine.sync, SemiSync) else None
-        self._evaluated_at, self._warned = (-1, -1), set[str]()
+        self._evaluated_at = (-1, -1)
 
     def expect_evaluation(self) -> None:
         """Count the last step only after the last round, so that an evaluation in it sees the final weights."""
@@ -39,8 +40,7 @@ class SharedWeights:
             return
         self.expect_evaluation()
         if evaluates:
-            if self._evaluated_at[0] < 0:
-                self._engine.log("evaluations use the last synchronized weights, whatever weights the model has")
+            self._log_once("evaluations use the last synchronized weights, whatever weights the model has")
             (round, step), self._evaluated_at = self._evaluated_at, (sync.round, sync.clock.step)
             if round == sync.round and step < sync.clock.step < sync.clock.total - 1:
                 self._warn(
@@ -53,8 +53,9 @@ class SharedWeights:
             if name := next((n for n in sync.outer.method_state if not inner[n].equal(outer[n].to(inner[n]))), None):
                 self._warn(f"an evaluation changed {name}, which semi-synchronous training undoes: change it in a step")
 
+    @property
     def summary(self) -> dict[str, Any] | None:
-        """Return a hash of each of the user's objects that isn't meant to be local, as an inner optimizer is."""
+        """A hash of each of the user's objects that isn't meant to be local, as an inner optimizer is."""
         if not (self._sync and self._sync.clock):
             return None
         captured, objects, hashes = self._state._captured, self._state.objects, dict[str, str]()
@@ -71,17 +72,13 @@ class SharedWeights:
 
     def compare(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         """Name the objects that differ between groups whose loops are at the same step."""
-        first = dict[tuple[Any, ...], str]()
-        for summary in summaries:
-            for key, value in summary.get("hashes", {}).items():
-                if first.setdefault((key, *summary["at"]), value) != value:
-                    self._warn(
-                        f"{display_name(key)} differs between groups, because semi-synchronous groups each have their "
-                        "own weights and losses: base decisions on run.evaluation or the trainer's evaluation, and "
-                        "take averaged weights from the leader"
-                    )
+        for at in dict.fromkeys(tuple(each["at"]) for each in summaries):
+            for key in differing_names([each["hashes"] for each in summaries if tuple(each["at"]) == at]):
+                self._warn(
+                    f"{display_name(key)} differs between groups, because semi-synchronous groups each have their "
+                    "own weights and losses: base decisions on run.evaluation or the trainer's evaluation, and "
+                    "take averaged weights from the leader"
+                )
 
     def _warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            self._engine.log(f"warning: {text}")
+        self._log_once(f"warning: {text}")

@@ -83,7 +83,7 @@ class StepSequence:
             self.current = None
             if plan.is_inner:
                 state.capture_update()
-                self._commit_tracked(step)
+                self._commit_tracked(step, is_checkpoint=False)
             elif plan.totals:  # otherwise a peer's state is loaded now
                 self._commit(plan)
         tracker.state()  # for the last checkpoint, before the code after the loop runs
@@ -109,10 +109,8 @@ class StepSequence:
         follow_leader(self._engine, self._engine.is_leader())
         tracker.open_step(has_peers=not isinstance(self._engine.coordinator, LocalCoordinator))
 
-    def _commit_tracked(self, step: int) -> None:
-        is_synchronous = self._engine.sync.is_synchronous
-        is_due = step.bit_count() == 1 or (is_synchronous and step % self._engine.config.checkpoint.interval == 0)
-        if self._loop.tracker.commit(is_due, compares=is_synchronous):
+    def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
+        if self._loop.tracker.commit(is_due=is_checkpoint or step.bit_count() == 1):
             self._loop.side_effects.watch_signals()
 
     def _record_next_step(self) -> Iterator[Step]:
@@ -164,7 +162,7 @@ class StepSequence:
         state.capture_update()
         engine.advance()
         state.hash_update(plan)
-        self._commit_tracked(engine.step)
+        self._commit_tracked(engine.step, engine.reached_multiple(engine.config.checkpoint.interval))
         if state.is_ending:
             engine.end_run()
         if not plan.is_replay:
@@ -222,8 +220,9 @@ class StepSequence:
         """
         step, engine = self.current, self._engine
         assert step is not None
-        if not engine.sync.is_synchronous or (step.has_begun and not step.settled):
-            where = "its microbatch loop" if engine.sync.is_synchronous else "semi-synchronous training"
+        is_semi_sync = not engine.sync.is_synchronous
+        if is_semi_sync or (step.has_begun and not step.settled):
+            where = "semi-synchronous training" if is_semi_sync else "its microbatch loop"
             raise UserError(
                 f"the loop over the steps was left in step {step} of {engine.total_steps}, in {where}, so the steps "
                 "since the last checkpoint are lost: to stop early, call run.end() instead of break or return"

@@ -80,7 +80,9 @@ class CustomLoop(Workload):
             self,
             lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
         )
-        self.shared_weights = SharedWeights(self.engine, self.state)
+        self.shared_weights = SharedWeights(self.engine, self.state, self.log_once)
+        self._compared = self.tracker if self.engine.sync.is_synchronous else self.shared_weights
+        """Describes the values that groups are expected to share, and compares those descriptions."""
 
     @property
     def accumulator(self) -> GradientAccumulator | ReplicatedModelAccumulator | ShardedModelAccumulator:
@@ -106,11 +108,11 @@ class CustomLoop(Workload):
         return self._recheck_rate
 
     def tracked_summary(self) -> Mapping[str, Any] | None:
-        return self.shared_weights.summary() or self.tracker.summary
+        return self._compared.summary
 
     def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         self.tracker.summary = None
-        (self.tracker if self.engine.sync.is_synchronous else self.shared_weights).compare(summaries)
+        self._compared.compare(summaries)
 
     def on_early_end(self) -> None:
         self.state.is_ending = True

@@ -70,6 +70,12 @@ def _has_nanoseconds(value: Any) -> bool:
     )
 
 
+def differing_names(hashes: Sequence[Mapping[str, str]]) -> list[str]:
+    """Return the names that some processes lack or have another hash for. The hash "" means that it may differ."""
+    by_name = {name: {each.get(name) for each in hashes} for name in set[str]().union(*hashes)}
+    return sorted(name for name, found in by_name.items() if len(found) > 1 and "" not in found)
+
+
 class Comparison:
     """Compares the tracked values of the groups, or of a group's ranks."""
 
@@ -86,11 +92,9 @@ class Comparison:
             summaries: For each process, name -> its value's hash ("" if it may differ), the name of its type, whether
                 it has changed since the last summary, and `Record.is_optional`.
         """
-        for name in sorted({name for summary in summaries for name in summary}):
+        for name in differing_names([{name: row[0] for name, row in summary.items()} for summary in summaries]):
             rows = (summary.get(name, (None, "", False, False)) for summary in summaries)
-            digests, types, are_new, are_optional = zip(*rows, strict=True)
-            if "" in digests or len(set(digests)) == 1:
-                continue
+            _, types, are_new, are_optional = zip(*rows, strict=True)
             self._streaks[name] = self._streaks[name] + 1 if all(are_new) and {*types} <= {"int", "float", "str"} else 0
             is_own = "bool" in types or self._streaks[name] > (0 if any(are_optional) else 1)
             if is_own or not self._streaks[name]:

@@ -95,15 +95,14 @@ class StateTracker:
         for each in self._earlier:
             each.values = {}
 
-    def commit(self, is_due: bool, compares: bool) -> bool:
+    def commit(self, is_due: bool) -> bool:
         """Note that an update has ended. Return whether the values were examined: if `is_due`, and at the start."""
         self.hint = self.hint if self.loaded else ""
         self.loaded = self.summary = self._records = self._committed = None
         self.num_commits += 1
         if is_due or self.num_commits <= 2:
-            summary, ranks = self._examine(), self._objects.ranks
-            self.compare([] if ranks.layout else ranks.all(summary), "ranks")  # each rank of a mesh saves its own
-            self.summary = summary if compares else None
+            self.summary, ranks = self._examine(), self._objects.ranks
+            self.compare([] if ranks.layout else ranks.all(self.summary), "ranks")  # each rank of a mesh saves its own
         self.program.clocks.is_starting = self.num_commits < 2
         return self._records is not None
 
