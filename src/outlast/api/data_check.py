@@ -6,7 +6,6 @@ model without training.
 """
 
 import base64
-import math
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
@@ -17,7 +16,7 @@ from typing import Any
 import torch
 import xxhash
 
-from outlast.api.resume_verification import DATA, MAX_MICROBATCHES
+from outlast.api.resume_verification import DATA, MAX_MICROBATCHES, TOLERANCE, is_close
 from outlast.api.step import Microbatch, Step
 from outlast.api.step_driver import StepDriver
 from outlast.api.workload import CustomLoop
@@ -68,8 +67,8 @@ def check_loss(origin: Mapping[str, Any], number: int, loss: float, machine: str
         UserError: They differ by more than rounding.
     """
     recorded = float(origin["losses"][str(number)])
-    tolerance = 1e-6 if machine == origin["machine"] else 5e-3  # other kernels, perhaps in bfloat16
-    if repr(loss) != repr(recorded) and not math.isclose(loss, recorded, rel_tol=tolerance):
+    tolerance = TOLERANCE if machine == origin["machine"] else 5e-3  # other kernels, perhaps in bfloat16
+    if not is_close(repr(recorded), repr(loss), tolerance):
         raise UserError(
             f"{run_dir} holds another experiment: at the initial weights, microbatch {number} had the loss "
             f"{recorded:.7g} in that run and has {loss:.7g} now, so the data or the loss function differs; use "

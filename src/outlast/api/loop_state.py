@@ -89,10 +89,8 @@ class CustomLoopState:
         """The state after the last commit. Peers may ask for it after the loop body has set the next learning rate."""
         self._is_loaded, self._is_restorable, self._has_updated = False, True, False
         self._initial: StoredState | None = None
-        self.tracker, self.verifier = (
-            StateTracker(objects, lambda: self._captured.tensors, engine.log),
-            ResumeVerifier(engine),
-        )
+        self.tracker = StateTracker(objects, lambda: self._captured.tensors, engine.log)
+        self.verifier = ResumeVerifier(engine)
         self.is_reproducible = True
 
     # Updates ---------------------------------------------------------------------------------------

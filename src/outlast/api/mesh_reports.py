@@ -1,7 +1,6 @@
 """Combines what the ranks of a mesh report about one microbatch: their losses, targets and gradient weights."""
 
 import math
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from outlast.errors import UserError
@@ -27,12 +26,15 @@ class Report(NamedTuple):
     factor: float | None
 
 
-def combine(number: int, reports: Sequence[Report | None]) -> tuple[float, int, float]:
-    """Return a microbatch's summed loss, number of targets and gradient multiplier, given each rank's report, if any.
+def gather(ranks: Ranks, number: int, own: Report | None) -> tuple[float, int, float]:
+    """Return a microbatch's summed loss, number of targets and gradient multiplier. All ranks call this together.
+
+    Only rank 0 gets the loss and targets; others get zeros.
 
     Raises:
         UserError: The reports contradict each other, or there is none.
     """
+    reports = [Report(*each) if each else None for each in ranks.all(own)]
     if not any(reports):
         raise UserError(
             f"no rank reported a loss for microbatch {number}: call microbatch.backward(loss, num_targets), or after "
@@ -55,17 +57,8 @@ def combine(number: int, reports: Sequence[Report | None]) -> tuple[float, int, 
             f"the ranks of microbatch {number} have different numbers of targets, but ran backward on unweighted "
             "losses: use microbatch.backward(loss, num_targets), or multiply the loss by num_targets * microbatch.scale"
         )
-    counted = [report for _, (_, report) in sorted(parts.items())]
-    return sum(r.loss for r in counted), sum(r.weight for r in counted), factors[0] if factors else 0.0
-
-
-def gather(ranks: Ranks, number: int, report: Report | None) -> tuple[float, int, float]:
-    """Return the result of `combine` for all ranks' reports. Only rank 0 gets the loss and targets; others get zeros.
-
-    All ranks call this together.
-    """
-    loss, weight, factor = combine(number, [Report(*each) if each else None for each in ranks.all(report)])
-    return (0.0, 0, factor) if ranks.rank else (loss, weight, factor)
+    counted = [] if ranks.rank else [report for _, (_, report) in sorted(parts.items())]
+    return sum((r.loss for r in counted), 0.0), sum(r.weight for r in counted), factors[0] if factors else 0.0
 
 
 def _is_same(a: Report, b: Report) -> bool:

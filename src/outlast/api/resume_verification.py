@@ -28,15 +28,15 @@ DATA, COMPUTATION = "data", "computation"
 MAX_MICROBATCHES = 8
 """How many microbatches of a step are compared."""
 _MAX_RECORDS = 32
-_TOLERANCE = 1e-6
+TOLERANCE = 1e-6
 
 Record = Mapping[str, Any]
 """A step's `losses`, the hash of its first `batch` or None, and the `kernels` and `rollbacks` that it ran with."""
 
 
-def is_close(recorded: str, found: str) -> bool:
+def is_close(recorded: str, found: str, tolerance: float = TOLERANCE) -> bool:
     """Return whether two losses, each given as its `repr`, are equal up to rounding."""
-    return recorded == found or math.isclose(float(recorded), float(found), rel_tol=_TOLERANCE)
+    return recorded == found or math.isclose(float(recorded), float(found), rel_tol=tolerance)
 
 
 def find_mismatch(recorded: Record, found: Record) -> tuple[list[str], str] | None:

@@ -9,7 +9,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from outlast.fingerprint.initial_state import leaves
 from outlast.state.stateful_objects import StatefulObjects
+from outlast.utils.patching import replaced
 
 
 class ScheduleHold:
@@ -42,7 +44,7 @@ class ScheduleHold:
         if isinstance(o, LRScheduler | Optimizer | nn.Module) or not callable(getattr(o, "step", None)):
             return False
         has_optimizer = any(isinstance(value, Optimizer) for value in getattr(o, "__dict__", {}).values())
-        return has_optimizer and not _has_tensors(o.state_dict())
+        return has_optimizer and not any(isinstance(value, Tensor) for _, value in leaves(o.state_dict(), ""))
 
     def _groups(self) -> list[dict[str, Any]]:
         groups = (group for optimizer in self._objects.optimizers for group in optimizer.param_groups)
@@ -60,12 +62,6 @@ class ScheduleHold:
                 group["lr"] = rate
 
 
-def _has_tensors(value: Any) -> bool:
-    if isinstance(value, dict | list | tuple):
-        return any(map(_has_tensors, value.values() if isinstance(value, dict) else value))
-    return isinstance(value, Tensor)
-
-
 @contextmanager
 def _steps_ignored(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
     """Context manager in which `step()` of these schedulers does nothing.
@@ -78,6 +74,5 @@ def _steps_ignored(schedulers: Sequence[LRScheduler]) -> Iterator[None]:
 
     with ExitStack() as stack:
         for owner in {next(c for c in type(s).__mro__ if "step" in vars(c)) for s in schedulers}:
-            stack.callback(setattr, owner, "step", owner.step)
-            owner.step = ignoring(owner.step)
+            stack.enter_context(replaced(owner, "step", ignoring(owner.step)))
         yield

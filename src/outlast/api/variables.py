@@ -14,6 +14,7 @@ from torch import Tensor
 
 from outlast.checkpoint.serialization import flatten, unflatten
 from outlast.errors import ConfigError, UserError
+from outlast.fingerprint.initial_state import leaves
 from outlast.optim import side_values
 
 _OTHER_OPERATIONS = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST", "CALL", "BINARY", "UNARY")
@@ -217,15 +218,10 @@ def _is_equal(a: Any, b: Any) -> bool:
 def _packed(value: Any, name: str) -> dict[str, Any]:
     tensors = _split(value, name)[1]
     on_device = [key for key, t in tensors.items() if t.device.type != "cpu"]
-    return {"value": _mapped(value, name, Tensor.detach), "on_device": on_device, "has_graph": _has_graph(value)}
+    has_graph = any(isinstance(t, Tensor) and t.requires_grad for _, t in leaves(value, name))
+    return {"value": _mapped(value, name, Tensor.detach), "on_device": on_device, "has_graph": has_graph}
 
 
 def _unpacked(packed: Mapping[str, Any], name: str, device: torch.device) -> Any:
     plain, tensors = _split(packed["value"], name)
     return unflatten(plain, {key: t.to(device) if key in packed["on_device"] else t for key, t in tensors.items()})
-
-
-def _has_graph(value: Any) -> bool:
-    if isinstance(value, dict | list | tuple):
-        return any(map(_has_graph, value.values() if isinstance(value, dict) else value))
-    return isinstance(value, Tensor) and value.requires_grad

@@ -24,25 +24,8 @@ from outlast.checkpoint.encoding_cache import BLOCK, SCALARS, EncodingCache
 from outlast.errors import DataError, UserError
 from outlast.parallel.parallelize import local
 
-_BUILTINS: dict[str, Any] = {
-    kind.__name__: kind
-    for kind in (
-        bool,
-        int,
-        float,
-        str,
-        list,
-        tuple,
-        set,
-        frozenset,
-        dict,
-        OrderedDict,
-        Counter,
-        deque,
-        bytes,
-        bytearray,
-    )
-}
+_COLLECTIONS = (list, tuple, set, frozenset, dict, OrderedDict, Counter, deque, bytes, bytearray)
+_BUILTINS: dict[str, Any] = {kind.__name__: kind for kind in (bool, int, float, str, *_COLLECTIONS)}
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
 _DTYPES = frozenset(
     getattr(torch, name)
@@ -197,17 +180,14 @@ class _Encoder:
         return self._other(value, name)
 
     def _elements(self, values: Any, name: str) -> list[Any]:
-        if self._cache and len(values) >= BLOCK:
-            return self._cached(values, name, self._encode_elements)
-        return self._encode_elements(values, name, 0)
+        return self._cached(values, name, self._encode_elements)
 
     def _items(self, values: Mapping[Any, Any], name: str) -> list[Any]:
-        if self._cache and len(values) >= BLOCK:
-            return self._cached(values, name, self._encode_items)
-        return self._encode_items(values, name, 0)
+        return self._cached(values, name, self._encode_items)
 
     def _cached(self, values: Any, name: str, encode: Callable[[Any, str, int], list[Any]]) -> list[Any]:
-        assert self._cache
+        if not self._cache or len(values) < BLOCK:
+            return encode(values, name, 0)
         ids = self._references.parameter_names
         return self._cache.encode(name, values, lambda block, start: encode(block, name, start), ids)
 
@@ -239,7 +219,7 @@ class _Encoder:
     def _other(self, value: Any, name: str) -> Any:
         match value:
             case Enum():
-                return {"enum": self.encode(value.value, name), "class": _class_name(value)}
+                return {"enum": self.encode(value.value, name), "class": class_path(value)}
             case np.generic() if value.dtype.kind in "biuf" and value.itemsize <= 8:
                 return _Typed(value=value.item(), numpy=value.dtype.name)
             case np.generic() | np.ndarray() if not value.dtype.hasobject and not value.dtype.fields:
@@ -267,7 +247,7 @@ class _Encoder:
             case torch.Size():
                 return _Typed(tuple=list(value), type="Size")
             case tuple() if hasattr(value, "_make"):
-                return _Typed({"tuple": self._elements(value, name), "class": _class_name(value)})
+                return _Typed({"tuple": self._elements(value, name), "class": class_path(value)})
             case tuple():
                 return {"tuple": self._elements(value, name)}
             case list():
@@ -302,7 +282,7 @@ class _Encoder:
             if known := self._references.name_of(value, name):
                 return _Typed(attributes=attributes, reference=known)
             if is_record:
-                return _Typed({"attributes": attributes, "class": _class_name(value)})
+                return _Typed({"attributes": attributes, "class": class_path(value)})
             return _Typed(attributes=attributes, copy=self._reference(value, name))
         if callable(value):
             return self._reference(value, name)
@@ -467,7 +447,8 @@ def _is_plain_instance(value: Any) -> bool:
     )
 
 
-def _class_name(value: Any) -> str:
+def class_path(value: Any) -> str:
+    """Return the name under which `find_class` finds a value's class."""
     return f"{type(value).__module__}:{type(value).__qualname__}"
 
 

@@ -19,7 +19,7 @@ def apply_changes(saved: Mapping[str, Any], initial: Mapping[str, Any], changes:
     its base rate. Any other value that training has changed is state, and keeps the checkpoint's value.
 
     Args:
-        saved: The checkpoint's values, in the format of `StatefulObjects.plain`.
+        saved: The checkpoint's values, in the format of `CapturedState.plain`.
         initial: The values that this process started with, in the same format.
         changes: The changes that `allow_change` permits.
     """

@@ -9,11 +9,10 @@ from typing import Any
 import torch
 import xxhash
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
 
 from outlast.fingerprint.hyperparameters import short_hash
 from outlast.numerics.tensor_hash import tensor_bytes
-from outlast.parallel.parallelize import local
+from outlast.parallel.parallelize import full_tensor, local
 from outlast.state.object_keys import object_key, object_label
 from outlast.storage.run_identity import FROZEN, INITIAL_STATE
 
@@ -93,6 +92,5 @@ def _hashes(
 
 
 def _bytes(t: Tensor) -> memoryview:
-    t = t.detach()
-    t = t.full_tensor() if isinstance(t, DTensor) else t
+    t = full_tensor(t.detach())
     return tensor_bytes(t.resolve_conj() if t.layout == torch.strided else t.to_sparse_coo().coalesce().values())

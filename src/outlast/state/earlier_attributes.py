@@ -4,11 +4,10 @@ from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from outlast.data.streams.hidden_state import GENERATORS
-from outlast.state.object_keys import object_key
+from outlast.state.object_keys import named_objects
 from outlast.state.tracking.objects import MISSING, assign, fill, resolve
 
 
@@ -71,12 +70,8 @@ class ScriptAttributes(EarlierFormat):
 
 def earlier_formats(model: Any, others: Sequence[Any]) -> tuple[EarlierFormat, ...]:
     """Return the objects that receive the attributes of a model and the other arguments of `outlast.run`."""
-    named = {"model": model} | {object_key(i, o): o for i, o in enumerate(others)}
-    unwrapped = {
-        key: o.module if isinstance(o, torch.nn.parallel.DistributedDataParallel) else o for key, o in named.items()
-    }
-    by_position = {str(i): o for i, o in enumerate(named.values())}
-    return ModuleAttributes(by_position), ScriptAttributes(unwrapped), OmittedAttributes({})
+    by_position = {str(i): o for i, o in enumerate([model, *others])}
+    return ModuleAttributes(by_position), ScriptAttributes(named_objects(model, others)), OmittedAttributes({})
 
 
 def _merged(present: Any, value: Any) -> Any:

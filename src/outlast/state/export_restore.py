@@ -44,7 +44,7 @@ def export_state(
     """
     changed = objects.constants.changed_parameters(capture.constant_parameters, objects.ranks)
     changed |= objects.constants.changed_buffers(capture.constant_buffers, objects.ranks)
-    changed |= {name: t for name, t in (capture.constant_parameters | capture.constant_buffers).items() if name in also}
+    changed |= {name: t for name, t in capture.constants.items() if name in also}
     tensors = dict(capture.tensors)
     constants = {name: flatten(t, name, tensors) for name, t in changed.items()}
     specs = describe(tensors, objects.initial_storages)
@@ -311,11 +311,8 @@ class _Restore:
         Each differing tensor is also recorded in `unequal`, as stored name -> loaded name.
         """
         live, hashes = dict(capture.tensors), dict[Any, str]()
-        constants = capture.constant_parameters | capture.constant_buffers
-        registered = capture.structure["registered"]
-        registered = registered | {
-            name: flatten(t, name, live) for name, t in constants.items() if name in self._registered
-        }
+        constants = {name: flatten(t, name, live) for name, t in capture.constants.items() if name in self._registered}
+        registered = capture.structure["registered"] | constants
 
         def same_tensor(stored: str, loaded: str) -> bool:
             stored, memory = self._specs[stored]["name"], memory_of(live[loaded])
@@ -341,7 +338,7 @@ class _Restore:
 def live_tensors(capture: CapturedState, constants: Collection[str]) -> dict[str, Tensor]:
     """Return a state's tensors, plus the frozen parameters and non-persistent buffers named in `constants`."""
     tensors = dict(capture.tensors)
-    for name, t in (capture.constant_parameters | capture.constant_buffers).items():
+    for name, t in capture.constants.items():
         if name in constants:
             flatten(t, name, tensors)
     return tensors

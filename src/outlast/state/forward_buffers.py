@@ -1,5 +1,6 @@
 """Buffers that a forward pass writes. docs/buffers.md has the rules."""
 
+import functools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -28,9 +29,9 @@ class BufferRecorder:
     """
 
     def __init__(self, roots: Mapping[str, nn.Module], num_ranks: int, log: Callable[[str], None]) -> None:
-        self._roots, self._log, self._warned = roots, log, set[str]()
-        self._statistics, self._writes = RunningStatistics(num_ranks, self._warn), BufferWrites(self._warn)
-        self._caches = ChangingCaches(self._warn)
+        self._roots, warn = roots, functools.cache(log)
+        self._statistics, self._writes = RunningStatistics(num_ranks, warn), BufferWrites(warn)
+        self._caches = ChangingCaches(warn)
         self.records_writes = self.watches_caches = True
 
     @contextmanager
@@ -63,11 +64,6 @@ class BufferRecorder:
         if statistics := [record for record in records if "offsets" in record]:
             self._statistics.apply(_norm_layers(modules), statistics)
         self._writes.apply(modules, records)
-
-    def _warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            self._log(text)
 
 
 def running_statistics(roots: Mapping[str, nn.Module]) -> dict[str, Tensor]:

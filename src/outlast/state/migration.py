@@ -180,11 +180,8 @@ def _infer_layout(objects: StatefulObjects, stored: StoredState, outer: Mapping[
     needed = {name for node in stored.facts["plain"].values() for name in _tensor_names(node)}
     if missing := sorted(needed - known):
         raise DataError(f"{stored.source} lacks the tensor {missing[0]}; resume it with the script that wrote it")
-    constants = capture.constant_parameters | capture.constant_buffers
-    nodes = capture.structure["registered"] | {
-        name: flatten(t, name, {}) for name, t in constants.items() if name in known
-    }
-    registered = {name: node for name, node in nodes.items() if name in known}
+    constants = {name: flatten(t, name, {}) for name, t in capture.constants.items() if name in known}
+    registered = {name: node for name, node in capture.structure["registered"].items() if name in known} | constants
     for name in registered.keys() & specs.keys() & set(capture.parameter_names):
         if [*live[name].shape] != specs[name]["shape"]:
             raise DataError(

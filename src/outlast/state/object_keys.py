@@ -1,5 +1,10 @@
 """The keys under which checkpoints and fingerprints store stateful objects, such as `0.AdamW`."""
 
+from collections.abc import Sequence
+from typing import Any
+
+from torch.nn.parallel import DistributedDataParallel
+
 
 def object_label(obj: object) -> str:
     """Return the label that identifies an object's class in stored keys.
@@ -13,3 +18,9 @@ def object_label(obj: object) -> str:
 def object_key(position: int, obj: object) -> str:
     """Return an object's checkpoint key, such as `0.AdamW`, from its position after the model in `outlast.run`."""
     return f"{position}.{object_label(obj)}"
+
+
+def named_objects(model: Any, others: Sequence[Any]) -> dict[str, Any]:
+    """Return the arguments of `outlast.run` by their checkpoint keys, without DDP's wrappers."""
+    named = {"model": model} | {object_key(i, o): o for i, o in enumerate(others)}
+    return {key: o.module if isinstance(o, DistributedDataParallel) else o for key, o in named.items()}

@@ -55,6 +55,11 @@ class CapturedState:
     constant_parameters: dict[str, Tensor]
     constant_buffers: dict[str, Tensor]
 
+    @property
+    def constants(self) -> dict[str, Tensor]:
+        """The tensors that are stored only if they have changed."""
+        return self.constant_parameters | self.constant_buffers
+
 
 class SummarizedState(ABC):
     """Base class for a stateful object that is too large to capture after every step, such as a log.
@@ -101,10 +106,9 @@ class StatefulObjects:
         for module in self.named_modules.values():
             _without_ddp(module)
         self._check_objects()
-        self._sharded = [m for m in submodules(self.named_modules).values() if isinstance(m, FSDPModule)]
-        self._reshard()
+        self.fsdp_modules = [m for m in submodules(self.named_modules).values() if isinstance(m, FSDPModule)]
         self._standalone: dict[str, Tensor] = {}
-        self._initial_parameters = self.parameters()
+        self._initial_parameters = self._resharded_inventory().parameters
         in_modules = ParameterInventory.of(self.named_modules, {}, {}).parameters
         self._standalone = {name: p for name, p in self._initial_parameters.items() if name not in in_modules}
         self.initial_slots = {
@@ -119,9 +123,8 @@ class StatefulObjects:
         self._encodings = EncodingCache()
         initial = self.capture()
         self.references.close()
-        constants = initial.constant_parameters | initial.constant_buffers
-        self.constants = ConstantTensors(constants)
-        dense = {name: t for name, t in constants.items() if t.layout == torch.strided}
+        self.constants = ConstantTensors(initial.constants)
+        dense = {name: t for name, t in initial.constants.items() if t.layout == torch.strided}
         self.initial_storages = {name: memory_of(t)[0] for name, t in (dense | initial.tensors).items()}
         """Each tensor's initial storage, by name. The script may hold references to it, so it is loaded in place."""
         self._watches_buffers = bool(initial.constant_buffers)
@@ -130,7 +133,7 @@ class StatefulObjects:
         for o in self.others:
             if not (hasattr(o, "state_dict") and hasattr(o, "load_state_dict")):
                 raise UserError(
-                    f"outlast.run: {_class_name(o)} has no state_dict() and load_state_dict(), so it can't be saved; "
+                    f"outlast.run: {type(o).__name__} has no state_dict() and load_state_dict(), so it can't be saved; "
                     "define both methods, or put plain values in run.state"
                 )
         self._check_schedulers()
@@ -138,7 +141,7 @@ class StatefulObjects:
             for name, t in (module._parameters | module._buffers).items():
                 if t is not None and is_lazy(t):
                     raise UserError(
-                        f"outlast.run: {prefix}.{name} of {_class_name(module)} is uninitialized: expected a model "
+                        f"outlast.run: {prefix}.{name} of {type(module).__name__} is uninitialized: expected a model "
                         "with its initial weights; run one forward pass before outlast.run"
                     )
 
@@ -156,7 +159,7 @@ class StatefulObjects:
         for optimizer in self.optimizers:
             if getattr(optimizer.step, "_wrapped_by_lr_sched", False) and id(optimizer) not in scheduled:
                 raise UserError(
-                    f"outlast.run: {_class_name(optimizer)} has a scheduler that wasn't given to outlast.run; pass "
+                    f"outlast.run: {type(optimizer).__name__} has a scheduler that wasn't given to outlast.run; pass "
                     "the scheduler after the optimizer, or a restarted group would have a different learning rate"
                 )
 
@@ -199,11 +202,6 @@ class StatefulObjects:
         """Return whether an optimizer uses fused kernels, whose rounding on a CPU depends on the sharding."""
         return any(group.get("fused") for o in self.optimizers for group in o.param_groups)
 
-    def _reshard(self) -> None:
-        """Reshard FSDP2 modules, which after a forward pass hold other parameter objects than their optimizer."""
-        for module in self._sharded:
-            module.reshard()
-
     def _trained(self, inventory: ParameterInventory) -> dict[str, Tensor]:
         names = self.trained_names
         new = {name for name, p in inventory.parameters.items() if p.requires_grad and name not in names}
@@ -214,7 +212,9 @@ class StatefulObjects:
         return {name: p for name, p in inventory.parameters.items() if name in names}
 
     def _resharded_inventory(self) -> ParameterInventory:
-        self._reshard()
+        """Reshard FSDP2 modules, which after a forward pass hold other parameter objects than their optimizer."""
+        for module in self.fsdp_modules:
+            module.reshard()
         return self.inventory()
 
     def unrestorable_change(self, capture: CapturedState) -> str | None:
@@ -263,10 +263,6 @@ class StatefulObjects:
         return CapturedState(
             plain, structure, tensors, shared, list(parameters), in_eval_mode, constant, non_persistent
         )
-
-    def plain(self) -> dict[str, Any]:
-        """Return the JSON-encoded `state_dict()` of every object except the model, by checkpoint key."""
-        return {key: flatten(o.state_dict(), key, {}, self.references) for key, o in self.named.items()}
 
     def expanded(self, capture: CapturedState) -> dict[str, Any]:
         """Return the newest capture's `plain` with each summary replaced by the complete state."""
@@ -343,10 +339,6 @@ def _without_ddp(module: nn.Module) -> nn.Module:
         return module
     module.require_backward_grad_sync = module.require_forward_param_sync = False  # the run synchronizes instead
     return module.module
-
-
-def _class_name(obj: object) -> str:
-    return type(obj).__name__
 
 
 def numeric_leaves(plain: Any, name: str = "") -> Iterator[tuple[str, str]]:

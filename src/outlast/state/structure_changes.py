@@ -12,16 +12,16 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils.prune import BasePruningMethod
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.log import logger
-from outlast.state.object_keys import object_key
+from outlast.state.object_keys import named_objects
 from outlast.state.tensor_inventory import submodules
 from outlast.state.unregistered_optimizers import holds_reference
+from outlast.utils.patching import replaced
 
 STRUCTURE = "structure"
 """The entry of `allow_change` that permits resuming without the layers, hooks or schedulers that a run had added."""
@@ -70,8 +70,7 @@ class StructureChanges:
     """Not sent to a group that replays an optimizer step, because its script makes the same changes."""
 
     def __init__(self, objects: Sequence[Any], is_allowed: bool) -> None:
-        named = {"model": objects[0]} | {object_key(i, o): o for i, o in enumerate(objects[1:])}
-        roots = {name: o.module if isinstance(o, DistributedDataParallel) else o for name, o in named.items()}
+        roots = named_objects(objects[0], objects[1:])
         self._modules = partial(submodules, {name: o for name, o in roots.items() if isinstance(o, nn.Module)})
         self._objects, self._is_allowed = objects, is_allowed
         self.log: Callable[[str], None] = logger.warning
@@ -115,8 +114,7 @@ class StructureChanges:
 
         with ExitStack() as patches:
             for kind in (LRScheduler, ReduceLROnPlateau):
-                patches.callback(setattr, kind, "__init__", kind.__init__)
-                kind.__init__ = recording(kind.__init__)  # pyright: ignore[reportAttributeAccessIssue]
+                patches.enter_context(replaced(kind, "__init__", recording(kind.__init__)))
             yield
 
     def state_dict(self) -> dict[str, list[str]]:

@@ -21,10 +21,10 @@ from outlast.checkpoint.encoding_cache import SCALARS
 from outlast.checkpoint.serialization import dtype_named, find_class
 
 MAX_INLINE_ELEMENTS = 256
-COLLECTIONS: dict[str, Any] = {
+_COLLECTIONS: dict[str, Any] = {
     kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size, dict, OrderedDict, Counter)
 }
-_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float)}
+FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float)}
 _PARSERS = {"path": PosixPath, "complex": complex, "dtype": dtype_named, "datetime": datetime.fromisoformat}
 
 
@@ -95,11 +95,11 @@ def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
     """Return the description of a composite value's type, and its parts. Those of a collection come from `items`."""
     kind = type(value)
     parts = (part for item in items.items() for part in item) if issubclass(kind, dict) else items
-    if COLLECTIONS.get(kind.__name__) is kind:
+    if _COLLECTIONS.get(kind.__name__) is kind:
         return [kind.__name__], parts
     if kind is deque:
         return ["deque", value.maxlen], parts
-    if kind is defaultdict and value.default_factory in _FACTORIES.values():
+    if kind is defaultdict and value.default_factory in FACTORIES.values():
         return ["defaultdict", value.default_factory.__name__], parts
     if kind is bytes:
         return ["bytes", base64.b64encode(value).decode()], ()
@@ -154,7 +154,7 @@ def assemble(head: Sequence[Any], items: list[Any]) -> Any:
         case ["deque", maxlen]:
             return deque(items, maxlen)
         case ["defaultdict", factory]:
-            return defaultdict(_FACTORIES[factory], pairs)
+            return defaultdict(FACTORIES[factory], pairs)
         case ["bytes", text]:
             return base64.b64decode(text)
         case ["range" | "timedelta" as name]:
@@ -171,5 +171,5 @@ def assemble(head: Sequence[Any], items: list[Any]) -> Any:
             vars(value).update(items[0])
             return value
         case _:
-            kind = COLLECTIONS[head[0]]
+            kind = _COLLECTIONS[head[0]]
             return kind(dict(pairs) if issubclass(kind, dict) else items)

@@ -31,7 +31,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.checkpoint.encoding_cache import SCALARS
-from outlast.checkpoint.serialization import find_class, flatten, memory_of
+from outlast.checkpoint.serialization import class_path, find_class, flatten, memory_of
 from outlast.errors import UserError
 from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill
 from outlast.state.tracking.ownership import CLOCKS, ClockReadings
@@ -45,7 +45,15 @@ from outlast.state.tracking.snapshot import (
     is_same,
     member,
 )
-from outlast.state.value_encoding import MAX_INLINE_ELEMENTS, Decoder, Encoder, UnsupportedValue, assemble, split
+from outlast.state.value_encoding import (
+    FACTORIES,
+    MAX_INLINE_ELEMENTS,
+    Decoder,
+    Encoder,
+    UnsupportedValue,
+    assemble,
+    split,
+)
 
 MAX_VALUES = 1_000_000
 """The most values that are stored for one variable or attribute. A tensor counts as 20."""
@@ -218,13 +226,13 @@ class RecordWriter(_References, Encoder):
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
         if kind is Kind.GENERATOR:
             return ["generator", cls.__name__, str(getattr(value, "device", "")), self.encode(contents)]
-        if cls is defaultdict and value.default_factory not in (list, dict, set, int, float):
+        if cls is defaultdict and value.default_factory not in FACTORIES.values():
             factory = value.default_factory
             known = self.encode(factory) if id(factory) in self._snapshot.entries else ["keep"]
             return ["with factory", known, self.encode(contents)]
         if kind is not Kind.OBJECT and self._is_own_collection(cls):
             own = attributes(value)  # a dictionary may be its own `__dict__`
-            return ["subclass", f"{cls.__module__}:{cls.__qualname__}", self.encode(contents), self.encode(own)]
+            return ["subclass", class_path(value), self.encode(contents), self.encode(own)]
         if kind is not Kind.OBJECT:
             head, parts = split(value, contents)
             return [*head, [*map(self.encode, parts)]]
@@ -238,27 +246,22 @@ class RecordWriter(_References, Encoder):
         members = {
             name: self._member(f"{self._name}.{name}", each) for name, each in contents.items() if name != "__class__"
         }
-        return ["object", f"{cls.__module__}:{cls.__qualname__}", can_create, persistent, members]
+        return ["object", class_path(value), can_create, persistent, members]
 
     def _array(self, value: Any) -> Any:
         self._spend(20)
         if isinstance(value, np.ndarray):
             if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
                 return Encoder.encode(self, value)
-            return [
-                "array",
-                self._array(torch.from_numpy(np.require(value, value.dtype.newbyteorder("="), ["C", "W"]))),
-            ]
+            native = np.require(value, value.dtype.newbyteorder("="), ["C", "W"])
+            return ["array", self._array(torch.from_numpy(native))]
         flatten(value := value.detach(), "", {})  # raises for what a checkpoint can't hold
         if isinstance(value, DTensor) or value.layout is not torch.strided:
             self.tensors.append(value)
             return ["large tensor", value.is_cpu]
         is_elsewhere = not value.is_cpu and value.device.index != torch.get_device_module(value.device).current_device()
-        return (
-            ["on device", str(value.device), Encoder.encode(self, value)]
-            if is_elsewhere
-            else Encoder.encode(self, value)
-        )
+        plain = Encoder.encode(self, value)
+        return ["on device", str(value.device), plain] if is_elsewhere else plain
 
     @cached_property
     def _saved_memory(self) -> dict[Any, str]:
@@ -353,9 +356,8 @@ class RecordReader(_References):
                 return nn.Parameter(value, requires_grad) if is_parameter else value.requires_grad_()
             case ["generator", name, device, state]:
                 state, is_like = self._decode(state), is_free and type(present).__name__ == name
-                fill(
-                    value := present if is_like else _new_generator(name, device and self._place(device), state), state
-                )
+                value = present if is_like else _new_generator(name, device and self._place(device), state)
+                fill(value, state)
                 return value
             case ["with factory", factory, items]:
                 if factory == ["keep"] and not isinstance(present, defaultdict):
@@ -366,7 +368,7 @@ class RecordReader(_References):
             case ["weakref", referent]:
                 return weakref.ref(self._decode(referent))
             case ["object", name, can_create, persistent, members]:
-                is_like = is_new and f"{type(present).__module__}:{type(present).__qualname__}" == name
+                is_like = is_new and class_path(present) == name
                 is_kept = is_like and id(present) not in self._used and (not can_create or _is_shared(present, members))
                 created(value := present if is_kept else self._create(name, can_create, persistent))
                 own = self._snapshot.scope.members(value, Kind.OBJECT)

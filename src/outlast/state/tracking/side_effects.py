@@ -17,6 +17,7 @@ from outlast.state.tracking.tracker import PER_STEP, StateTracker
 from outlast.utils.signals import in_main_thread
 
 _LOADING = "loading data changes it"
+_LOADER_PARTS = ("dataset", "collate_fn", "sampler", "batch_sampler")
 
 
 class SideEffects:
@@ -89,10 +90,8 @@ class SideEffects:
         """Track what the script changes in its loaders, but not what reading them does, which the source restores."""
         roots = dict[str, Any]()
         for i, loader in enumerate(loaders):
-            parts = {
-                name: getattr(loader, name, None) for name in ("dataset", "collate_fn", "sampler", "batch_sampler")
-            }
-            roots |= {f"{name}{i or ''}": part for name, part in (parts | {"loader": loader}).items()}
+            parts = {name: getattr(loader, name, None) for name in _LOADER_PARTS} | {"loader": loader}
+            roots |= {f"{name}{i or ''}": part for name, part in parts.items()}
         self._program.roots |= roots
         if not source.is_indexed:
             self._program.scope.skip(find_generators(*roots.values()).values())
@@ -109,9 +108,8 @@ class SideEffects:
         before = Snapshot(roots, scope, Limits(length=1_000_000) if is_thorough else PER_STEP._replace(objects=32))
         result = read(epoch, index, *args)
         for change in before.changes():
-            if (entry := self._program.initial.entries.get(id(change.entry.value))) and (
-                change.dataset or not is_indexed
-            ):
+            entry = self._program.initial.entries.get(id(change.entry.value))
+            if entry and (change.dataset or not is_indexed):
                 self._program.ignored[_container(change._replace(entry=entry))] = _LOADING if is_indexed else ""
         return result
 

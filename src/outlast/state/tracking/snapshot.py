@@ -165,11 +165,9 @@ class Change(NamedTuple):
         """Whether a value was only replaced or overwritten by an equal one, as far as that can be told."""
         entry = self.entry
         if entry.kind is Kind.ARRAY:
-            return is_equal_array(entry.contents, entry.value) or (
-                entry.contents is None
-                and type(entry.signature) is tuple
-                and entry.signature[0] == array_hash(entry.value)
-            )
+            if entry.contents is not None:
+                return is_equal_array(entry.contents, entry.value)
+            return type(entry.signature) is tuple and entry.signature[0] == array_hash(entry.value)
         return self.action != "append" and _is_equal(entry.contents if self.key is MISSING else self.old, self.value, 4)
 
     def undo(self) -> bool:
@@ -213,9 +211,8 @@ class Snapshot:
             if id(value) in self.entries or kind_of_class(type(value)) is Kind.VALUE:
                 continue
             read = reuse(value) or self.read(value)
-            self.entries[id(value)] = entry = Entry(
-                value, read.kind, read.contents, read.signature, parent, key, sample_of
-            )
+            entry = Entry(value, read.kind, read.contents, read.signature, parent, key, sample_of)
+            self.entries[id(value)] = entry
             children, is_sample = self._children(entry)
             if is_sample and not sample_of and limits.hashed_bytes and (fields := _fields_of_items(entry)):
                 self._fields[entry] = fields
@@ -287,13 +284,9 @@ class Snapshot:
     def unchanged(self, value: Any) -> Entry | None:
         """Return the entry of a large tensor or array that hasn't changed, so that a later snapshot needn't copy it."""
         entry = self.entries.get(id(value))
-        is_large = (
-            entry is not None
-            and entry.kind is Kind.ARRAY
-            and entry.contents is not None
-            and value.nbytes > _SAMPLED_ELEMENTS
-        )
-        return entry if entry and is_large and not _compare(entry, self.view(value)) else None
+        if not entry or entry.kind is not Kind.ARRAY or entry.contents is None or value.nbytes <= _SAMPLED_ELEMENTS:
+            return None
+        return None if _compare(entry, self.view(value)) else entry
 
     def view(self, value: Any, at: "Snapshot | None" = None, kind: Kind | None = None) -> Entry:
         """Return the state of an object as far as the later snapshot `at` has it, and otherwise its present one."""
