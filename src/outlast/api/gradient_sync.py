@@ -1,7 +1,8 @@
 """Overrides of what a script's own gradient accumulation asks of FSDP2 and of pipeline stages."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from typing import Any
 
 from torch.distributed.fsdp import FSDPModule
@@ -13,20 +14,23 @@ _DEFERRALS = ("set_requires_gradient_sync", "set_requires_all_reduce", "set_is_l
 
 
 @contextmanager
-def always_reducing() -> Iterator[None]:
+def always_reducing(modules: Iterable[FSDPModule]) -> Iterator[None]:
     """Context manager in which FSDP2 reduces the gradients of every backward pass, whatever the script sets.
 
     A deferred gradient would stay inside FSDP2, and count towards whichever microbatch this group computes next.
     """
     with ExitStack() as stack:
-        for name in _DEFERRALS:
-            stack.enter_context(replaced(FSDPModule, name, lambda *_, **__: None))
+        for module, name in product(modules, _DEFERRALS):
+            stack.enter_context(replaced(module, name, lambda *_, **__: None))
         yield
 
 
 @contextmanager
 def checking_pipeline_scale(has_read_scale: Callable[[], bool]) -> Iterator[None]:
-    """Context manager that rejects a pipeline schedule's division of gradients if the script scales its loss itself."""
+    """Context manager that rejects a pipeline schedule's division of gradients if the script scales its loss itself.
+
+    It patches the class, because the script doesn't pass its stages to `outlast.run`.
+    """
     from torch.distributed.pipelining import PipelineStage  # slow to import
 
     original = PipelineStage.scale_grads

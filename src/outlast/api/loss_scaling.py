@@ -11,6 +11,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from outlast.api.workload import CustomLoop
 from outlast.optim.rank_accumulator import ShardedModelAccumulator
+from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.patching import replaced
 
 
@@ -28,6 +29,7 @@ class LossScaling:
         self._scalers = [o for o in loop.objects.others if isinstance(o, GradScaler) and o.is_enabled()]
         self.is_enabled = bool(self._scalers)
         self._overflows: list[int] = []
+        self._has_searched = False
         for scaler in self._scalers:  # it initializes itself in `scale`, which a group without microbatches never calls
             scaler.scale(torch.ones((), device=loop.engine.ranks.device))
 
@@ -35,6 +37,18 @@ class LossScaling:
     def scale(self) -> float:
         """The factor by which losses are multiplied for the backward pass."""
         return self._scalers[0].get_scale() if self._scalers else 1.0
+
+    def warn_of_unregistered(self) -> None:
+        """On the first call, warn of each scaler among the script's objects that wasn't passed to `outlast.run`."""
+        if self._has_searched:
+            return
+        self._has_searched, loop = True, self._loop
+        for o in (entry.value for entry in loop.tracker.program.snapshot().entries.values()):
+            if issubclass(type(o), GradScaler) and o.is_enabled() and not holds_reference([loop.objects.others], o):
+                loop.engine.log(
+                    f"warning: the script uses a {type(o).__name__} that wasn't passed to outlast.run, so it "
+                    "doesn't see overflows: pass it (with accelerate, `accelerator.scaler`) after the optimizer"
+                )
 
     @contextmanager
     def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:

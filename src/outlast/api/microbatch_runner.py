@@ -73,7 +73,7 @@ class MicrobatchRunner:
         """Return a context manager for a script's run, in which each microbatch yields its complete gradient."""
         if (layout := self._engine.ranks.layout) and layout.size("pp") > 1:  # the schedule defers within a microbatch
             return checking_pipeline_scale(lambda: self._scalings[self.phase].was_read)
-        return always_reducing()
+        return always_reducing(self._loop.objects.fsdp_modules)
 
     def check_first(self, slot: int, number: int) -> Generator[Microbatch, None, dict[str, int] | None]:
         """If this is the process's first microbatch of its phase, compute it twice and compare the results.
@@ -242,6 +242,8 @@ class MicrobatchRunner:
         if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
         microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
+        if changes:
+            self.loss_scaling.warn_of_unregistered()
         with ExitStack() as stack:
             if changes:  # an integration's callbacks may run while a microbatch is open, so it encloses less
                 stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))

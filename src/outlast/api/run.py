@@ -44,7 +44,6 @@ from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimi
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
 from outlast.api.step_sequence import Ended, StepSequence
-from outlast.api.unregistered_objects import warning_of_unregistered
 from outlast.api.variables import ScriptVariables
 from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
@@ -265,7 +264,6 @@ class Run:
                 until_exit.enter_context(self._changes.watch())
                 until_exit.enter_context(self._runner.watcher.installed())
                 until_exit.enter_context(self._runner.overriding_accumulation())
-                until_exit.enter_context(warning_of_unregistered(objects, engine.log))
             if self._feed:
                 until_exit.callback(self._feed.source.close)
             engine.coordinator.__enter__()

@@ -149,6 +149,13 @@ def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_v
     )
 
 
+@pytest.mark.parametrize(("place", "is_passed"), [("setup", True), ("setup", False), ("head", False)])
+def test_a_scaler_that_was_not_passed_is_named_once(tmp_path, capsys, place, is_passed):
+    creation = "scaler = torch.amp.GradScaler('cpu', 1.0)" + "; others = [scaler]" * is_passed
+    train(tmp_path, {place: creation, "microbatch": "loss = scaler.scale(loss)"})
+    assert capsys.readouterr().out.count("GradScaler that wasn't passed") == (not is_passed)
+
+
 def test_a_data_frame_and_a_module_that_the_loop_imports_are_named(tmp_path, capsys, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     for name in ("early_norms", "late_norms"):
