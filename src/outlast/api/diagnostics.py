@@ -20,8 +20,10 @@ def warning_if_concurrent(log: Callable[[str], None]) -> Iterator[None]:
             "warning: another run is active in this process. Both seed the global RNG, so neither is reproducible; "
             "run concurrent trials in separate processes"
         )
-    yield
-    _threads.remove(current)
+    try:
+        yield
+    finally:
+        _threads.remove(current)
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:

@@ -149,7 +149,7 @@ class TrackedProgram:
                 self._unstored[change.subject] = record
                 too_large.add(change.dataset)
         too_large |= {name for name, size in sizes.items() if size > MAX_DATASET_BYTES}
-        for change, record in pairs:  # a part of a cache would mark samples as present that aren't
+        for change in changes:  # a part of a cache would mark samples as present that aren't
             if change.dataset and change.dataset in too_large and type(change.value) not in (int, float):
                 self._unstored[change.subject] = Record.unstored(change, "is part of very large changes to a dataset")
         return [self._unstored.get(change.subject, record) for change, record in pairs]
