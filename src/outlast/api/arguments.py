@@ -6,7 +6,7 @@ from typing import Any
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
-from outlast.config import FaultTolerance
+from outlast.config import Config, FaultTolerance
 from outlast.errors import ConfigError
 from outlast.log import logger
 from outlast.parallel.mesh import SAMPLE_DIMS, MeshLayout
@@ -84,6 +84,19 @@ def recheck_rate(argument: float | None, ft: FaultTolerance) -> float:
     if not 0 <= argument <= 1:
         raise ConfigError(f"outlast.run(recheck={argument!r}): expected a fraction from 0 to 1")
     return float(argument)
+
+
+def checkpoint_interval(checkpoint_every: int | None, save_every: int | None, flag: int) -> int:
+    """Return the steps between checkpoints, given both names of the argument and `--checkpoint.interval`."""
+    interval = either("checkpoint_every", checkpoint_every, "save_every", save_every, default=flag)
+    if interval == 0:
+        raise ConfigError(
+            f"outlast.run(checkpoint_every={interval}): expected at least 1; to checkpoint only at the end, pass the "
+            "number of steps"
+        )
+    if flag not in (interval, Config().checkpoint.interval):
+        logger.warning(f"warning: checkpoint_every={interval} overrides --checkpoint.interval={flag}")
+    return interval
 
 
 def either(name: str, value: int | None, old_name: str, old_value: int | None, default: int) -> int:

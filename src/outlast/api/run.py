@@ -30,6 +30,7 @@ from outlast.api.arguments import (
     check_model,
     check_names,
     check_sizes,
+    checkpoint_interval,
     either,
     recheck_rate,
 )
@@ -56,7 +57,6 @@ from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
 from outlast.fingerprint.entries import has_integration
-from outlast.log import logger
 from outlast.optim.optimizer import norm_by_rows
 from outlast.parallel import Ranks
 from outlast.parallel.devices import nondeterminism_message, use_script_device
@@ -452,10 +452,7 @@ def run(
         is_integration = has_integration(others)
         microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
         config, incarnation = _process_config(str(run_dir))
-        flag = config.checkpoint.interval
-        interval = either("checkpoint_every", checkpoint_every, "save_every", save_every, default=flag)
-        if flag not in (interval, Config().checkpoint.interval):
-            logger.warning(f"warning: checkpoint_every={interval} overrides --checkpoint.interval={flag}")
+        interval = checkpoint_interval(checkpoint_every, save_every, config.checkpoint.interval)
         allow_change = [*config.checkpoint.allow_change, *allow_change]
         allow_change += ["steps"] * ("epochs" in allow_change)
         check_microbatches(microbatches, config.fault_tolerance)

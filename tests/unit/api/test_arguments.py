@@ -36,6 +36,7 @@ def test_both_spellings_give_the_same_run(tmp_path):
     ("arguments", "message"),
     [
         ({"units": 2, "microbatches": 2}, "pass only microbatches"),
+        ({"checkpoint_every": 0}, "expected at least 1"),
         ({"recheck": 2}, "a fraction from 0 to 1"),
         ({"units": 10**9}, "expected at most 1,000,000"),
     ],
