@@ -17,6 +17,7 @@ ALIASES = {
     "outlast.alerts.sending:AGAIN_S": "outlast.alerts.delivery:RETRY_DELAYS_S",
     "outlast.alerts.sending:WAIT_S": "outlast.alerts.delivery:TIMEOUT_S",
     "outlast.alerts.sending:name_of": "outlast.alerts.delivery:redact_destination",
+    "outlast.api.unregistered_objects": "outlast.api.loss_scaling",
     "outlast.audit.causes": "outlast.audit.incident_causes",
     "outlast.audit.causes:Trouble": "outlast.audit.incident_causes:Disruption",
     "outlast.audit.causes:end_of_life": "outlast.audit.incident_causes:incarnation_end_time",
