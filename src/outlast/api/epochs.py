@@ -92,7 +92,7 @@ class EpochLoop:
             tracker.restore(self._number)
             if feed.epoch_steps != 1 and not sequence.is_stopping:
                 self._until_steps.enter_context(tracker.opening_code(self._number))
-            self._driver.seed(EPOCH, self._number)
+            self._loop.seed(EPOCH, self._number)
             epoch = Epoch(self._number + start)
             epoch._loop, self._has_jumped, self._has_steps = self, False, True
             yield epoch
@@ -120,22 +120,17 @@ class EpochLoop:
             tracker.restore()
         while step is not None:
             self._variables.bind(variables)
-            self._driver.seed(step, TOP)
+            self._loop.seed(step, TOP)
             yield feed.position(step)[1] // feed.microbatches, step
             if sequence.is_last_of_epoch():
                 return
             step = sequence.advance()
-            if step is not None and not self._continues(step):
+            if step is not None and not feed.continues(self._number, step):
                 break
             if step is not None:
                 tracker.restore()
         self._has_jumped = True
         self._save()
-
-    def _continues(self, step: Step) -> bool:
-        """Return whether a step is in the current epoch, and no rollback has undone that epoch's head."""
-        epoch, index = self._feed.position(step)
-        return epoch == self._number and (index > 0 or not self._loop.engine.sync.is_synchronous)
 
     def _end_epoch(self) -> Step | None:
         """Move to the first step of the next epoch. If the script left a step before training on it, that is reused."""

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 import xxhash
 
-from outlast.api.batch_feed import BatchFeed
-from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner, seed_section
+from outlast.api.built_in_objects import BuiltInObjects
+from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner
 from outlast.api.phases import reduce_phase
 from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
-from outlast.api.step import BATCH, Step, Unit
+from outlast.api.step import BATCH, Microbatch, Step
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -23,8 +23,6 @@ from outlast.errors import UserError
 from outlast.events import HASH_BITS
 from outlast.numerics.microbatch_check import combine_hashes
 from outlast.optim.accumulator import Totals
-from outlast.state.structure_changes import StructureChanges
-from outlast.state.unapplied_gradients import UnappliedGradients
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 from outlast.tasks import Task, TaskKind
 
@@ -39,23 +37,12 @@ class StepDriver:
     Args:
         loop: Gives access to the engine, the model and its gradients.
         runner: Yields single microbatches.
-        unapplied: Carries over gradients that a script accumulates across steps before it calls `optimizer.step`.
-        changes: Tracks the layers and hooks that the script changes. None for an integration.
-        feed: The run's data, if it was passed to `outlast.run`.
-        variables: The script's variables that last for the run, if any.
+        built_in: The parts of the state that outlast manages.
     """
 
-    def __init__(
-        self,
-        loop: CustomLoop,
-        runner: MicrobatchRunner,
-        unapplied: UnappliedGradients,
-        changes: StructureChanges | None,
-        feed: BatchFeed | None,
-        variables: ScriptVariables | None,
-    ) -> None:
-        self._loop, self._engine, self.runner, self._changes = loop, loop.engine, runner, changes
-        self._unapplied, self._feed, self._variables = unapplied, feed, variables
+    def __init__(self, loop: CustomLoop, runner: MicrobatchRunner, built_in: BuiltInObjects) -> None:
+        self._loop, self._engine, self.runner, self._changes = loop, loop.engine, runner, built_in.changes
+        self._unapplied, self._feed, self._variables = built_in.unapplied, built_in.feed, built_in.variables
         self._forgotten, self._hold = UnregisteredOptimizerCheck(loop.objects), ScheduleHold(loop.objects)
         self._unchecked_schedulers = loop.objects.schedulers()
         self._last_values: Sequence[dict[str, Any]] = ()
@@ -70,10 +57,6 @@ class StepDriver:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
         return bool(self._changes and self._changes.state_dict()["changes"])
 
-    def seed(self, *section: int) -> None:
-        """Seed the global RNGs for a section of the run, identically on every group."""
-        seed_section(self._loop, *section)
-
     def assign_loaded(self, in_step: bool) -> None:
         """Give the script the variables of a loaded state, and within a step, the gradients that earlier ones left."""
         if self._variables:
@@ -81,13 +64,13 @@ class StepDriver:
         if in_step:
             self._unapplied.assign(self._loop.objects, self._loop.gradients.zeros_like)
 
-    def body(self, step: Step, units: Generator[Unit, None, None]) -> Iterator[Step]:
+    def body(self, step: Step, microbatches: Generator[Microbatch, None, None]) -> Iterator[Step]:
         """Yield a step to the script's loop body.
 
         Raises:
             UserError: The body didn't finish the loop over the microbatches, or a new run would cut a schedule short.
         """
-        step._loop, step.units, step._iterate = self._loop, units, self._iterate
+        step._loop, step.microbatches, step._iterate = self._loop, microbatches, self._iterate
         while self._feed and self._unchecked_schedulers:
             if message := self._feed.describe_unfinished(self._unchecked_schedulers.pop(), self._engine.total_steps):
                 if step == 1 and not self._engine.checkpoints.is_read_only:
@@ -95,7 +78,7 @@ class StepDriver:
                 self._engine.log(f"warning: {message}, in a new run")
         self.runner.phase, self.runner.is_skipping, self._numbers = 0, False, {}
         self.assign_loaded(in_step=True)
-        self.seed(step, TOP)
+        self._loop.seed(step, TOP)
         with self._scheduling(step), self._until_update_ends:
             yield step
         if not step.has_begun:
@@ -115,17 +98,17 @@ class StepDriver:
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""
         self.runner.is_skipping = True
-        yielded = next(step.units, None)  # outside the assert, which `python -O` removes
+        yielded = next(step.microbatches, None)  # outside the assert, which `python -O` removes
         assert yielded is None
 
     def _iterate(self, step: Step) -> Iterator[Any]:
         """Return an iterator over the microbatches or batches of a step's first phase, or after that of a new one."""
         if step.settled:
-            step.units = self._later_phase(step)
-        return self._yielded(step, step.units)
+            step.microbatches = self._later_phase(step)
+        return self._yielded(step, step.microbatches)
 
-    def _yielded(self, step: Step, units: Iterator[Unit]) -> Iterator[Any]:
-        for step.microbatch in units:
+    def _yielded(self, step: Step, microbatches: Iterator[Microbatch]) -> Iterator[Any]:
+        for step.microbatch in microbatches:
             if self._feed:
                 step.microbatch.report_batch(batch := self._feed.read(step.microbatch.number))
                 yield batch
@@ -171,13 +154,13 @@ class StepDriver:
         self._loop.gradients.begin_step()
         return is_new
 
-    def microbatches(self, step: Step, plan: StepPlan) -> Iterator[Unit]:
+    def microbatches(self, step: Step, plan: StepPlan) -> Iterator[Microbatch]:
         """Yield the microbatches that this rank has to compute, until the step's gradient is all-reduced."""
         self.begin_microbatches(step)
         for task in plan:
             yield from self._run_task(task, plan)
 
-    def _run_task(self, task: Task, plan: StepPlan) -> Iterator[Unit]:
+    def _run_task(self, task: Task, plan: StepPlan) -> Iterator[Microbatch]:
         loop, engine, runner, started_at = self._loop, self._engine, self.runner, time.perf_counter()
         slot, number = engine.sync.slot(task.index), loop.microbatch_number(task.index)
         self._numbers[slot] = number
@@ -188,36 +171,37 @@ class StepDriver:
         needs_hash = engine.needs_gradient_hash(task)
         if needs_hash:
             loop.gradients.start_hash()
-        unit, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
+        microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         if needs_hash:
-            plan.gradient_hashes[task.index] = self._comparable((unit.loss, unit.weight, loop.gradients.finish_hash()))
+            result = microbatch.loss, microbatch.weight, loop.gradients.finish_hash()
+            plan.gradient_hashes[task.index] = self._comparable(result)
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
-        proxy = unit.loss if engine.sync.is_synchronous and math.isfinite(unit.loss) else 0.0
-        data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, unit.weight)) % 2**HASH_BITS
-        loss, samples = torch.tensor(unit.loss, dtype=torch.float64), range(number, number + 1)
-        engine.record(task, MicrobatchResult(loss, unit.weight, data_hash, samples, started_at, factor, values))
+        proxy = microbatch.loss if engine.sync.is_synchronous and math.isfinite(microbatch.loss) else 0.0
+        data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, microbatch.weight)) % 2**HASH_BITS
+        loss, samples = torch.tensor(microbatch.loss, dtype=torch.float64), range(number, number + 1)
+        engine.record(task, MicrobatchResult(loss, microbatch.weight, data_hash, samples, started_at, factor, values))
         if loop.verifier.expected and runner.check == "buffers" and not slot and engine.ranks.size == 1:
-            yield from self._check_reproducible(unit, loop.verifier.expected["losses"][0])
+            yield from self._check_reproducible(microbatch, loop.verifier.expected["losses"][0])
 
-    def _check_reproducible(self, unit: Unit, expected: str) -> Iterator[Unit]:
+    def _check_reproducible(self, microbatch: Microbatch, expected: str) -> Iterator[Microbatch]:
         """If a resumed microbatch has an unexpected loss, find out whether it has another one each time."""
-        if self._loop.verifier.is_enabled and not is_close(expected, repr(unit.loss / max(unit.weight, 1))):
-            loss, *_ = yield from self.runner.trial(0, unit.number, None)
-            if repr(loss) != repr(unit.loss):
-                self.runner.note_irreproducible(f"microbatch {unit.number} has another loss each time")
+        if self._loop.verifier.is_enabled and not is_close(expected, repr(microbatch.loss / max(microbatch.weight, 1))):
+            loss, *_ = yield from self.runner.trial(0, microbatch.number, None)
+            if repr(loss) != repr(microbatch.loss):
+                self.runner.note_irreproducible(f"microbatch {microbatch.number} has another loss each time")
 
     def _comparable(self, result: Sequence[object]) -> int:
         """Return the hash by which groups compare a microbatch, which is constant if they can't reproduce it."""
         return combine_hashes(result if self._loop.state.is_reproducible else ())
 
-    def record_first_microbatch(self, step: Step) -> Iterator[Unit]:
+    def record_first_microbatch(self, step: Step) -> Iterator[Microbatch]:
         """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
         if not self.runner.is_skipping:
             self.begin_microbatches(step)
             loss, weight, _ = yield from self.runner.trial(0, self._loop.microbatch_number(0), None)
             self._loop.verifier.on_losses([loss / max(weight, 1)], self.runner.trial_batch)
 
-    def _later_phase(self, step: Step) -> Generator[Unit, None, None]:
+    def _later_phase(self, step: Step) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a further loop over a step, then assign the new gradient."""
         loop, engine, runner = self._loop, self._engine, self.runner
         if engine.sync.is_synchronous:
@@ -233,7 +217,7 @@ class StepDriver:
         self._unapplied.assign_kept(loop.objects)
         is_new, step.settled, done = self._begin_phase(runner.phase + 1), False, set[int]()
 
-        def compute(task: Task) -> Generator[Unit, None, None]:
+        def compute(task: Task) -> Generator[Microbatch, None, None]:
             yield from runner.check_first(task.index, numbers[task.index])
             yield from runner.accumulate(task, numbers[task.index], is_repeat=task.index in done)
             done.add(task.index)
@@ -255,8 +239,6 @@ class StepDriver:
         if totals:
             self._assign_gradient(step, totals)
         else:  # the script may expect gradients
-            if self._changes:
-                self._changes.after_microbatches()
             self._last_values, step.values, step.is_replaced = self._no_values(), self._no_values(), True
             self._loop.accumulator.clear()  # which lends its memory to the zeros
             self._loop.gradients.assign_zeros()
@@ -264,8 +246,6 @@ class StepDriver:
 
     def _assign_gradient(self, step: Step, totals: Totals) -> None:
         loop, engine, accumulator, scaling = self._loop, self._engine, self._loop.accumulator, self.runner.loss_scaling
-        if self._changes:
-            self._changes.after_microbatches()
         self._last_values = step.values = accumulator.side_values()
         cleared, self._batch_hash = step.values[0].pop(CLEARED, {}), step.values[0].pop(BATCH, None)
         for hook in self.runner.hooks:
@@ -285,8 +265,6 @@ class StepDriver:
 
         This happens only in semi-synchronous training. `step.loss` and `step.values` repeat the last known ones.
         """
-        if self._changes:
-            self._changes.after_microbatches()
         self._last_values = step.values = self._last_values or self._no_values()
         step.loss, step.norm = self._loop.state.loss, 0.0
         self._engine.clear_gradients()
@@ -297,6 +275,8 @@ class StepDriver:
 
     def _enter_update(self, step: Step) -> None:
         loop, phase = self._loop, self.runner.phase
+        if self._changes:
+            self._changes.after_microbatches()
         loop.gradients.fill_flat_buffers(bool(step.skipped))
         step.settled = True
         self._unapplied.begin_update(loop.objects, bool(step.skipped))
@@ -304,7 +284,7 @@ class StepDriver:
             loop.gradients.assign_zeros()
         if step.skipped or not step.weight:
             self._until_update_ends.enter_context(self.runner.loss_scaling.bypassed())
-        self.seed(step, TAIL, *([phase] if phase else []))
+        self._loop.seed(step, TAIL, *([phase] if phase else []))
 
     def _end_update(self, step: Step) -> None:
         """Keep the gradients that the script has neither applied nor cleared."""

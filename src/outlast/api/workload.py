@@ -1,9 +1,12 @@
 """The adapter through which the engine drives a custom training loop."""
 
+import functools
+import struct
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
+import xxhash
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
@@ -12,6 +15,7 @@ from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.engine_factory import make_coordinator, make_strategy
 from outlast.events import EventLog
+from outlast.numerics.rng import seed_all
 from outlast.optim.accumulator import GradientAccumulator, Totals
 from outlast.optim.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
 from outlast.parallel import Ranks
@@ -63,10 +67,11 @@ class CustomLoop(Workload):
         self._recheck_rate = recheck_rate
         self.objects = objects
         self.is_inspected = False
-        """Whether a replay examines the current step; see `Unit.report_own_mean`."""
+        """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
+        self.log_once = functools.cache(self.engine.log)
         self.state = CustomLoopState(self.engine, objects, may_reopen, folds)
         self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
         self.side_effects = SideEffects(self.tracker)
@@ -75,7 +80,9 @@ class CustomLoop(Workload):
             self,
             lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
         )
-        self.shared_weights = SharedWeights(self.engine, self.state)
+        self.shared_weights = SharedWeights(self.engine, self.state, self.log_once)
+        self._compared = self.tracker if self.engine.sync.is_synchronous else self.shared_weights
+        """Describes the values that groups are expected to share, and compares those descriptions."""
 
     @property
     def accumulator(self) -> GradientAccumulator | ReplicatedModelAccumulator | ShardedModelAccumulator:
@@ -85,6 +92,11 @@ class CustomLoop(Workload):
     def microbatch_number(self, index: int) -> int:
         """Return the run-wide number of a microbatch of the current step."""
         return self.engine.sync.microbatch_number(self.engine.step + 1, index)
+
+    def seed(self, *section: int) -> None:
+        """Seed the global RNGs for a section of the run, identically on every group."""
+        key = struct.pack(f"<{len(section)}q", *section)
+        seed_all(xxhash.xxh3_64_intdigest(key, seed=self.engine.config.training.seed), self.engine.ranks.device)
 
     def learning_rate(self, step: int) -> float | None:
         """Return the first optimizer's current learning rate. Semi-synchronous groups each have their own."""
@@ -96,11 +108,11 @@ class CustomLoop(Workload):
         return self._recheck_rate
 
     def tracked_summary(self) -> Mapping[str, Any] | None:
-        return self.shared_weights.summary() or self.tracker.summary
+        return self._compared.summary
 
     def compare_tracked(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         self.tracker.summary = None
-        (self.tracker if self.engine.sync.is_synchronous else self.shared_weights).compare(summaries)
+        self._compared.compare(summaries)
 
     def on_early_end(self) -> None:
         self.state.is_ending = True

@@ -104,6 +104,22 @@ RESTORED = {
         "update": "sums[step % 2][step % 3] += 1\nif step == 2:\n    best = copy.deepcopy(rnn)",
         "result": "[dict(each) for each in sums.values()], best(dataset.x)[0].tolist(), dataset.scores.tolist()",
     },
+    "a list that is filled, then replaced by one that another list shares": {
+        "setup": "current, groups = [], []",
+        "update": "current.append(int(step))\nif step % 5 == 0:\n    current = []; groups.append(current)",
+        "result": "current, groups",
+    },
+    "opening code that reads a list which is both filled and replaced": {
+        "setup": "recent = []",
+        "head": "model.shift = lambda count=len(recent): count + 1",
+        "microbatch": "loss = loss * model.shift()",
+        "update": "recent.append(1)\nif step in (5, 10):\n    recent = [1] * 2",
+    },
+    "the first attribute of a list's subclass": {
+        "setup": "class Ring(list):\n    at = 0\nring = Ring()",
+        "update": "ring.at += 1",
+        "result": "ring.at",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"
@@ -131,6 +147,13 @@ def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_v
     assert (
         "warning: each microbatch changes seen," in out and "warning: extra has changed, but holds an iterator" in out
     )
+
+
+@pytest.mark.parametrize(("place", "is_passed"), [("setup", True), ("setup", False), ("head", False)])
+def test_a_scaler_that_was_not_passed_is_named_once(tmp_path, capsys, place, is_passed):
+    creation = "scaler = torch.amp.GradScaler('cpu', 1.0)" + "; others = [scaler]" * is_passed
+    train(tmp_path, {place: creation, "microbatch": "loss = scaler.scale(loss)"})
+    assert capsys.readouterr().out.count("GradScaler that wasn't passed") == (not is_passed)
 
 
 def test_a_data_frame_and_a_module_that_the_loop_imports_are_named(tmp_path, capsys, monkeypatch):
