@@ -33,6 +33,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.parallelize import reshard
 from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
 
@@ -72,12 +73,8 @@ class Session:
 
     def _replace(self, owner: Any, name: str, replacement: Callable[..., Any]) -> Callable[..., Any]:
         """Replace a method on one object until `Trainer.train` returns, and return the original method."""
-        original, attributes = getattr(owner, name), vars(owner)
-        if name in attributes:
-            self._stack.callback(attributes.update, {name: original})
-        else:
-            self._stack.callback(attributes.pop, name)
-        attributes[name] = replacement
+        original = getattr(owner, name)
+        self._stack.enter_context(replaced(owner, name, replacement))
         return original
 
     def wrap(self, loader: Any) -> StepLoader:

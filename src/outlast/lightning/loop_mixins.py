@@ -1,8 +1,8 @@
 """Mixins that connect Lightning's inner loops to a `Session`. Uses private names of Lightning; tested with 2.6."""
 
 import functools
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from importlib import import_module
 from pathlib import Path
 from typing import Any, cast
@@ -11,6 +11,7 @@ from outlast.errors import ConfigError
 from outlast.lightning.multiplied_batches import global_indices
 from outlast.lightning.session import Session
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.patching import replaced
 
 PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "loops.fit_loop._FitLoop": ("_data_fetcher", "_can_stop_early", "on_advance_start", "on_run_end", "on_run_start"),
@@ -104,13 +105,8 @@ class EpochLoop:
         """The index of the current batch across epochs."""
         return self._global_indices[1] if self._global_indices else cast(Any, super()).total_batch_idx
 
-    @contextmanager
-    def _counting_global_batches(self) -> Iterator[None]:
-        self._global_indices = global_indices(self) if batch_multiplier() > 1 else None
-        try:
-            yield
-        finally:
-            self._global_indices = None
+    def _counting_global_batches(self) -> AbstractContextManager[None]:
+        return replaced(self, "_global_indices", global_indices(self) if batch_multiplier() > 1 else None)
 
     def _should_check_val_fx(self, *args: Any) -> bool:
         loop = cast(Any, self)

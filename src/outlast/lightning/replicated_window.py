@@ -1,8 +1,8 @@
 """An optimizer step whose batches several processes share. Uses private names of Lightning."""
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -23,6 +23,7 @@ from outlast.lightning.accumulation_window import (
 )
 from outlast.lightning.hooks import reseed
 from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.utils.patching import replaced
 
 
 class ReplicatedWindow(Window):
@@ -93,7 +94,8 @@ class ReplicatedWindow(Window):
         backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
         buffers, written = self._context.buffers, dict[str, Any]()
         with (
-            _functions_replaced(closure, step_fn, backward_fn),
+            replaced(closure, "_step_fn", step_fn),
+            replaced(closure, "_backward_fn", backward_fn),
             buffers.recording(written) if obstacle else nullcontext(),
         ):
             result = run()
@@ -144,13 +146,3 @@ class ReplicatedWindow(Window):
                 f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "
                 f"independent, or pass {remedies.option('sequential', True)}"
             )
-
-
-@contextmanager
-def _functions_replaced(closure: Any, step_fn: Any, backward_fn: Any) -> Iterator[None]:
-    original = closure._step_fn, closure._backward_fn
-    closure._step_fn, closure._backward_fn = step_fn, backward_fn
-    try:
-        yield
-    finally:
-        closure._step_fn, closure._backward_fn = original

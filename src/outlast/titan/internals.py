@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torchtitan.components.loss import IGNORE_INDEX
 
 from outlast.errors import ConfigError
+from outlast.utils.patching import replaced
 
 VERSION: str = torchtitan.__version__
 IS_03 = not hasattr(import_module("torchtitan.trainer"), "TrainingEngine")
@@ -46,20 +47,6 @@ def check_version(trainer: Any) -> None:
                 f"{type(trainer).__name__} of torchtitan {VERSION} has no {path}: expected the Trainer of torchtitan "
                 "0.3 or 0.4; install one of these releases"
             ) from None
-
-
-@contextmanager
-def replaced(owner: Any, name: str, value: Any) -> Iterator[Any]:
-    """Context manager that replaces an attribute or method of one object, and yields the original."""
-    original, attributes = getattr(owner, name), vars(owner)
-    is_own, attributes[name] = name in attributes, value
-    try:
-        yield original
-    finally:
-        if is_own:
-            attributes[name] = original
-        else:
-            del attributes[name]
 
 
 # Components --------------------------------------------------------------------------------------

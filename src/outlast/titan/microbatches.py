@@ -15,6 +15,7 @@ from outlast.state.tracking.side_effects import SideEffects
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.router_statistics import RouterStatistics
+from outlast.utils.patching import replaced
 
 KEY = "outlast.titan"
 """The key of this module's record in `microbatch.values`."""
@@ -89,7 +90,7 @@ class MicrobatchLoop:
         """Pass batches through the trainer's generator, which counts their tokens and which a subclass may extend."""
         processor = self._trainer.metrics_processor
         tokens = processor.ntokens_since_last_log
-        with internals.replaced(processor, "data_loading_times", []):
+        with replaced(processor, "data_loading_times", []):
             generated = internals.generate_batches(self._trainer, batches)
         if not is_counted:
             processor.ntokens_since_last_log = tokens

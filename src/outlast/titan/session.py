@@ -30,6 +30,7 @@ from outlast.titan.metrics import LeaderLogger
 from outlast.titan.microbatches import MicrobatchLoop
 from outlast.titan.starting_point import StartingPoint
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
 
@@ -183,7 +184,7 @@ class Session:
             for name in ("load", "save"):
                 self._wrap(manager, name, lambda *_, **__: False)
         writers = self._stack.enter_context(closing(LeaderLogger(t, self._start, lambda: self._run.is_leader_group)))
-        self._stack.enter_context(internals.replaced(processor, "logger", writers))
+        self._stack.enter_context(replaced(processor, "logger", writers))
         if Run.launched:
             for name in ("save_traces_folder", "save_memory_snapshot_folder"):
                 folder = getattr(t.config.profiler, name)
@@ -200,7 +201,7 @@ class Session:
             except (UserError, SystemExit) as e:
                 raise _Unwinding(e) from None
 
-        self._stack.enter_context(internals.replaced(owner, name, method))
+        self._stack.enter_context(replaced(owner, name, method))
 
     # The loop ----------------------------------------------------------------------------------------
 
@@ -222,7 +223,7 @@ class Session:
         t, step = self._trainer, self._step
         assert step
         try:
-            with internals.replaced(t, "gradient_accumulation_steps", 1):
+            with replaced(t, "gradient_accumulation_steps", 1):
                 train_step(internals.placeholder_batches())
         except _NoUpdate:
             internals.optimization(t).lr_schedulers.step()

@@ -12,6 +12,7 @@ from outlast.errors import ConfigError
 from outlast.integrations.starting_point import first_values
 from outlast.parallel import Ranks
 from outlast.titan import internals
+from outlast.utils.patching import replaced
 
 
 class StartingPoint:
@@ -43,7 +44,7 @@ class StartingPoint:
     def load(self) -> int:
         """Load the checkpoint or the initial weights, if the config has any. Return the number of completed steps."""
         if manager := self._manager:
-            no_checkpoints = internals.replaced(manager, "folder", self._folder(-1))
+            no_checkpoints = replaced(manager, "folder", self._folder(-1))
             with no_checkpoints if self._step < 0 else nullcontext():
                 manager.load(step=self._step)
         return internals.completed_steps(self._trainer)
