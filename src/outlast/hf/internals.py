@@ -20,6 +20,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
+from outlast.integrations.semi_sync import is_semi_sync
 from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
 
@@ -84,7 +85,7 @@ class TrainerOverrides(Trainer):
         shared = session.run._loop.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
-        if not (self.control.should_evaluate and session._is_semi_sync):
+        if not (self.control.should_evaluate and is_semi_sync()):
             return nullcontext()
         getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
         return shared.swapped_in()

@@ -21,6 +21,7 @@ from outlast.hf.data import StepLoader
 from outlast.hf.hook_replay import RngState
 from outlast.hf.trl import TrlMetrics
 from outlast.integrations.folding import FoldingPolicy
+from outlast.integrations.semi_sync import is_semi_sync
 from outlast.integrations.subclasses import is_user_class
 from outlast.log import logger
 from outlast.optim import side_values
@@ -38,11 +39,12 @@ class Placeholder(dict[str, Tensor]):
 class MicrobatchRunner:
     """Runs the trainer's `training_step` on the microbatches that are assigned to this replica group.
 
+    In semi-synchronous training, a step has only this group's microbatches, from anywhere in the data.
+
     Args:
         trainer: The trainer that was passed to `survive`.
         steps: Provides the batches.
         metrics: The metrics of a TRL trainer, or None.
-        is_semi_sync: Whether a step has only this group's microbatches, from anywhere in the data.
     """
 
     side_effects: SideEffects
@@ -57,14 +59,7 @@ class MicrobatchRunner:
     _has_leftover = False
     """Whether the microbatch also trains on leftover batches, and so runs several backward passes."""
 
-    def __init__(
-        self,
-        trainer: Any,
-        steps: StepLoader,
-        metrics: TrlMetrics | None,
-        is_semi_sync: bool,
-    ) -> None:
-        self._is_semi_sync = is_semi_sync
+    def __init__(self, trainer: Any, steps: StepLoader, metrics: TrlMetrics | None) -> None:
         self._trainer, self._steps, self._metrics = trainer, steps, metrics
         self._original: Any = super(type(trainer).__mro__[1], trainer)
         self._main_input = getattr(trainer.model, "main_input_name", "input_ids")
@@ -86,7 +81,7 @@ class MicrobatchRunner:
         """The step whose `num_items_in_batch` is known, and that value."""
         self._batches = dict[int, tuple[Any, dict[str, Any]]]()
         """The batches that were read to count that step's items, with their records, by index in the epoch."""
-        if not self._is_semi_sync:
+        if not is_semi_sync():
             self._steps.require(*self._steps.locate(step))
         return [Placeholder(self._main_input, i, i == count - 1) for i in range(count)]
 
@@ -102,7 +97,7 @@ class MicrobatchRunner:
         if placeholder.is_last:
             self._finish(model)
             self._count_step()
-        elif not self.is_padding and not self._is_semi_sync:
+        elif not self.is_padding and not is_semi_sync():
             self._compute_until(model, index)
 
     def compute_step(self, step: Step, is_counted: bool) -> None:
@@ -154,7 +149,7 @@ class MicrobatchRunner:
         if not self._has_computed:
             model.train()
         self._batches.clear()
-        if not self._is_semi_sync and not self._step.is_replaced:
+        if not is_semi_sync() and not self._step.is_replaced:
             self._steps.consume(self._step, [values.get("read", {}) for values in self._step.values])
 
     def _count_step(self) -> None:
@@ -166,7 +161,7 @@ class MicrobatchRunner:
             self._metrics.end_step(self._step.values)
         if has_means := any("is_mean" in values for values in self._step.values):
             self._log_once(mean_loss.notice(self._trainer))
-        if has_means or self._is_semi_sync:
+        if has_means or is_semi_sync():
             self._add_loss(self._step.loss)
 
     def _compute(self, model: Any, unit: Unit) -> None:
@@ -279,7 +274,7 @@ class MicrobatchRunner:
         own = indices[slot]
         if self._counted and self._counted[0] == step:
             return *(self._batches.pop(own, None) or read(own)), self._counted[1]
-        if self._is_semi_sync:
+        if is_semi_sync():
             self._steps.require(epoch, indices)
         batch, record = read(own)
         if type(self._trainer).__bases__[1].get_batch_samples.__module__.startswith("transformers."):
@@ -358,7 +353,7 @@ class MicrobatchRunner:
             t.log(dict(logs))
         t.current_flos += times * values["flos"]
         t.state.num_input_tokens_seen += times * values["tokens"]
-        if "is_mean" not in values and not self._is_semi_sync:  # otherwise `step.loss` weights the microbatches
+        if "is_mean" not in values and not is_semi_sync():  # otherwise `step.loss` weights the microbatches
             self._add_loss(values["loss"])
 
     def _add_loss(self, loss: float) -> None:

@@ -28,6 +28,7 @@ from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.integrations.folding import OPTION, FoldingPolicy
+from outlast.integrations.semi_sync import is_extra, is_semi_sync
 from outlast.log import logger
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import reshard
@@ -80,7 +81,7 @@ class Session:
     def wrap(self, loader: Any) -> StepLoader:
         """Wrap the trainer's DataLoader in a `StepLoader`, which yields training steps instead of batches."""
         args, self.wants_loader = self._trainer.args, False
-        ranks = Ranks() if self._is_semi_sync else self.ranks  # semi-synchronous ranks may be in different epochs
+        ranks = Ranks() if is_semi_sync() else self.ranks  # semi-synchronous ranks may be in different epochs
         store = self._trainer._run_options.get("store") or (Run.launched[0].checkpoint.store if Run.launched else "")
         is_custom = isinstance(plain := PreparedLoader(loader).plain, DataLoader) and overrides(plain)
         was_indexed = self.ranks.first(is_custom and was_read_by_index(self._starting_point.run_dir, store))
@@ -88,7 +89,7 @@ class Session:
             loader, args.gradient_accumulation_steps, args.seed, ranks=ranks, was_indexed=was_indexed
         )
         self._stack.callback(self.steps.source.close)
-        if self._is_semi_sync and not self.steps.source.is_indexed:
+        if is_semi_sync() and not self.steps.source.is_indexed:
             raise ConfigError(
                 f"{type(self.steps.dataset).__name__} can only be read in order, but semi-synchronous groups read "
                 "batches by index: load the dataset without streaming=True, or train synchronously"
@@ -139,7 +140,7 @@ class Session:
         reshard(t.model)
         metrics = trl.TrlMetrics(t) if trl.has_metrics(t) else None
         self._attributes = TrainerAttributes(t, self.steps.dataset)
-        self.microbatches = MicrobatchRunner(t, self.steps, metrics, self._is_semi_sync)
+        self.microbatches = MicrobatchRunner(t, self.steps, metrics)
         self._counters = TrainerCounters(t, self.microbatches, metrics)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
         history = LogHistory(t)
@@ -219,7 +220,7 @@ class Session:
             if self._epochs.position.has_stopped:
                 self.run.end()
             self.steps.advance()
-        while self._is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
+        while is_semi_sync() and (step := self.steps.current):  # a peer has failed in the last round
             self._attributes.tracker.restore()
             self._step_outside_loop(step)
             self.microbatches.train_mode()
@@ -236,16 +237,11 @@ class Session:
         is_last = False
         if step is None:
             t.control.should_training_stop = True
-        elif not self.steps.jumped and not t.control.should_training_stop and not self._is_semi_sync:
+        elif not self.steps.jumped and not t.control.should_training_stop and not is_semi_sync():
             is_last = self.steps.locate(step)[0] + 1 >= t.state.num_train_epochs
             self.steps.skip_rest_of_epoch(step)
         if t.control.should_training_stop or is_last:
             self._end()
-
-    @property
-    def _is_semi_sync(self) -> bool:
-        """Whether training is semi-synchronous, where step numbers only measure progress and don't select batches."""
-        return bool(Run.launched and Run.launched[0].fault_tolerance.semi_sync_method)
 
     @property
     def skips_epoch_end(self) -> bool:
@@ -290,7 +286,7 @@ class Session:
         self._start()
         assert self.run
         self._leader_setup = LeaderSetup(t, self.run, self._notify)
-        is_resumed = t.state.global_step > self.steps.prior_steps
+        is_resumed = self._num_counted > 0
         if is_resumed and self.steps.current:
             fused_backward.check_resume(t.args, t.state.global_step)
         if (
@@ -311,22 +307,20 @@ class Session:
     def _offer(self, step: Step) -> bool:
         """Prepare a step, and return whether the `Trainer` loop should run it. If it is an extra step, run it here."""
         self._epochs.prepare(step)
-        if is_extra := self._is_extra(step):
+        if is_extra(step, self._num_counted):
             self._step_outside_loop(step)
-        return not is_extra
+            return False
+        return True
 
-    def _is_extra(self, step: Step) -> bool:
-        """Return whether a semi-synchronous step must not advance the trainer's step count.
-
-        That includes steps that the trainer has already counted, as it may have in older checkpoints.
-        """
-        counted = self._trainer.state.global_step - self.steps.prior_steps
-        return step.is_extra or (self._is_semi_sync and step <= counted)
+    @property
+    def _num_counted(self) -> int:
+        """The number of the run's steps that the trainer has counted."""
+        return self._trainer.state.global_step - self.steps.prior_steps
 
     def _step_outside_loop(self, step: Step) -> None:
         """Make a semi-synchronous optimizer step without logging, evaluation or the callbacks that count steps."""
-        t, is_extra = self._trainer, self._is_extra(step)
-        self.microbatches.compute_step(step, is_counted=not is_extra)
+        t, is_counted = self._trainer, not is_extra(step, self._num_counted)
+        self.microbatches.compute_step(step, is_counted)
         t.accelerator.sync_gradients = True
         if t.args.max_grad_norm > 0:
             self._clip(t.model.parameters(), t.args.max_grad_norm)
@@ -334,7 +328,7 @@ class Session:
         t.optimizer.step()
         self._notify("on_optimizer_step")
         t.model.zero_grad()
-        if not is_extra:  # the trainer's loop has ended, but this group has since loaded a slower peer's state
+        if is_counted:  # the trainer's loop has ended, but this group has since loaded a slower peer's state
             t.state.global_step += 1
             needs_metric = "metrics" in inspect.signature(t.lr_scheduler.step).parameters
             if not needs_metric and not t.accelerator.optimizer_step_was_skipped:

@@ -6,8 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from outlast.api.run import Run
-from outlast.integrations.starting_point import first_values
+from outlast.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:
@@ -20,12 +19,9 @@ def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num
             checkpoint instead. Any other requested checkpoint starts a separate run.
         num_runs: The number of earlier `train` calls on the same trainer.
     """
-    if Run.launched and Run.launched[0].job.run_dir:
-        return Path(Run.launched[0].job.run_dir)
-    if num_runs:
-        return Path(output_dir) / f"_outlast-{num_runs + 1}"
     is_separate = requested and (not last or Path(requested).resolve() != Path(last).resolve())
-    return Path(output_dir) / (f"_outlast-{Path(requested).name}" if requested and is_separate else "_outlast")
+    label = Path(requested).name if requested and is_separate else None
+    return launched_run_dir() or run_dir_in(output_dir, num_runs + 1 if num_runs else label)
 
 
 class StartingPoint:
@@ -42,19 +38,18 @@ class StartingPoint:
     """
 
     def __init__(self, run_dir: Path, checkpoint: str | None, tracker_ids: dict[str, Any]) -> None:
-        self.run_dir = run_dir
-        self._directory = directory = run_dir / "trainer"
+        self.run_dir, self._file = run_dir, run_dir / "trainer" / "facts.json"
         copy = partial(shutil.copytree, checkpoint, copy_function=_link_or_copy) if checkpoint else None
-        self.tracker_ids = first_values(directory / "facts.json", tracker_ids, copy=copy)
-        self.checkpoint = str(directory / "checkpoint") if (directory / "checkpoint").exists() else None
+        self.tracker_ids = first_values(self._file, tracker_ids, copy=copy)
+        self.checkpoint = copied_checkpoint(self._file)
 
     def mark_abandoned(self, step: int) -> None:
         """Record that a step made no update, because a callback stopped training between its microbatches."""
-        (self._directory / f"abandoned-{step}").touch()
+        self._file.with_name(f"abandoned-{step}").touch()
 
     def abandoned_steps(self) -> int:
         """Return the number of steps that a callback stopped before their update, which the run must make up for."""
-        return len([*self._directory.glob("abandoned-*")])
+        return len([*self._file.parent.glob("abandoned-*")])
 
 
 def _link_or_copy(source: str, destination: str) -> None:

@@ -25,6 +25,8 @@ from outlast.hf.microbatches import Placeholder
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
+from outlast.integrations.mixins import mix_in
+from outlast.integrations.rejection import exit_on_user_error, reject_unsupported
 from outlast.integrations.run_options import with_current_names
 from outlast.parallel.parallelize import reshard
 from outlast.utils.batch_multiplier import batch_multiplier
@@ -43,7 +45,7 @@ def survive(trainer: T, **options: Any) -> T:
     Raises:
         SystemExit: The trainer has a setting that isn't supported. One line names it.
     """
-    try:
+    with exit_on_user_error():
         check_private_api()
         batch_multiplier()
         _check_supported(trainer)
@@ -51,11 +53,7 @@ def survive(trainer: T, **options: Any) -> T:
         trl.check_supported(trainer)
         embedding_trainers.check_supported(trainer)
         sharding = FsdpSharding.of(trainer)
-    except UserError as e:
-        raise exit_for_error(e) from None
-    original = type(trainer)
-    class_attributes = {"__module__": original.__module__, "__doc__": original.__doc__}
-    trainer.__class__ = type(original.__name__, (FaultTolerantMixin, original), class_attributes)  # pyright: ignore[reportAttributeAccessIssue]
+    mix_in(trainer, FaultTolerantMixin)
     cast(FaultTolerantMixin, trainer)._disable_distributed()
     vars(trainer).update(_run_options=with_current_names(options), _sharding=sharding, _num_runs=0)
     vars(trainer)["_evaluator_metrics"] = embedding_trainers.EvaluatorMetrics()
@@ -76,8 +74,7 @@ def _check_supported(trainer: Any) -> None:
         ),
         "DeepSpeed isn't supported: use fsdp=True to shard the model": trainer.is_deepspeed_enabled,
     }
-    if reasons := [reason for reason, applies in unsupported.items() if applies]:
-        raise ConfigError(f"survive({type(trainer).__name__}): {reasons[0]}")
+    reject_unsupported(trainer, unsupported)
 
 
 class FaultTolerantMixin(TrainerOverrides):
@@ -101,10 +98,8 @@ class FaultTolerantMixin(TrainerOverrides):
         last = last_checkpoint(self.args.output_dir)
         requested = last if resume_from_checkpoint is True else resume_from_checkpoint or None
         run_dir = choose_run_dir(str(self.args.output_dir), requested, last, self._num_runs)
-        try:
+        with exit_on_user_error():
             starting_point, seed = StartingPoint(run_dir, requested, self._new_tracker_ids()), torch.initial_seed()
-        except UserError as e:
-            raise exit_for_error(e) from None
         with (
             ExitStack() as stack,
             self._without_empty_data_warning(),

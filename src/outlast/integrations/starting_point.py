@@ -1,4 +1,4 @@
-"""The record of the framework's checkpoint from which a run started.
+"""The directory of an integration's run, and the record of the framework's checkpoint from which it started.
 
 A script that asks for its newest checkpoint would get another one after each restart. So the first process records
 what it started with in the run directory, and all later ones start with the same before they resume or heal.
@@ -10,8 +10,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from outlast.api.run import Run
 from outlast.errors import ConfigError
 from outlast.utils.atomic_fs import move, staging_dir
+
+
+def launched_run_dir() -> Path | None:
+    """Return the run directory that the launcher has named, if any."""
+    return Path(Run.launched[0].job.run_dir) if Run.launched and Run.launched[0].job.run_dir else None
+
+
+def run_dir_in(output_dir: str | Path, label: object = None) -> Path:
+    """Return the run directory in a trainer's output directory. Further runs there each have a label."""
+    return Path(output_dir, "_outlast" if label is None else f"_outlast-{label}")
 
 
 def first_values(
@@ -42,3 +53,8 @@ def first_values(
             f"{file} is unusable ({type(e).__name__}: {e}): expected a writable run directory of outlast, and a "
             "readable checkpoint if the run starts from one"
         ) from None
+
+
+def copied_checkpoint(file: Path) -> str | None:
+    """Return the checkpoint that `first_values` has copied for a record, if any."""
+    return str(copy) if (copy := file.with_name("checkpoint")).exists() else None

@@ -9,10 +9,12 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from outlast.api.run import Run
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError
+from outlast.integrations.mixins import mix_in
+from outlast.integrations.rejection import exit_on_user_error
+from outlast.integrations.semi_sync import is_semi_sync
 from outlast.lightning.device_strategy import DeviceStrategy, disable_metric_sync
 from outlast.lightning.hooks import inherits
-from outlast.lightning.loop_mixins import mix_in
 from outlast.log import logger
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 
@@ -35,11 +37,9 @@ def watch_new_trainers(root: str) -> None:
 
     @functools.wraps(initialize)
     def initialize_for_group(self: Any, *args: Any, **kwargs: Any) -> None:
-        try:
+        with exit_on_user_error():
             initialize(self, *args, **kwargs)
             _adapt_strategy(self.strategy)
-        except UserError as e:
-            raise exit_for_error(e) from None
 
     def resolve_for_group(self: Any) -> None:
         if inherits(self.accelerator, ["CUDAAccelerator"]):
@@ -85,7 +85,7 @@ def use_group_ranks(trainer: Any) -> None:
                 f"a step; to train as DDP does, set devices={rank_env.size}, or else use {_flag()} 1"
             )
         return
-    if Run.launched and Run.launched[0].fault_tolerance.semi_sync_method:
+    if is_semi_sync():
         raise ConfigError(
             f"the trainer has {devices} devices in semi-synchronous mode: expected devices=1; the ranks of a group "
             "then share the batches that accumulate_grad_batches counts"

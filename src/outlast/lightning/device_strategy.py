@@ -20,7 +20,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from outlast.api.rank_agreement import broadcast_weights
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, UserError
+from outlast.integrations.rejection import exit_on_user_error
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded
 from outlast.parallel import Ranks
@@ -83,10 +84,8 @@ class DeviceStrategy(ABC):
 
     @property
     def _ranks(self) -> Ranks:
-        try:
+        with exit_on_user_error():
             return _connect(self.rank_env, self.device, cast(Any, self)._timeout.total_seconds())
-        except UserError as e:
-            raise exit_for_error(e) from None
 
     @contextmanager
     def as_device(self, index: int) -> Iterator[None]:
@@ -129,25 +128,26 @@ class DeviceStrategy(ABC):
     def setup(self, trainer: Any) -> None:
         """Set up the module without wrapping it in `DistributedDataParallel`, and give it rank 0's weights."""
         module = trainer.lightning_module
-        is_fitting, synced = trainer.state.fn == "fit", cast(Any, self)._layer_sync
-        if is_fitting and self.world_size > 1 and not isinstance(self, StrategyMixin):
-            raise exit_for_error(
-                ConfigError(
-                    f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
-                    "expected survive(trainer).fit; or set devices=1"
-                )
-            )
-        layers = nn.modules.batchnorm._BatchNorm if synced else nn.SyncBatchNorm
-        if is_fitting and self.world_size > 1 and any(isinstance(m, layers) for m in module.modules()):
-            raise exit_for_error(
-                ConfigError(
-                    f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
-                    "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
-                )
-            )
+        is_fitting = trainer.state.fn == "fit"
+        if is_fitting and self.world_size > 1:
+            self._check_fitting(module)
         self._base("Strategy").setup(self, trainer)
         if self.rank_env.size > 1 and is_fitting:
             broadcast_weights([module], self._ranks)
+
+    @exit_on_user_error()
+    def _check_fitting(self, module: nn.Module) -> None:
+        if not isinstance(self, StrategyMixin):
+            raise ConfigError(
+                f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
+                "expected survive(trainer).fit; or set devices=1"
+            )
+        layers = nn.modules.batchnorm._BatchNorm if cast(Any, self)._layer_sync else nn.SyncBatchNorm
+        if any(isinstance(m, layers) for m in module.modules()):
+            raise ConfigError(
+                f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
+                "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
+            )
 
     def _setup_model(self, model: nn.Module) -> nn.Module:
         return model

@@ -6,7 +6,8 @@ from contextlib import ExitStack, nullcontext, suppress
 from importlib import import_module
 from typing import Any, cast
 
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError
+from outlast.integrations.rejection import exit_on_user_error
 from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
 from outlast.lightning.leader import LeaderRole
@@ -72,11 +73,9 @@ class FitLoop:
         loop = cast(Any, self)
         fetcher, loop._data_fetcher = loop._data_fetcher, None
         fetcher.teardown()
-        try:
+        with exit_on_user_error():
             _check_module(loop, fetcher)
             self.session = session = Session(loop, self.root, self.leader_role, self.options, cleanup)
-        except UserError as e:
-            raise exit_for_error(e) from None
         loop._data_fetcher = Fetcher(loop.epoch_loop, session)
         cleanup.callback(setattr, self, "session", None)
         return session

@@ -11,11 +11,11 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from outlast.api.run import Run
 from outlast.data.batch_source import BatchSource
 from outlast.data.loader_workers import CPU, isolated_rng
 from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import ConfigError
+from outlast.integrations.starting_point import launched_run_dir, run_dir_in
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.hooks import inherits
 from outlast.numerics.rng import seed_all
@@ -40,9 +40,9 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
             f"{', '.join(MODES)}"
         )
     strategy, cycles = loop.trainer.strategy, combined._mode == "max_size_cycle" and len(loaders) > 1
-    root, launched = Path(loop.trainer.default_root_dir), Run.launched and Run.launched[0].job.run_dir
+    root, launched = Path(loop.trainer.default_root_dir), launched_run_dir()
     # The default directory holds the runs of many experiments.
-    was_indexed = bool(launched or root.resolve() != Path.cwd()) and was_read_by_index(launched or root / "_outlast")
+    was_indexed = bool(launched or root.resolve() != Path.cwd()) and was_read_by_index(launched or run_dir_in(root))
 
     def open_loader(i: int, device: int | None) -> BatchSource:
         loader, own_seed = loaders[i], seed + (i << 32)

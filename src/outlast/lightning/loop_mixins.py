@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from outlast.errors import ConfigError
+from outlast.integrations.mixins import with_mixin
 from outlast.lightning.multiplied_batches import global_indices
 from outlast.lightning.session import Session
 from outlast.utils.batch_multiplier import batch_multiplier
@@ -156,7 +157,7 @@ class Optimization:
     def _make_closure(self, kwargs: Any, optimizer: Any, batch_idx: int) -> Any:
         closure = cast(Any, super())._make_closure(kwargs, optimizer, batch_idx)
         if session := cast(Any, self).trainer.fit_loop.session:
-            closure = _mixed(_Closure, type(closure))(closure._step_fn, closure._backward_fn, closure._zero_grad_fn)
+            closure = with_mixin(type(closure), _Closure)(closure._step_fn, closure._backward_fn, closure._zero_grad_fn)
             closure.pending = session, batch_idx, kwargs["batch"]
         return closure
 
@@ -177,13 +178,3 @@ class _Closure:
         result = session.compute(self, run, index, batch)
         session.logged.merge_sums()
         return result
-
-
-def mix_in(instance: Any, mixin: type) -> None:
-    """Change an object's class to a subclass in which `mixin` overrides the original methods."""
-    instance.__class__ = _mixed(mixin, type(instance))
-
-
-@functools.cache
-def _mixed(mixin: type, kind: type) -> type:
-    return type(kind.__name__, (mixin, kind), {"__module__": kind.__module__, "__doc__": kind.__doc__})

@@ -11,7 +11,8 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader
 
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error
+from outlast.integrations.rejection import exit_on_user_error
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import replaced
 
@@ -23,15 +24,13 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
     Raises:
         SystemExit: The module uses manual optimization, whose batches can't be accumulated.
     """
-    try:
+    with exit_on_user_error():
         multiplier = batch_multiplier()
         if multiplier > 1 and not getattr(module, "automatic_optimization", True):
             raise ConfigError(
                 f"--batch-multiplier {multiplier} with {type(module).__name__}.automatic_optimization = False: "
                 "expected 1, because training_step applies each batch's gradient itself; raise the batch size instead"
             )
-    except UserError as e:
-        raise exit_for_error(e) from None
     if multiplier == 1:
         yield
         return

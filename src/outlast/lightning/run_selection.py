@@ -12,11 +12,12 @@ from typing import Any
 from fsspec.core import url_to_fs
 
 from outlast.api.run import Run
-from outlast.errors import ConfigError, exit_for_error
+from outlast.errors import ConfigError
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.fingerprint.hyperparameters import settings_entries, short_hash
+from outlast.integrations.rejection import exit_on_user_error
 from outlast.integrations.resume_check import Experiment, stored_fingerprint
-from outlast.integrations.starting_point import first_values
+from outlast.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
@@ -26,8 +27,6 @@ from outlast.storage.run_identity import describe_differences
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 
-RUN_DIR_NAME = "_outlast"
-"""The name of the run directory in `default_root_dir`. Further experiments get a suffix."""
 PROGRAM_FILE = "program.json"
 """The file in a run directory that records the callbacks and the code with which the run was last trained."""
 
@@ -93,8 +92,7 @@ def _code_parts(code: CodeType) -> Iterator[str | bytes]:
 
 
 def _start_record() -> Path | None:
-    run_dir = Run.launched and Run.launched[0].job.run_dir
-    return Path(run_dir, "trainer", "start.json") if run_dir else None
+    return (run_dir := launched_run_dir()) and run_dir / "trainer" / "start.json"
 
 
 def select_checkpoint(trainer: Any, select: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -103,13 +101,11 @@ def select_checkpoint(trainer: Any, select: Callable[..., Any], *args: Any, **kw
     is_tuning = any(getattr(callback, "_early_exit", False) for callback in trainer.callbacks)
     if trainer.state.fn != "fit" or is_tuning or not (file and file.exists()):
         return selected
-    try:
+    with exit_on_user_error():
         first = first_values(file, {"checkpoint": None})["checkpoint"]
-    except ConfigError as e:
-        raise exit_for_error(e) from None
     if selected and str(selected) != first:
         logger.info(f"outlast: continuing the existing run; to start from {selected}, use another run directory")
-    return str(copy) if (copy := file.with_name("checkpoint")).exists() else first
+    return copied_checkpoint(file) or first
 
 
 def _record_start(trainer: Any) -> None:
@@ -134,23 +130,18 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, A
         ConfigError: The user named the directory, and it holds the finished run of another program.
     """
     root, first_step = Path(trainer.default_root_dir), trainer.global_step
-    name = (
-        f"{RUN_DIR_NAME}-{Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step}"
-        if first_step
-        else RUN_DIR_NAME
-    )
+    label = Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step
+    run_dir = run_dir_in(root, label if first_step else None)
     if Run.launched:
-        return root / name, partial(_record_start, trainer)
+        return run_dir, partial(_record_start, trainer)
     program = _program_entries(trainer)
     if first_step or trainer.ckpt_path or root.resolve() == Path.cwd():
-        run_dir = _find_run_dir(root, name, Experiment(trainer.lightning_module, *objects, **options), program, options)
-    else:
-        run_dir = root / name
-        if (found := _program_differences(run_dir, program, options)) and _is_complete(run_dir, options["steps"]):
-            raise ConfigError(
-                f"{run_dir} was trained with {describe_differences(found)}; use the same settings and code, or "
-                "another default_root_dir"
-            )
+        run_dir = _find_run_dir(run_dir, Experiment(trainer.lightning_module, *objects, **options), program, options)
+    elif (found := _program_differences(run_dir, program, options)) and _is_complete(run_dir, options["steps"]):
+        raise ConfigError(
+            f"{run_dir} was trained with {describe_differences(found)}; use the same settings and code, or another "
+            "default_root_dir"
+        )
 
     def record_program() -> None:
         if found := _program_differences(run_dir, program, options):
@@ -161,13 +152,15 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, A
     return run_dir, record_program
 
 
-def _find_run_dir(
-    root: Path, name: str, experiment: Experiment, program: Mapping[str, str], options: Mapping[str, Any]
-) -> Path:
-    """Return the directory of an existing run that this experiment can resume or extend, else an unused one."""
+def _find_run_dir(first: Path, experiment: Experiment, program: Mapping[str, str], options: Mapping[str, Any]) -> Path:
+    """Return the directory of an existing run that this experiment can resume or extend, else an unused one.
+
+    The candidates are `first` and its siblings with a numbered suffix.
+    """
+    root, name = first.parent, first.name
     steps, others = options["steps"], sorted(root.glob(f"{name}.*"), key=lambda path: (len(path.name), path.name))
     matches, nearest = list[tuple[bool, int, Path]](), list[tuple[Path, dict[str, Any]]]()
-    for run_dir in (root / name, *others):
+    for run_dir in (first, *others):
         if (found := experiment.differences(run_dir)) is None:
             continue
         changed = _program_differences(run_dir, program, options)

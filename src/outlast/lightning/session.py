@@ -18,6 +18,7 @@ from outlast.api.step import Step
 from outlast.errors import ConfigError
 from outlast.integrations.epochs import EpochLayout
 from outlast.integrations.folding import OPTION, FoldingPolicy
+from outlast.integrations.semi_sync import is_extra, is_semi_sync
 from outlast.lightning.accumulation_window import (
     LocalWindow,
     Span,
@@ -72,8 +73,7 @@ class Session:
         self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)
         cleanup.enter_context(self.clock.driving_timers())
         self._manual = None if trainer.lightning_module.automatic_optimization else ManualSteps(trainer)
-        self._is_semi_sync = bool(Run.launched and Run.launched[0].fault_tolerance.semi_sync_method)
-        if self._is_semi_sync:
+        if is_semi_sync():
             _check_semi_sync(trainer, self.reader)
             self._epochs = EpochLayout(data.length, self._num_microbatches, len(data.batches), self._first_step)
         self._num_steps = count_steps(loop, self.reader.length)
@@ -86,7 +86,7 @@ class Session:
         )
         self.attributes = UserAttributes(trainer, data.loader)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
-        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not self._is_semi_sync)
+        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not is_semi_sync())
         self._kept_gradients = [KeptGradients(trainer.lightning_module)] if keeps_gradients else []
         optional = [*self._kept_gradients, *filter(None, [self._manual, self.reader.is_streamed and self.reader])]
         self._states = (self.progress, self.logged, callbacks, self.attributes, sharing, *optional)
@@ -106,7 +106,7 @@ class Session:
         )
         record_program()
         folding.attach(self._run)
-        if self._is_semi_sync and trainer.enable_validation:  # a checkpoint has the weights that its metrics describe
+        if is_semi_sync() and trainer.enable_validation:  # a checkpoint has the weights that its metrics describe
             (shared := self._run._loop.shared_weights).expect_evaluation()
             for owner, name in ((loop.epoch_loop.val_loop, "run"), (trainer, "save_checkpoint")):
                 method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
@@ -195,13 +195,10 @@ class Session:
         if self.is_loaded:
             raise StateReplaced
 
-    def _is_extra(self) -> bool:
-        """Return whether a semi-synchronous step must not advance Lightning's step count.
-
-        That includes steps that Lightning has already counted, as it may have in older checkpoints.
-        """
-        counted = self._trainer.global_step - self._first_step
-        return self._is_semi_sync and self.step is not None and (self.step.is_extra or self.step <= counted)
+    @property
+    def _num_counted(self) -> int:
+        """The number of optimizer steps that Lightning has counted in this run."""
+        return self._trainer.global_step - self._first_step
 
     def _make_extra_steps(self) -> None:
         """Run the extra optimizer steps that semi-synchronous training needs, for example while a group is absent.
@@ -210,7 +207,7 @@ class Session:
         their end too soon.
         """
         trainer, optimization = self._trainer, self._loop.epoch_loop.automatic_optimization
-        while self._is_extra():
+        while is_extra(self.step, self._num_counted):
             counters, self._batch_signature = optimization.optim_progress.state_dict(), None
             self._window, self._window_key = self._new_window(range(1)), self._key(0)
             kwargs = self._loop.epoch_loop._build_kwargs(OrderedDict(), self.data.transfer(self._load(0)), 0)
@@ -222,7 +219,7 @@ class Session:
     def end(self) -> None:
         """Commit the current step as the last one, and close the run. Later changes are not checkpointed."""
         if self.step is not None:
-            reached = self._trainer.global_step - self._first_step if self._is_semi_sync else self.step
+            reached = self._num_counted if is_semi_sync() else self.step
             if reached < self._num_steps:
                 self._run.end()
             self.commit()
@@ -247,7 +244,7 @@ class Session:
                 f"{self._num_microbatches} for the entire run"
             )
         # If Lightning makes more steps than expected, they become part of the last one.
-        has_more = self.step is not None and (self.step < self._num_steps or self._is_semi_sync)
+        has_more = self.step is not None and (self.step < self._num_steps or is_semi_sync())
         is_complete = self.step and self.step.settled if self._manual else trainer.global_step != self._global_step
         if has_more and is_complete:
             self.commit()
@@ -274,7 +271,7 @@ class Session:
 
     def loss_factor(self) -> float:
         """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""
-        return 1.0 if self._is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
+        return 1.0 if is_semi_sync() else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
 
     def note_batch(self, batch: Any) -> None:
         """Record the state of a batch's tensors, to detect whether `on_train_batch_start` modifies them."""
@@ -310,7 +307,7 @@ class Session:
     def _new_window(self, indices: range) -> Window:
         assert self.step is not None
         span = Span(indices, self._number(indices.start), partial(self._load, epoch=self._trainer.current_epoch))
-        if self._is_semi_sync:
+        if is_semi_sync():
             span = replace(span, leased=self._load_leased)
         if not self._is_replicated:
             return LocalWindow(self._context, self.step, span)
@@ -335,13 +332,13 @@ class Session:
 
     def _number(self, index: int) -> int:
         """Return a batch's number among the microbatches of the run."""
-        step = self.step - 1 if self._is_semi_sync and self.step else self._trainer.global_step - self._first_step
+        step = self.step - 1 if is_semi_sync() and self.step else self._num_counted
         if self._manual:  # `global_step` counts optimizer steps, of which a batch may have any number
             step = self._loop.epoch_loop.batch_progress.total.ready
         return step * self._num_microbatches + index % self._num_microbatches
 
     def _load(self, index: int, epoch: int | None = None) -> Any:
-        if self._is_semi_sync and self.step:  # this group makes only some of the run's steps
+        if is_semi_sync() and self.step:  # this group makes only some of the run's steps
             epoch, indices = self._epochs.locate(self.step)
             index = indices[index % self._num_microbatches % len(indices)]
         return self.reader.load(self._trainer.current_epoch if epoch is None else epoch, index)

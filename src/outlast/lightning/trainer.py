@@ -13,13 +13,15 @@ import os
 from typing import Any, TypeVar, cast
 
 from outlast.api.run import Run
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error
+from outlast.integrations.mixins import mix_in
+from outlast.integrations.rejection import exit_on_user_error, reject_unsupported
 from outlast.integrations.run_options import with_current_names
 from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
 from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.leader import LeaderRole, StrategyMixin
-from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization, check_private_api, mix_in
+from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization, check_private_api
 from outlast.lightning.multiplied_batches import multiplied_accumulation
 from outlast.lightning.progress_bar import make_metrics_printer
 from outlast.lightning.run_selection import select_checkpoint
@@ -41,7 +43,7 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
     Raises:
         SystemExit: The trainer has a setting that isn't supported. One line names it.
     """
-    try:
+    with exit_on_user_error():
         if not isinstance(cast(Any, trainer).strategy, StrategyMixin):
             _install(trainer)
         strategy = cast(Any, trainer).strategy
@@ -49,8 +51,6 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         options = with_current_names(options)
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
         cast(Any, trainer).fit_loop.options = {"seed": seed, "check": "buffers", **options, **fixed}
-    except UserError as e:
-        raise exit_for_error(e) from None
     return trainer
 
 
@@ -105,5 +105,4 @@ def _check_supported(trainer: Any) -> None:
             trainer.reload_dataloaders_every_n_epochs > 0
         ),
     }
-    if reasons := [reason for reason, applies in unsupported.items() if applies]:
-        raise ConfigError(f"survive({type(trainer).__name__}): {reasons[0]}")
+    reject_unsupported(trainer, unsupported)

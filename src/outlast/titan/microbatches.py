@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from outlast.api.step import Step, Unit
+from outlast.integrations.semi_sync import is_semi_sync
 from outlast.parallel.parallelize import local
 from outlast.state.tracking.side_effects import SideEffects
 from outlast.titan import internals
@@ -31,12 +32,11 @@ class MicrobatchLoop:
         trainer: torchtitan's trainer.
         model: This rank's pipeline stages.
         data: The source of the batches.
-        is_semi_sync: Whether a step has only this group's microbatches.
         folds: Whether gradients are accumulated during the backward pass.
     """
 
-    def __init__(self, trainer: Any, model: nn.Module, data: TrainingData, is_semi_sync: bool, folds: bool) -> None:
-        self._trainer, self._data, self._is_semi_sync, self._folds = trainer, data, is_semi_sync, folds
+    def __init__(self, trainer: Any, model: nn.Module, data: TrainingData, folds: bool) -> None:
+        self._trainer, self._data, self._folds = trainer, data, folds
         self._core, self._dims = internals.core(trainer), internals.parallel_dims(trainer)
         self._forward_backward: Callable[..., Any] = getattr(self._core, internals.FORWARD_BACKWARD)
         self._has_loss = not self._dims.pp_enabled or self._core.pp_has_last_stage
@@ -108,7 +108,7 @@ class MicrobatchLoop:
         """
         if not (self._has_aux_loss or internals.has_several_objectives(batches[0])):
             return torch.ones(len(counts), dtype=torch.float64)
-        if self._is_semi_sync:
+        if is_semi_sync():
             return self._relative(counts)
         if self._step_ratios is None:
             step_batches = [batch for each in self._data.read_step() for batch in each]

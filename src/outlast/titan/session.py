@@ -19,6 +19,8 @@ from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.integrations.folding import OPTION, FoldingPolicy, is_defined_in
+from outlast.integrations.semi_sync import is_semi_sync
+from outlast.integrations.starting_point import launched_run_dir
 from outlast.integrations.subclasses import user_attributes
 from outlast.log import logger
 from outlast.parallel import Ranks
@@ -75,15 +77,14 @@ class Session:
         self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
         self._launched = launched = Run.launched[0] if Run.launched else Config()
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
-        self._run_dir = Path(launched.job.run_dir or default)
-        self._is_semi_sync = bool(launched.fault_tolerance.semi_sync_method)
+        self._run_dir = launched_run_dir() or Path(default)
         self._microbatches = trainer.gradient_accumulation_steps * batch_multiplier()
         self._data = TrainingData(
             trainer,
             microbatches=self._microbatches,
             shards=data_shards,
             restore_shard=restore_shard,
-            is_semi_sync=self._is_semi_sync,
+            is_semi_sync=is_semi_sync(),
         )
         parts = self._core.model_parts
         self._model: nn.Module = parts[0] if len(parts) == 1 else nn.ModuleList(parts)
@@ -122,7 +123,7 @@ class Session:
         if (ema := getattr(optimization, "ema", None)) is not None:
             objects.append(_Averages(ema))
         folding = FoldingPolicy(self._folding_option(), self._model, self._microbatches, str)
-        self._loop = MicrobatchLoop(t, self._model, self._data, self._is_semi_sync, folding.is_enabled)
+        self._loop = MicrobatchLoop(t, self._model, self._data, folding.is_enabled)
         self._stack.enter_context(internals.without_layout_hooks(self._model))
         options: dict[str, Any] = self._run_options() | self._options | {OPTION: folding.is_enabled}
         self._run = self._stack.enter_context(outlast.run(str(self._run_dir), self._model, *objects, **options))

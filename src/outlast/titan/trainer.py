@@ -10,7 +10,8 @@ import torch
 from torchtitan.tools import utils
 
 import outlast
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error
+from outlast.integrations.rejection import exit_on_user_error
 from outlast.integrations.run_options import with_current_names
 from outlast.log import logger
 from outlast.titan import internals
@@ -50,24 +51,20 @@ def survive(
             `outlast` in the config's `dump_folder` by default.
     """
     target: Any = trainer
-    try:
+    with exit_on_user_error():
         options = with_current_names(options)
         _check_options(options)
         _check_class(target)
         internals.check_version(target)
         _check_losses(target, data_shards or 1)
-    except UserError as e:
-        raise exit_for_error(e) from None
     if _disable_cuda_graphs(target.config):
         internals.unwrap_cuda_graphs(target)
     original = getattr(target.train, "_outlast_original", target.train)
 
     def train() -> None:
-        try:
+        with exit_on_user_error():
             with _checking_train_step(target):
                 Session(target, options, data_shards, restore_shard).train(original)
-        except UserError as e:
-            raise exit_for_error(e) from None
 
     vars(train)["_outlast_original"], target.train = original, train
     return trainer
