@@ -5,7 +5,6 @@ import math
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -17,6 +16,7 @@ from torchmetrics import Metric, MetricCollection
 
 from outlast.errors import UserError
 from outlast.lightning.hooks import inherits, is_builtin
+from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
 from outlast.state.tracking.objects import MISSING, Kind, assign, fill, resolve
 from outlast.state.tracking.snapshot import Change, Limits, Path, Snapshot
@@ -89,9 +89,9 @@ class UserAttributes(DeferredState):
         self._thorough_left: float = _NUM_THOROUGH
         super().__init__()
 
-    def attach(self, tracker: StateTracker, root: str) -> None:
-        """Have a run's tracker cover the `fit`. `root` is the name of Lightning's package."""
-        self.tracker, scope, lightning = tracker, tracker.program.scope, import_module(root)
+    def attach(self, tracker: StateTracker) -> None:
+        """Have a run's tracker cover the `fit`."""
+        self.tracker, scope, lightning = tracker, tracker.program.scope, import_for(self._trainer)
         tracker.program.roots = self.roots | {"schedulers": self._trainer.lr_scheduler_configs} | tracker.program.roots
         tracker.restores_itself, scope.tracks_modes, scope.inspected = False, True, set(map(id, self.roots.values()))
         scope.skip(callback for callback in self._trainer.callbacks if id(callback) not in scope.inspected)

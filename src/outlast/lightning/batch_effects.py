@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from importlib import import_module
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, batch_changes, describe
+from outlast.lightning.internals import import_for
 from outlast.state.tracking.objects import resolve
 from outlast.state.tracking.snapshot import Path, Snapshot
 from outlast.state.value_encoding import Encoded, UnsupportedValue, decode, encode, join
@@ -71,14 +71,13 @@ class BatchEffects:
 
     Args:
         trainer: Lightning's trainer.
-        root: The name of its package.
         attributes: The tracked attributes.
     """
 
-    def __init__(self, trainer: Any, root: str, attributes: UserAttributes) -> None:
+    def __init__(self, trainer: Any, attributes: UserAttributes) -> None:
         self._trainer, self._attributes = trainer, attributes
         self._results = trainer.fit_loop.epoch_loop._results
-        self._batch_size_of = import_module(f"{root}.utilities.data").extract_batch_size
+        self._batch_size_of = import_for(trainer, "utilities.data").extract_batch_size
 
     @contextmanager
     def record(self, batch: Any, is_first: bool) -> Iterator[Recording]:

@@ -13,7 +13,7 @@ from abc import ABC
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.errors import ConfigError, UserError
 from outlast.integrations.rejection import exit_on_user_error
+from outlast.lightning.internals import Mixin
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded
 from outlast.parallel import Ranks
@@ -35,7 +36,7 @@ _COLLECTIVES = (
 )
 
 
-class DeviceStrategy(ABC):
+class DeviceStrategy(ABC, Mixin):
     """A mixin for `DDPStrategy`, which starts no processes and leaves the gradient all-reduce to outlast."""
 
     rank_env: RankEnv
@@ -53,7 +54,7 @@ class DeviceStrategy(ABC):
     @property
     def world_size(self) -> int:
         """The number of devices."""
-        return cast(Any, self).num_nodes * cast(Any, self).num_processes
+        return self.num_nodes * self.num_processes
 
     @property
     def global_rank(self) -> int:
@@ -63,12 +64,12 @@ class DeviceStrategy(ABC):
     @property
     def local_rank(self) -> int:
         """The global rank within its node."""
-        return self.global_rank % cast(Any, self).num_processes
+        return self.global_rank % self.num_processes
 
     @property
     def node_rank(self) -> int:
         """The node of the global rank."""
-        return self.global_rank // cast(Any, self).num_processes
+        return self.global_rank // self.num_processes
 
     @functools.cached_property
     def seed(self) -> int:
@@ -85,7 +86,7 @@ class DeviceStrategy(ABC):
     @property
     def _ranks(self) -> Ranks:
         with exit_on_user_error():
-            return _connect(self.rank_env, self.device, cast(Any, self)._timeout.total_seconds())
+            return _connect(self.rank_env, self.device, self._timeout.total_seconds())
 
     @contextmanager
     def as_device(self, index: int) -> Iterator[None]:
@@ -98,13 +99,13 @@ class DeviceStrategy(ABC):
     def setup_distributed(self) -> None:
         """Reset the seed as DDP does, and connect the ranks of the group."""
         if self.world_size == 1:  # the script may expect a process group
-            cast(Any, super()).setup_distributed()
+            super().setup_distributed()
             return
         import_module(self._base("DDPStrategy").__module__).reset_seed()
         if self.rank_env.size > 1:
             disable_metric_sync()
         _ = self.seed
-        trainer = cast(Any, self).lightning_module.trainer
+        trainer = self.lightning_module.trainer
         if "_prepare_dataloader" not in vars(trainer._data_connector):
             self._adapt(trainer)
 
@@ -142,7 +143,7 @@ class DeviceStrategy(ABC):
                 f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
                 "expected survive(trainer).fit; or set devices=1"
             )
-        layers = nn.modules.batchnorm._BatchNorm if cast(Any, self)._layer_sync else nn.SyncBatchNorm
+        layers = nn.modules.batchnorm._BatchNorm if self._layer_sync else nn.SyncBatchNorm
         if any(isinstance(m, layers) for m in module.modules()):
             raise ConfigError(
                 f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
@@ -168,7 +169,7 @@ class DeviceStrategy(ABC):
             for name in _COLLECTIVES if self.world_size > 1 else ():
                 guarded = _rejecting(f"torch.distributed.{name}", getattr(dist, name))
                 stack.enter_context(replaced(dist, name, guarded))
-            return cast(Any, super()).training_step(*args, **kwargs)
+            return super().training_step(*args, **kwargs)
 
     def barrier(self, *_: Any, **__: Any) -> None:
         """Wait for the other ranks of the group, except while a batch is computed."""

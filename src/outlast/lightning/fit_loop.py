@@ -3,13 +3,13 @@
 import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext, suppress
-from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 from outlast.errors import ConfigError
 from outlast.integrations.rejection import exit_on_user_error
 from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
+from outlast.lightning.internals import Mixin, import_for
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.loop_mixins import Fetcher
 from outlast.lightning.multiplied_batches import set_up_multiplied
@@ -17,11 +17,9 @@ from outlast.lightning.session import Session
 from outlast.lightning.state import preserved
 
 
-class FitLoop:
+class FitLoop(Mixin):
     """A mixin for Lightning's loop over epochs, which lets it resume from any committed step."""
 
-    root = ""
-    """The name of Lightning's package."""
     options: Mapping[str, Any]
     """The options passed to `survive`."""
     leader_role: LeaderRole
@@ -32,84 +30,81 @@ class FitLoop:
 
     @property
     def _data_fetcher(self) -> Any:
-        return vars(self)["_data_fetcher"]
+        return self.__dict__["_data_fetcher"]
 
     @_data_fetcher.setter
     def _data_fetcher(self, fetcher: Any) -> None:
         if hasattr(fetcher, "prefetch_batches"):  # the fetcher is replaced, and must not take a stream's first batch
             fetcher.prefetch_batches = 0
-        vars(self)["_data_fetcher"] = fetcher
+        self.__dict__["_data_fetcher"] = fetcher
 
     def setup_data(self) -> None:
         """Set up the training loader, and the limits that count its batches."""
-        set_up_multiplied(self, cast(Any, super()).setup_data)
+        set_up_multiplied(self, super().setup_data)
 
     def run(self) -> None:
         """Run Lightning's fit loop inside `outlast.run`, reentering it whenever a saved or peer state is loaded."""
-        loop = cast(Any, self)
-        if loop.trainer.lightning_module._current_fx_name == "on_fit_start":  # a tuner's trial, which is undone
-            cast(Any, super()).run()
+        if self.trainer.lightning_module._current_fx_name == "on_fit_start":  # a tuner's trial, which is undone
+            super().run()
             return
-        loop.setup_data()
-        if loop.skip:
+        self.setup_data()
+        if self.skip:
             return
         self._has_started, self._started_epochs = False, set[int]()
         with ExitStack() as cleanup:
-            loop.reset()
+            self.reset()
             session = self._open(cleanup)
             while True:
                 try:
                     self._train(session)
                     break
                 except StateReplaced:
-                    loop.trainer.lightning_module._current_fx_name = None
+                    self.trainer.lightning_module._current_fx_name = None
                     if session.step is not None and not session.is_loaded:
                         with suppress(StateReplaced):
                             session.commit()
-        loop._restarting = False
-        loop.on_run_end()
+        self._restarting = False
+        self.on_run_end()
 
     def _open(self, cleanup: ExitStack) -> Session:
-        loop = cast(Any, self)
-        fetcher, loop._data_fetcher = loop._data_fetcher, None
+        fetcher, self._data_fetcher = self._data_fetcher, None
         fetcher.teardown()
         with exit_on_user_error():
-            _check_module(loop, fetcher)
-            self.session = session = Session(loop, self.root, self.leader_role, self.options, cleanup)
-        loop._data_fetcher = Fetcher(loop.epoch_loop, session)
+            _check_module(self, fetcher)
+            self.session = session = Session(self, self.leader_role, self.options, cleanup)
+        self._data_fetcher = Fetcher(self.epoch_loop, session)
         cleanup.callback(setattr, self, "session", None)
         return session
 
     def _train(self, session: Session) -> None:
         """Run epochs until training ends, or until loading a checkpoint's or peer's state raises `StateReplaced`."""
-        loop = cast(Any, self)
         if session.is_loaded:
             self._restore(session)
         self._start()
         is_done = False
-        while session.step is not None and (self.continues_epoch or not (is_done := loop.done)):
+        while session.step is not None and (self.continues_epoch or not (is_done := self.done)):
             try:
-                loop.on_advance_start()
-                loop.advance()
-                loop.on_advance_end()
+                self.on_advance_start()
+                self.advance()
+                self.on_advance_end()
             except StopIteration:
                 break
             finally:
-                loop.on_iteration_done()
+                self.on_iteration_done()
         session.end()
         if self.continues_epoch:  # the run ended in mid-epoch, and its state precedes the hooks of the epoch's end
             self.continues_epoch = False
-            loop.on_advance_end()
+            self.on_advance_end()
         if not is_done:
-            _ = loop.done  # logs why training has stopped
+            _ = self.done  # logs why training has stopped
 
     def _start(self) -> None:
         if not self._has_started:
             self._has_started = True
-            reseed(cast(Any, self).trainer, Phase.TRAIN_START)
+            reseed(self.trainer, Phase.TRAIN_START)
             assert self.session
             with self.session.attributes.tracker.opening_code():
-                cast(Any, self).on_run_start()
+                self.on_run_start()
 
     def _restore(self, session: Session) -> None:
         """Set up Lightning's loop to continue from the state loaded from a checkpoint or a peer.
@@ -117,11 +112,10 @@ class FitLoop:
         The start hooks run again, because they create what a checkpoint doesn't hold. Their effects on what it does
         hold are undone.
         """
-        loop = cast(Any, self)
-        trainer, attributes, progress = loop.trainer, session.attributes, loop.epoch_progress.current
+        trainer, attributes, progress = self.trainer, session.attributes, self.epoch_progress.current
         session.apply_state(attributes=False)
         if attributes.loaded is None:
-            _reopen_epoch(loop, session)
+            _reopen_epoch(self, session)
         self.continues_epoch = progress.ready > progress.processed
         current = progress.processed
         epochs = {*attributes.epochs_to_replay(), *([current] if self.continues_epoch else [])}
@@ -139,12 +133,11 @@ class FitLoop:
             session.data.enter(current)
         session.apply_state()
         session.accept_state()
-        has_batches = self.continues_epoch and loop.epoch_loop.batch_progress.current.ready
+        has_batches = self.continues_epoch and self.epoch_loop.batch_progress.current.ready
         trainer._logger_connector._first_loop_iter = False if has_batches else None
 
     def _replay_epoch_start(self, epoch: int) -> None:
-        loop = cast(Any, self)
-        for counters in (loop.epoch_progress.current, loop.epoch_progress.total):
+        for counters in (self.epoch_progress.current, self.epoch_progress.total):
             counters.ready = counters.started = counters.processed = counters.completed = epoch
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # for example, that a parameter group was added before
@@ -152,19 +145,19 @@ class FitLoop:
 
     def _start_epoch(self, epoch: int) -> None:
         self._started_epochs.add(epoch)
-        reseed(cast(Any, self).trainer, epoch, Phase.EPOCH_START)
-        cast(Any, super()).on_advance_start()
-        progress = cast(Any, self).epoch_progress
+        reseed(self.trainer, epoch, Phase.EPOCH_START)
+        super().on_advance_start()
+        progress = self.epoch_progress
         for counters in (progress.current, progress.total):  # after `ckpt_path=`, Lightning may not count the start
             counters.ready = counters.started = counters.processed + 1
 
     def on_advance_start(self) -> None:
         """Run Lightning's start-of-epoch logic, unless training is resuming in mid-epoch."""
         if self.session is None:
-            cast(Any, super()).on_advance_start()
+            super().on_advance_start()
             return
         if not self.continues_epoch:
-            epoch = cast(Any, self).epoch_progress.current.processed
+            epoch = self.epoch_progress.current.processed
             with self.session.attributes.starting_epoch(epoch):
                 self._start_epoch(epoch)
             self.session.data.enter(epoch)
@@ -174,15 +167,15 @@ class FitLoop:
 
         A run that ends in mid-epoch is closed first, so that it can be extended as if it had never stopped.
         """
-        loop, session = cast(Any, self), self.session
+        session = self.session
         if session and session.step is not None:
             session.close_window()
             session.reader.release()
-            is_stopping = loop.trainer.should_stop and loop._can_stop_early
-            is_at_limit = 0 <= loop.max_steps <= loop.trainer.global_step
-            if (is_stopping or is_at_limit) and not loop.epoch_loop._num_ready_batches_reached():
+            is_stopping = self.trainer.should_stop and self._can_stop_early
+            is_at_limit = 0 <= self.max_steps <= self.trainer.global_step
+            if (is_stopping or is_at_limit) and not self.epoch_loop._num_ready_batches_reached():
                 session.end()
-        cast(Any, super()).on_advance_end()
+        super().on_advance_end()
 
 
 def _reopen_epoch(loop: Any, session: Session) -> None:
@@ -196,7 +189,7 @@ def _reopen_epoch(loop: Any, session: Session) -> None:
 
 def _check_module(loop: Any, fetcher: Any) -> None:
     module = loop.trainer.lightning_module
-    if isinstance(fetcher, import_module(f"{loop.root}.loops.fetchers")._DataLoaderIterDataFetcher):
+    if isinstance(fetcher, import_for(loop.trainer, "loops.fetchers")._DataLoaderIterDataFetcher):
         raise ConfigError(
             f"{type(module).__name__}.training_step takes dataloader_iter: expected a batch, so that groups can share "
             "the batches"

@@ -4,7 +4,6 @@ import shutil
 from abc import ABC
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from importlib import import_module
 from pathlib import Path
 from typing import Any, cast
 
@@ -12,6 +11,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only, rank_zero_warn
 
 from outlast.api.run import Run
 from outlast.lightning.hooks import inherits
+from outlast.lightning.internals import import_for
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
@@ -38,15 +38,13 @@ class LeaderRole:
 
     Args:
         trainer: Lightning's trainer, whose strategy has the `StrategyMixin`.
-        root: The name of Lightning's package.
     """
 
     _outlast_label = "Leading"
     compared = False
 
-    def __init__(self, trainer: Any, root: str) -> None:
+    def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._log_hyperparams = import_module(f"{root}.loggers.utilities")._log_hyperparams
         self._buffered: list[Callable[[], None]] = []
         self._new_dirs: dict[int, Path] = {}
         """Logger index -> the directory that this `fit` creates for it."""
@@ -124,7 +122,7 @@ class LeaderRole:
         if run.is_leader and not was_leader:
             for logger in self._trainer.loggers:
                 _continue_csv(logger)
-            self._log_hyperparams(self._trainer)
+            import_for(self._trainer, "loggers.utilities")._log_hyperparams(self._trainer)
             self._save_cli_config()
             for log in self._buffered:
                 log()

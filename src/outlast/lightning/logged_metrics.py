@@ -1,11 +1,11 @@
 """The values that were logged with `self.log`, as training state. Uses private names of Lightning."""
 
 from collections.abc import Mapping
-from importlib import import_module
 from typing import Any
 
 import torch
 
+from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
 from outlast.state.value_encoding import decode, encode
 
@@ -19,16 +19,15 @@ class LoggedMetrics(DeferredState):
 
     Args:
         trainer: Lightning's trainer.
-        root: The name of its package.
     """
 
     _outlast_label = "Logged"
     compared = False
     """Not compared between groups, because logged values may include timings."""
 
-    def __init__(self, trainer: Any, root: str) -> None:
+    def __init__(self, trainer: Any) -> None:
         self._trainer, self._results = trainer, trainer.fit_loop.epoch_loop._results
-        self._types = import_module(f"{root}.trainer.connectors.logger_connector.result")
+        self._types = import_for(trainer, "trainer.connectors.logger_connector.result")
         self._sums: dict[str, Any] = {}
         """Metric name -> total and batch size, loaded from an older-format checkpoint."""
         super().__init__()

@@ -3,9 +3,9 @@
 Metrics logged with `prog_bar=True` are printed as one line after each epoch and each mid-epoch validation.
 """
 
-from importlib import import_module
 from typing import Any
 
+from outlast.lightning.internals import import_for
 from outlast.log import logger
 
 
@@ -24,10 +24,6 @@ def _log_metrics(trainer: Any) -> None:
         logger.info(f"epoch {trainer.current_epoch}, step {trainer.global_step}: {text}")
 
 
-def make_metrics_printer(root: str) -> Any:
-    """Return a callback that prints the progress bar's metrics.
-
-    Args:
-        root: The name of Lightning's package, whose `Callback` class the result must inherit from.
-    """
-    return type("MetricsPrinter", (_MetricsPrinter, import_module(f"{root}.callbacks").Callback), {})()
+def make_metrics_printer(trainer: Any) -> Any:
+    """Return a callback that prints the progress bar's metrics, of the `Callback` class that a trainer expects."""
+    return type("MetricsPrinter", (_MetricsPrinter, import_for(trainer).Callback), {})()

@@ -53,7 +53,6 @@ class Session:
 
     Args:
         loop: Lightning's fit loop, before `on_train_start`.
-        root: The name of Lightning's package.
         leader_role: Decides whether this group writes logs and Lightning checkpoints.
         options: The options passed to `survive`.
         cleanup: An exit stack that is closed when `fit` ends.
@@ -62,9 +61,7 @@ class Session:
         UserError: The training can't be made fault-tolerant.
     """
 
-    def __init__(
-        self, loop: Any, root: str, leader_role: LeaderRole, options: Mapping[str, Any], cleanup: ExitStack
-    ) -> None:
+    def __init__(self, loop: Any, leader_role: LeaderRole, options: Mapping[str, Any], cleanup: ExitStack) -> None:
         self._loop, self._leader_role, options = loop, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
         self.data = data = TrainingData(loop, options["seed"])
@@ -81,7 +78,7 @@ class Session:
         registered = [*trainer.optimizers, *schedulers, *callback_models(trainer), *_loss_scalers(trainer)]
         self.progress, self.logged, callbacks = (
             LoopProgress(loop),
-            LoggedMetrics(trainer, root),
+            LoggedMetrics(trainer),
             CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers)),
         )
         self.attributes = UserAttributes(trainer, data.loader)
@@ -112,10 +109,10 @@ class Session:
                 method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
                 cleanup.enter_context(replaced(owner, name, method))
         tracker, side_effects = self._run._loop.tracker, self._run._loop.side_effects
-        self.attributes.attach(tracker, root)
+        self.attributes.attach(tracker)
         side_effects.watch_data(data.source, data.loaders)
         cleanup.callback(tracker.close)
-        effects, buffers = BatchEffects(trainer, root, self.attributes), BatchBuffers(self._run)
+        effects, buffers = BatchEffects(trainer, self.attributes), BatchBuffers(self._run)
         self._context = WindowContext(
             trainer,
             data,

@@ -20,8 +20,9 @@ from outlast.integrations.run_options import with_current_names
 from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
 from outlast.lightning.fit_loop import FitLoop
+from outlast.lightning.internals import check_private_api, package_of
 from outlast.lightning.leader import LeaderRole, StrategyMixin
-from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization, check_private_api
+from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
 from outlast.lightning.multiplied_batches import multiplied_accumulation
 from outlast.lightning.progress_bar import make_metrics_printer
 from outlast.lightning.run_selection import select_checkpoint
@@ -60,7 +61,7 @@ def _install(trainer: Any) -> None:
     Raises:
         ConfigError: The trainer isn't supported.
     """
-    root = type(getattr(trainer, "fit_loop", None)).__module__.removesuffix(".loops.fit_loop")
+    root = package_of(trainer)
     if not root.endswith(("lightning.pytorch", "pytorch_lightning")):
         raise ConfigError(f"survive({type(trainer).__name__}): expected a Lightning Trainer")
     check_private_api(root)
@@ -75,9 +76,9 @@ def _install(trainer: Any) -> None:
     connector = trainer._checkpoint_connector
     connector._select_ckpt_path = functools.partial(select_checkpoint, trainer, connector._select_ckpt_path)
     if Run.launched and trainer.progress_bar_callback:
-        trainer.callbacks.insert(0, make_metrics_printer(root))
-    leader_role, original_fit = LeaderRole(trainer, root), trainer.fit
-    fit.root, fit.leader_role = root, leader_role
+        trainer.callbacks.insert(0, make_metrics_printer(trainer))
+    leader_role, original_fit = LeaderRole(trainer), trainer.fit
+    fit.leader_role = leader_role
 
     @functools.wraps(original_fit)
     def fit_with_leader(model: Any, *args: Any, **kwargs: Any) -> Any:

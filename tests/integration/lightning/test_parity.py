@@ -227,7 +227,7 @@ def test_a_loaders_custom_iter_takes_effect(tmp_path: Path, growth: int) -> None
 def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Run, "launched", (Mock(), "incarnation"))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
-    leading = LeaderRole(Mock(loggers=[]), "lightning.pytorch")
+    leading = LeaderRole(Mock(loggers=[]))
     with pytest.warns(UserWarning) as caught, leading.during_fit():
         rank_zero_warn("before")
         leading.update(Mock(is_leader=False, is_leader_group=False))

@@ -1,0 +1,68 @@
+"""The private names of Lightning that the integration depends on, and access to the modules that define them."""
+
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from outlast.errors import ConfigError
+
+Mixin: Any = object
+"""The base of mixins for Lightning's classes. Its type lets them use the attributes of the class that they extend."""
+
+PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
+    "loops.fit_loop._FitLoop": ("_data_fetcher", "_can_stop_early", "on_advance_start", "on_run_end", "on_run_start"),
+    "loops.training_epoch_loop._TrainingEpochLoop": (
+        *("_build_kwargs", "_num_ready_batches_reached", "_start_profiler", "_should_check_val_fx"),
+        "_update_learning_rates",
+    ),
+    "loops.optimization.automatic._AutomaticOptimization": (
+        *("_make_backward_fn", "_make_closure", "_training_step", "_step_fn", "_backward_fn", "_zero_grad_fn"),
+    ),
+    "trainer.connectors.logger_connector.result._ResultCollection": ("_Metadata", "_ResultMetric", "_Sync", "log"),
+    "trainer.connectors.logger_connector.logger_connector._LoggerConnector": (
+        *("_callback_metrics", "_current_fx", "_first_loop_iter", "on_batch_start", "should_reset_tensors"),
+    ),
+    "callbacks.model_checkpoint": (
+        *("_last_checkpoint_saved", "_last_global_step_saved", "file_exists", "_last_time_checked"),
+    ),
+    "trainer.connectors.checkpoint_connector": ("_select_ckpt_path",),
+    "callbacks.timer": ("_duration", "_offset", "_start_time"),
+    "plugins.precision.precision": ("_after_closure",),
+    "loggers.utilities": ("_log_hyperparams",),
+    "utilities.data": ("extract_batch_size",),
+}
+"""Module and class -> the private names that the integration overrides or reads there."""
+
+
+def package_of(trainer: Any) -> str:
+    """Return the name of a trainer's package, `lightning.pytorch` or `pytorch_lightning`."""
+    return type(getattr(trainer, "fit_loop", None)).__module__.removesuffix(".loops.fit_loop")
+
+
+def import_for(trainer: Any, module: str = "") -> Any:
+    """Return a trainer's package, or one of its modules. The two packages have separate classes."""
+    return import_module(f".{module}", package_of(trainer))
+
+
+def check_private_api(root: str) -> None:
+    """Check that the installed Lightning has the private names that the integration uses.
+
+    Args:
+        root: The name of Lightning's package, `lightning.pytorch` or `pytorch_lightning`.
+
+    Raises:
+        ConfigError: A name is missing.
+    """
+    for path, names in PRIVATE_NAMES.items():
+        module, _, kind = path.rpartition(".") if path.rpartition(".")[2].startswith("_") else (path, "", "")
+        try:
+            source = Path(str(import_module(f"{root}.{module}").__file__)).read_text(encoding="utf-8")
+        except ImportError:
+            source = ""
+        if missing := [name for name in (*names, kind) if name not in source]:
+            version = import_module(root.partition(".")[0]).__version__
+            raise ConfigError(
+                f"Lightning {version} has no {root}.{path}.{missing[0]}: expected a version that outlast.lightning "
+                "was tested with; run `pip install lightning==2.6.6`"
+            )
