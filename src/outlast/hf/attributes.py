@@ -35,15 +35,12 @@ class TrainerAttributes(EarlierFormat):
 
     def attach(self, tracker: StateTracker) -> None:
         """Have a run's tracker cover the trainer. Values are restored after the hooks that create their objects."""
-        self.tracker, scope, callbacks = (
-            tracker,
-            tracker.program.scope,
-            self._roots["trainer"].callback_handler.callbacks,
-        )
+        self.tracker, trainer = tracker, self._roots["trainer"]
+        scope, callbacks = tracker.program.scope, trainer.callback_handler.callbacks
         tracker.program.roots, tracker.restores_itself = tracker.program.roots | self.callbacks | self._roots, False
         scope.skip(c for c in callbacks if all(c is not tracked for tracked in self.callbacks.values()))
         tracker.program.ignored |= {"loader.iteration": "", "batch_sampler.sampler.epoch": ""}  # set by `set_epoch`
-        tracker.program.roots["state"], scope.opaque_types = self._roots["trainer"].state, (TrainerControl,)
+        tracker.program.roots["state"], scope.opaque_types = trainer.state, (TrainerControl,)
         reporters = tuple(
             b for c in callbacks for b in type(c).__mro__ if b.__module__.startswith("transformers.integrations")
         )

@@ -85,10 +85,7 @@ class EpochHooks:
     def begin(self, epoch: int) -> None:
         """Run the hooks of a new epoch, and record what a later process needs to repeat them."""
         t = self._trainer
-        start = {
-            "epoch": epoch,
-            "state": [t.state.global_step, t.state.epoch],
-        }
+        start = {"epoch": epoch, "state": [t.state.global_step, t.state.epoch]}
         start["parameter groups"] = len(t.optimizer.param_groups)
         self.position.epoch_start = start | {"first batch": self._call(epoch)}
 

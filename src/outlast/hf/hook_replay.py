@@ -18,15 +18,14 @@ class RngState:
 
     def __init__(self, device: torch.device) -> None:
         self._device: Any = None if device.type == "cpu" else torch.get_device_module(device)
-        self._states: Any = (random.getstate(), np.random.get_state(), torch.get_rng_state())
+        self._python, self._numpy, self._cpu = random.getstate(), np.random.get_state(), torch.get_rng_state()
         self._device_state = self._device and self._device.get_rng_state()
 
     def restore(self) -> None:
         """Reset the global random number generators to this snapshot."""
-        for restore, state in zip(
-            (random.setstate, np.random.set_state, torch.set_rng_state), self._states, strict=True
-        ):
-            restore(state)
+        random.setstate(self._python)
+        np.random.set_state(self._numpy)
+        torch.set_rng_state(self._cpu)
         if self._device:
             self._device.set_rng_state(self._device_state)
 

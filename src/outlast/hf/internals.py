@@ -103,10 +103,7 @@ class TrainerOverrides(Trainer):
         marker = output_dir / f"{INCOMPLETE_PREFIX}checkpoint-{state.global_step}"
         if is_leader:
             output_dir.mkdir(parents=True, exist_ok=True)
-            for incomplete in {
-                marker,
-                *output_dir.glob(f"{INCOMPLETE_PREFIX}*"),
-            }:  # this step's, and those of a killed leader
+            for incomplete in {marker, *output_dir.glob(f"{INCOMPLETE_PREFIX}*")}:
                 shutil.rmtree(output_dir / incomplete.name.removeprefix(INCOMPLETE_PREFIX), ignore_errors=True)
                 incomplete.unlink(missing_ok=True)
             marker.touch()

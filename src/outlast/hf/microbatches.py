@@ -50,7 +50,7 @@ class MicrobatchRunner:
     side_effects: SideEffects
     loss = 0.0
     """Sum of the steps' losses since the last log line; the trainer's loop has it in a local variable."""
-    unit: Unit | None = None
+    microbatch: Unit | None = None
     """The microbatch that is being computed."""
     is_padding = False
     """Whether the last dummy batch had no real batch behind it, because the epoch's last step has fewer batches."""
@@ -110,11 +110,11 @@ class MicrobatchRunner:
 
     def abandon(self) -> None:
         """Run the step's microbatch loop to its end and discard the gradient: a callback has stopped training."""
-        while unit := self._next_microbatch():
+        while microbatch := self._next_microbatch():
             if self._trainer._sharding:  # the other ranks may already be in a collective
-                self._compute(self._trainer.model_wrapped, unit)
+                self._compute(self._trainer.model_wrapped, microbatch)
             else:
-                unit.count(0.0, 0)
+                microbatch.count(0.0, 0)
         self._trainer.model.zero_grad()
 
     def train_mode(self) -> None:
@@ -124,28 +124,28 @@ class MicrobatchRunner:
 
     def _next_microbatch(self) -> Unit | None:
         """Return the next microbatch, with the RNG state that the run has seeded for it."""
-        unit, self._next = self._next, None
+        microbatch, self._next = self._next, None
         if self._rng:
             self._rng.restore()
             self._rng = None
-        return unit or next(self._microbatches, None)
+        return microbatch or next(self._microbatches, None)
 
     def _compute_until(self, model: Any, index: int) -> None:
         number = (self._step - 1) * self._steps.num_microbatches + index
-        while (unit := self._next_microbatch()) and unit.number <= number:
-            self._compute(model, unit)
-            if unit.is_repeat:
+        while (microbatch := self._next_microbatch()) and microbatch.number <= number:
+            self._compute(model, microbatch)
+            if microbatch.is_repeat:
                 continue
             # All before it are applied, as in one process. Several ranks must call `Trainer.log` together, later.
-            if unit.number == number - index + self._applied and self._trainer._session.ranks.size == 1:
-                self._apply(unit.values)
-            if unit.number == number:
+            if microbatch.number == number - index + self._applied and self._trainer._session.ranks.size == 1:
+                self._apply(microbatch.values)
+            if microbatch.number == number:
                 return
-        self._next, self._rng = unit, RngState(self._trainer.args.device)  # callbacks run before it
+        self._next, self._rng = microbatch, RngState(self._trainer.args.device)  # callbacks run before it
 
     def _finish(self, model: Any) -> None:
-        while unit := self._next_microbatch():
-            self._compute(model, unit)
+        while microbatch := self._next_microbatch():
+            self._compute(model, microbatch)
         if not self._has_computed:
             model.train()
         self._batches.clear()
@@ -164,14 +164,14 @@ class MicrobatchRunner:
         if has_means or is_semi_sync():
             self._add_loss(self._step.loss)
 
-    def _compute(self, model: Any, unit: Unit) -> None:
+    def _compute(self, model: Any, microbatch: Unit) -> None:
         """Run forward and backward of one microbatch."""
-        t, (step, slot) = self._trainer, self._position(unit)
+        t, (step, slot) = self._trainer, self._position(microbatch)
         size = len(self._steps.locate(step)[1])
         self._has_computed = True
         is_empty = slot >= size
         if is_empty and not t._sharding:
-            return unit.count(0.0, 0)
+            return microbatch.count(0.0, 0)
         batch, record, items = self._read(step, 0 if is_empty else slot)  # all ranks must run a sharded model together
         if items is not None and self._multiplier_warning:
             self._log_once(self._multiplier_warning)
@@ -180,19 +180,21 @@ class MicrobatchRunner:
         self._weight = 0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / size))
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
-        unit.report_batch(batch)
-        with self.side_effects.computing(unit.is_repeat), self._computing(unit, size):
+        microbatch.report_batch(batch)
+        with self.side_effects.computing(microbatch.is_repeat), self._computing(microbatch, size):
             trained = self._train_on_leftover(model, slot)
             trained.append((batch, self._training_step(model, batch, items, size)))
         loss = sum(loss for _, loss in trained)
         if is_empty:
-            unit.values.clear()
+            microbatch.values.clear()
         else:
-            unit.values.update(loss=loss, flos=float(sum(self._original.floating_point_ops(b) for b, _ in trained)))
-            unit.values["tokens"] = sum(self._count_tokens(b) for b, _ in trained)
-            unit.values.update({"read": record} if record else {})
-            unit.report_own_mean(lambda: self._own_mean(batch, items, size))
-        return unit.count(loss / self._scale, self._weight, scale=self._scale)
+            microbatch.values.update(
+                loss=loss, flos=float(sum(self._original.floating_point_ops(b) for b, _ in trained))
+            )
+            microbatch.values["tokens"] = sum(self._count_tokens(b) for b, _ in trained)
+            microbatch.values.update({"read": record} if record else {})
+            microbatch.report_own_mean(lambda: self._own_mean(batch, items, size))
+        return microbatch.count(loss / self._scale, self._weight, scale=self._scale)
 
     def _own_mean(self, batch: Any, items: Any, size: int) -> tuple[int, float]:
         """Return a batch's number of targets, and the factor that undoes the division by those of the whole step."""
@@ -201,9 +203,9 @@ class MicrobatchRunner:
         own = int(self._items_of([batch]))
         return own, 1.0 if self._ignores_count or not own else float(items) / size / own
 
-    def _position(self, unit: Unit) -> tuple[int, int]:
+    def _position(self, microbatch: Unit) -> tuple[int, int]:
         """Return the step whose data a microbatch has, and the microbatch's index in that step."""
-        steps_before, slot = divmod(unit.number, self._steps.num_microbatches)
+        steps_before, slot = divmod(microbatch.number, self._steps.num_microbatches)
         return steps_before + 1, slot
 
     def _training_step(self, model: Any, batch: Any, items: Any, size: int) -> float:
@@ -225,8 +227,8 @@ class MicrobatchRunner:
 
     def _expect(self) -> None:
         """Declare the weight of the next backward pass, which a sharded model needs in advance."""
-        if self.unit and self._trainer._sharding:
-            self.unit.expect(0 if self._is_filler else self._weight, scale=self._scale)
+        if self.microbatch and self._trainer._sharding:
+            self.microbatch.expect(0 if self._is_filler else self._weight, scale=self._scale)
 
     def _train_on_leftover(self, model: Any, slot: int) -> list[tuple[Any, float]]:
         """Run a microbatch's share of the previous epoch's leftover batches. Return them with their losses.
@@ -248,13 +250,13 @@ class MicrobatchRunner:
 
     def backward_pass(self, folding: FoldingPolicy) -> AbstractContextManager[None]:
         """Return the context manager for the backward pass with which `Trainer.training_step` ends."""
-        if self.unit is None or self._has_leftover:
+        if self.microbatch is None or self._has_leftover:
             return nullcontext()
-        return folding.backward_pass(self.unit, self._weight, self._scale)
+        return folding.backward_pass(self.microbatch, self._weight, self._scale)
 
     def after_backward(self) -> None:
         """Record the gradients' versions after `accelerator.backward`, to detect edits by a custom `training_step`."""
-        if self.unit and self._steps.num_microbatches > 1 and self._has_custom_step:
+        if self.microbatch and self._steps.num_microbatches > 1 and self._has_custom_step:
             self._gradients = self._gradient_versions()
 
     def _gradient_versions(self) -> list[tuple[int, int]]:
@@ -290,27 +292,27 @@ class MicrobatchRunner:
         return self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)[1]
 
     @contextmanager
-    def _computing(self, unit: Unit, size: int) -> Iterator[None]:
+    def _computing(self, microbatch: Unit, size: int) -> Iterator[None]:
         """Context manager that sets the trainer's gradient accumulation state for computing one microbatch."""
         t = self._trainer
         synchronizes = t.accelerator.sync_gradients
-        self.unit, t.accelerator.sync_gradients = unit, self._position(unit)[1] == size - 1
+        self.microbatch, t.accelerator.sync_gradients = microbatch, self._position(microbatch)[1] == size - 1
         try:
-            with t._as_main_process(), self._metrics.collecting(unit.values) if self._metrics else nullcontext():
+            with t._as_main_process(), self._metrics.collecting(microbatch.values) if self._metrics else nullcontext():
                 yield
         finally:
-            t.accelerator.sync_gradients, self.unit = synchronizes, None
+            t.accelerator.sync_gradients, self.microbatch = synchronizes, None
 
     def corrected(self, loss: Any) -> Any:
         """Return the result of `compute_loss`, scaled if it is a mean that transformers would fail to average."""
-        if self.unit is None or self._microbatch_items is None:
+        if self.microbatch is None or self._microbatch_items is None:
             return loss
         if isinstance(loss, mean_loss.TracedCount):
             loss = loss.as_subclass(Tensor)
         else:
             self._ignores_count, self._weight = True, self._microbatch_items
             loss = loss * (1 / self._trainer.current_gradient_accumulation_steps)
-            self.unit.values["is_mean"] = True
+            self.microbatch.values["is_mean"] = True
         self._expect()
         return loss
 
@@ -319,14 +321,14 @@ class MicrobatchRunner:
 
         Return False if no microbatch is running or the values can't be sent to other groups.
         """
-        if self.unit is None:
+        if self.microbatch is None:
             return False
         logs = {name: value.item() if isinstance(value, np.generic) else value for name, value in logs.items()}
         try:
             side_values.encode(logs)
         except UserError:
             return False
-        self.unit.values.setdefault("logs", []).append(logs)
+        self.microbatch.values.setdefault("logs", []).append(logs)
         return True
 
     def _count_tokens(self, batch: Any) -> int:

@@ -282,21 +282,20 @@ class Session:
 
     def _begin_training(self) -> Any:
         t = self._trainer
-        num_groups = self._num_groups = len(t.optimizer.param_groups)
+        self._num_groups = len(t.optimizer.param_groups)
         self._start()
         assert self.run
         self._leader_setup = LeaderSetup(t, self.run, self._notify)
         is_resumed = self._num_counted > 0
         if is_resumed and self.steps.current:
             fused_backward.check_resume(t.args, t.state.global_step)
-        if (
-            self._epochs.position.has_stopped and self.steps.current
-        ):  # reopened: as in transformers, callbacks start afresh
+        if self._epochs.position.has_stopped and self.steps.current:
+            # The run is reopened. As in transformers, callbacks start afresh.
             self._epochs.position.has_stopped = False
             self._attributes.forget_callbacks()
             if not t.args.restore_callback_states_from_checkpoint:
                 self._counters.load_callbacks(self._fresh_callbacks)
-        with self._epochs.repeating("on_train_begin", num_groups) if is_resumed else nullcontext():
+        with self._epochs.repeating("on_train_begin", self._num_groups) if is_resumed else nullcontext():
             with self._attributes.tracker.opening_code():
                 self._leader_setup.begin()
         self._has_begun = True

@@ -1,1 +1,1 @@
-"""Code that the transformers and Lightning integrations share."""
+"""Code that the transformers, Lightning and torchtitan integrations share."""

@@ -28,9 +28,8 @@ class EpochLayout:
     def locate(self, step: int) -> tuple[int, range]:
         """Return the epoch of a step of the run, and the indices of the step's batches within that epoch."""
         epoch, step_in_epoch = divmod(step + self.prior_steps - 1, self.steps)
-        return epoch, range(
-            step_in_epoch * self.microbatches, min((step_in_epoch + 1) * self.microbatches, self.length)
-        )
+        start = step_in_epoch * self.microbatches
+        return epoch, range(start, min(start + self.microbatches, self.length))
 
     def batch(self, microbatch: int) -> tuple[int, int] | None:
         """Map a microbatch number to (batch number across epochs, index in its epoch); None past the epoch's end."""

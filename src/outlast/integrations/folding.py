@@ -53,12 +53,12 @@ class FoldingPolicy:
         self._run, run._loop.gradients.warns_of_fallback = run, self._is_forced
         self._is_safe()
 
-    def backward_pass(self, unit: Unit, weight: int, scale: float) -> AbstractContextManager[None]:
-        """Return the context manager for a microbatch's last backward pass. Pass the same numbers to `unit.count`."""
+    def backward_pass(self, microbatch: Unit, weight: int, scale: float) -> AbstractContextManager[None]:
+        """Return the context manager for a microbatch's last backward pass. Pass the same numbers to `count`."""
         if not (self.is_enabled and weight and self._is_safe()):
             return nullcontext()
-        unit.expect(weight, scale)
-        return unit.backward_pass()
+        microbatch.expect(weight, scale)
+        return microbatch.backward_pass()
 
     def _is_safe(self) -> bool:
         obstacle = self._find_obstacle()

@@ -1,4 +1,4 @@
-"""The options that `survive` of the transformers and Lightning integrations forwards to `outlast.run`."""
+"""The options that each integration's `survive` forwards to `outlast.run`."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -176,8 +176,7 @@ class Window:
             reseed(self._trainer, self.span.first_number + i)
             result = run()
         if i >= self._shared - 1:
-            for p, residual in self._residual:
-                p.grad = residual if p.grad is None else residual + p.grad
+            add_gradients(self._residual)
             self._residual = []
         if index == self.span.indices[-1]:
             self._finish()
@@ -281,43 +280,42 @@ class Window:
 
     # Computing a batch out of turn -------------------------------------------------------------------
 
-    def _serve(self, unit: Unit, record: bool = False, position: int | None = None, folds: bool = True) -> None:
+    def _serve(self, microbatch: Unit, record: bool = False, position: int | None = None, folds: bool = True) -> None:
         """Compute a microbatch's gradient and report its loss to the run, undoing its other side effects."""
-        i = unit.number % self._trainer.accumulate_grad_batches if position is None else position
+        i = microbatch.number % self._trainer.accumulate_grad_batches if position is None else position
         if i >= self._available:
-            unit.count(0.0, 0)
+            microbatch.count(0.0, 0)
             return
-        unit.report_batch(self._first_batch)
-        with self._folding(unit if folds else None), self._context.side_effects.computing(unit.is_repeat):
+        microbatch.report_batch(self._first_batch)
+        with self._folding(microbatch if folds else None), self._context.side_effects.computing(microbatch.is_repeat):
             loss, recordings = self._speculate(i)
-        self._count(unit, loss)
-        self._context.attach(unit.values, self.span.indices[i])
+        self._count(microbatch, loss)
+        self._context.attach(microbatch.values, self.span.indices[i])
         if record:
-            self._record(unit.values, loss, recordings)
+            self._record(microbatch.values, loss, recordings)
 
-    @staticmethod
-    def _record(values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
+    def _record(self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
         values.update({"loss": loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
 
-    def _count(self, unit: Unit, loss: Tensor | None) -> None:
+    def _count(self, microbatch: Unit, loss: Tensor | None) -> None:
         """Report a batch's loss to the run, scaled so that the step's gradient is the sum over its batches."""
         undivided = 0.0 if loss is None else float(loss) * self._trainer.accumulate_grad_batches
-        unit.count(undivided, 1, scale=self._loss_scale)
+        microbatch.count(undivided, 1, scale=self._loss_scale)
 
     @property
     def _loss_scale(self) -> float:
         return 1 / (self._trainer.accumulate_grad_batches if self.span.leased else self._shared)
 
-    def _folding(self, unit: Unit | None) -> AbstractContextManager[None]:
-        """Return a context manager in which a batch that is computed out of order may be folded into `unit`."""
+    def _folding(self, microbatch: Unit | None) -> AbstractContextManager[None]:
+        """Return a context manager in which a batch that is computed out of order may be folded into `microbatch`."""
         make_backward = self._optimization._make_backward_fn
-        if unit is None or not self._context.folding.is_enabled:
+        if microbatch is None or not self._context.folding.is_enabled:
             return nullcontext()
-        return replaced(self._optimization, "_make_backward_fn", lambda o: self._folded(make_backward(o), unit))
+        return replaced(self._optimization, "_make_backward_fn", lambda o: self._folded(make_backward(o), microbatch))
 
-    def _folded(self, backward_fn: Any, unit: Unit) -> Any:
+    def _folded(self, backward_fn: Any, microbatch: Unit) -> Any:
         def backward(loss: Tensor) -> None:
-            with self._context.folding.backward_pass(unit, 1, self._loss_scale):
+            with self._context.folding.backward_pass(microbatch, 1, self._loss_scale):
                 backward_fn(loss)
 
         return backward_fn and backward
@@ -391,6 +389,12 @@ def assign_gradients(gradients: Gradients) -> None:
         p.grad = gradient
 
 
+def add_gradients(gradients: Gradients) -> None:
+    """Add to each parameter's `.grad`, out of place."""
+    for p, gradient in gradients:
+        p.grad = gradient if p.grad is None else gradient + p.grad
+
+
 def loss_repr(loss: Tensor | None) -> str:
     """Return a text that is equal for equal losses, including NaN."""
     return "none" if loss is None else "nan" if math.isnan(value := float(loss)) else repr(value)
@@ -403,21 +407,23 @@ class LocalWindow(Window):
 
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         # The run checks that its first microbatch doesn't change the model, but this hook may.
-        unit = None if i == 0 and self._has_zero_grad_hook else self._next_unit(i)
+        microbatch = None if i == 0 and self._has_zero_grad_hook else self._next_microbatch(i)
         reseed(self._trainer, self.span.first_number + i)
         written: dict[str, Any] = {}
         # Until the next batch, this one's gradients are still the parameters', where a hook may read or change them.
         is_exposed = i + 1 < self._shared and (self._context.has_batch_hooks or self._has_zero_grad_hook)
-        backward_fn = closure._backward_fn if unit is None or is_exposed else self._folded(closure._backward_fn, unit)
+        backward_fn = (
+            closure._backward_fn if microbatch is None or is_exposed else self._folded(closure._backward_fn, microbatch)
+        )
         with self._context.buffers.recording(written), replaced(closure, "_backward_fn", backward_fn):
             result = run()
-        if unit is None:
+        if microbatch is None:
             gradients = self._take_gradients()
-            unit = self._next_unit(i)
+            microbatch = self._next_microbatch(i)
             assign_gradients(gradients)
-        unit.report_batch(self._first_batch)
-        self._count(unit, result.loss)
-        self._context.attach(unit.values, self.span.indices[i])
+        microbatch.report_batch(self._first_batch)
+        self._count(microbatch, result.loss)
+        self._context.attach(microbatch.values, self.span.indices[i])
         self._computed = i + 1
         if self._computed == self._shared:
             self._exchange()
@@ -426,17 +432,17 @@ class LocalWindow(Window):
         self._context.buffers.apply(written)
         return result
 
-    def _next_unit(self, i: int) -> Unit:
-        for unit in self._microbatches:
-            if unit.is_repeat:
-                self._serve(unit)
-            elif unit.number % self._trainer.accumulate_grad_batches == i:
-                return unit
+    def _next_microbatch(self, i: int) -> Unit:
+        for microbatch in self._microbatches:
+            if microbatch.is_repeat:
+                self._serve(microbatch)
+            elif microbatch.number % self._trainer.accumulate_grad_batches == i:
+                return microbatch
             else:  # the loader yielded None
-                self._count(unit, None)
+                self._count(microbatch, None)
         raise AssertionError("the step has fewer microbatches than batches")
 
     def _exchange(self) -> None:
         self._available = self._computed
-        for unit in self._microbatches:
-            self._serve(unit)
+        for microbatch in self._microbatches:
+            self._serve(microbatch)

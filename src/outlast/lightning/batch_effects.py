@@ -1,7 +1,7 @@
 """The side effects of computing a batch, which one group records and all groups replay."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import torch
@@ -17,7 +17,7 @@ from outlast.utils.patching import replaced
 MAX_BYTES = 2**24
 """The size limit of a batch's recorded side effects. Above it, every group recomputes the batch instead."""
 
-_BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
+BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
 _TORCH_REDUCTIONS: dict[str, Any] = {name: getattr(torch, name) for name in ("min", "max", "sum", "mean")}
 _LIST_READS = ("__len__", "__iter__", "__getitem__", "__contains__", "__reversed__", "clear", "pop", "copy", "count")
 
@@ -38,22 +38,20 @@ class Recording:
         self.buffers: dict[str, Any] = {}
 
     def add(self, name: str, *event: Any) -> None:
-        """Record a side effect. If it can't be serialized, record `name` as the reason that replay is impossible."""
-        try:
-            self.add_encoded(name, encode(event))
-        except UnsupportedValue:
-            self.add_encoded(name, None)
-
-    def add_encoded(self, name: str, event: Encoded | None) -> None:
         """Record one side effect of a batch, such as a `self.log` call, for other groups to repeat.
 
-        If it couldn't be serialized (`event` is None) or is too large, every group has to run the batch itself, and
-        `name` describes the effect in the notice.
+        If it can't be serialized or is too large, `name` describes it as the obstacle.
         """
-        if event is None or sum(t.nbytes for t in event.tensors) > MAX_BYTES:
-            self.obstacle = self.obstacle or name
-        else:
-            self._events.append(event)
+        with suppress(UnsupportedValue):
+            encoded = encode(event)
+            if sum(t.nbytes for t in encoded.tensors) <= MAX_BYTES:
+                self._events.append(encoded)
+                return
+        self.add_obstacle(name)
+
+    def add_obstacle(self, name: str) -> None:
+        """Note an effect that can't be replayed, so that every group has to run the batch itself."""
+        self.obstacle = self.obstacle or name
 
     def side_values(self) -> dict[str, Any]:
         """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""
@@ -108,12 +106,12 @@ class BatchEffects:
             if is_first or action == "append":
                 recording.add(describe(path), path, action, value)
             else:
-                recording.add_encoded(describe(path), None)
+                recording.add_obstacle(describe(path))
 
     def _log_recorder(self, recording: Recording, batch: Any, metrics: list[tuple[Path, Any]]) -> Callable[..., None]:
         def log(hook: str, name: str, value: Any, *, sync_dist_fn: Any, **options: Any) -> None:
             reduction = options.pop("reduce_fx")
-            for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", _BUILTIN_REDUCTIONS)):
+            for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", BUILTIN_REDUCTIONS)):
                 reduction = next((prefix + key for key, f in functions.items() if f is reduction), reduction)
             path = None
             if not isinstance(value, Tensor):
@@ -140,7 +138,7 @@ class BatchEffects:
         for event in decode(recorded["events"], self._trainer.strategy.root_device):
             match event:
                 case ("log", hook, name, value, path, reduction, options):
-                    reduce_fx = _BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)
+                    reduce_fx = BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)
                     self._log(hook, name, resolve(roots, path) if path else value, reduce_fx=reduce_fx, **options)
                 case ("metric", path, method, args, kwargs):
                     getattr(resolve(roots, path), method)(*args, **kwargs)
@@ -166,7 +164,7 @@ def _metric_recorder(
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if not active and method == "compute" and not is_first:  # the result depends on the preceding batches
-            recording.add_encoded(f"{describe(path)}.compute()", None)
+            recording.add_obstacle(f"{describe(path)}.compute()")
         elif not active:
             recording.add(f"the input of {describe(path)}", "metric", path, method, args, kwargs)
         active.append(path)

@@ -29,7 +29,7 @@ class TrainingData:
     def __init__(self, loop: Any, seed: int) -> None:
         self._loop, self._trainer, self._seed = loop, loop.trainer, seed
         self.loaders = [_as_loader(loader) for loader in loop._combined_loader.flattened]
-        self.loader, self.batches = self.loaders[0], self
+        self.loader = self.loaders[0]
         self._open()
         self.source.refresh()
 

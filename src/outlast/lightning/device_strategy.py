@@ -10,8 +10,8 @@ import functools
 import os
 import threading
 from abc import ABC
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
 from typing import Any
 
@@ -88,11 +88,9 @@ class DeviceStrategy(ABC, Mixin):
         with exit_on_user_error():
             return _connect(self.rank_env, self.device, self._timeout.total_seconds())
 
-    @contextmanager
-    def as_device(self, index: int) -> Iterator[None]:
-        """Context manager in which this process loads and computes the batches of one device."""
-        with replaced(self, "device_index", index):
-            yield
+    def as_device(self, index: int) -> AbstractContextManager[None]:
+        """Return a context manager in which this process loads and computes the batches of one device."""
+        return replaced(self, "device_index", index)
 
     # Setup -------------------------------------------------------------------------------------------
 

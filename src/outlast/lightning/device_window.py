@@ -17,7 +17,7 @@ from torch import Tensor
 
 from outlast.api.step import Step, Unit
 from outlast.errors import UserError
-from outlast.lightning.accumulation_window import Gradients, Span, WindowContext
+from outlast.lightning.accumulation_window import Gradients, Span, WindowContext, add_gradients
 from outlast.lightning.attributes import describe
 from outlast.lightning.batch_effects import Recording
 from outlast.lightning.hooks import reseed
@@ -35,10 +35,10 @@ class _DeviceStep:
         self._step, self._strategy, self._devices = step, strategy, strategy.world_size
 
     def __iter__(self) -> Iterator[Unit]:
-        for unit in self._step:
-            unit.number, device = divmod(unit.number, self._devices)
+        for microbatch in self._step:
+            microbatch.number, device = divmod(microbatch.number, self._devices)
             with self._strategy.as_device(device):
-                yield unit
+                yield microbatch
 
     @property
     def values(self) -> Sequence[dict[str, Any]]:
@@ -85,9 +85,7 @@ class DeviceWindow(ReplicatedWindow):
             self._after_backward(result.loss)
         return result
 
-    def _record(  # pyright: ignore[reportIncompatibleMethodOverride]
-        self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]
-    ) -> None:
+    def _record(self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
         if self._strategy.device_index:
             values["synced"] = self._synced_effects(recordings)
         else:
@@ -108,7 +106,7 @@ class DeviceWindow(ReplicatedWindow):
         earlier = self._take_gradients()
         others = [self._synced_effects(r) for r in self._compute_others(i, self._context.attributes.snapshot())]
         self._other_gradients = self._take_gradients()
-        _add_gradients(earlier)
+        add_gradients(earlier)
         reseed(self._trainer, self.span.first_number + i)
         with self._merging(others):
             return forward()
@@ -121,10 +119,10 @@ class DeviceWindow(ReplicatedWindow):
         earlier = self._take_gradients()
         with self._without_after_backward():
             backward(loss)
-        _add_gradients(self._other_gradients)
+        add_gradients(self._other_gradients)
         self._other_gradients = []
         self._average_gradients()
-        _add_gradients(earlier)
+        add_gradients(earlier)
         self._after_backward(loss)
 
     def _fall_back(self, i: int) -> None:
@@ -141,7 +139,7 @@ class DeviceWindow(ReplicatedWindow):
         return recordings
 
     def _average_gradients(self) -> None:
-        _add_gradients([(p, gradient / self._strategy.world_size) for p, gradient in self._take_gradients()])
+        add_gradients([(p, gradient / self._strategy.world_size) for p, gradient in self._take_gradients()])
 
     def _without_after_backward(self) -> AbstractContextManager[None]:
         """Return a context manager that holds back `on_after_backward`, which under DDP sees the reduced gradient."""
@@ -226,8 +224,3 @@ def _holds_data(value: Any) -> bool:
     sizes: list[int] = []
     apply_to_collection(value, Tensor, lambda t: sizes.append(t.numel()))
     return max(sizes, default=0) > 1
-
-
-def _add_gradients(gradients: Gradients) -> None:
-    for p, gradient in gradients:
-        p.grad = gradient if p.grad is None else gradient + p.grad

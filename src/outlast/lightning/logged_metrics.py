@@ -5,6 +5,7 @@ from typing import Any
 
 import torch
 
+from outlast.lightning.batch_effects import BUILTIN_REDUCTIONS
 from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
 from outlast.state.value_encoding import decode, encode
@@ -60,7 +61,7 @@ class LoggedMetrics(DeferredState):
         for name, metrics in latest.items():
             setattr(trainer._logger_connector, name, metrics)
         for key, (options, reduction, is_torch, is_tensor, fields) in results.items():
-            reduce_fx = getattr(torch, reduction) if is_torch else {"min": min, "max": max, "sum": sum}[reduction]
+            reduce_fx = getattr(torch, reduction) if is_torch else BUILTIN_REDUCTIONS[reduction]
             sync = self._types._Sync(fn=trainer.strategy.reduce, **options.pop("sync", {}))
             meta = self._types._Metadata(reduce_fx=reduce_fx, **options)
             meta.sync = sync

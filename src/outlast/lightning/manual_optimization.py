@@ -66,10 +66,10 @@ class ManualSteps(DeferredState):
         gradients = {p: p.grad for p in self._trainer.lightning_module.parameters()}
         for p in gradients:
             p.grad = None
-        for unit in step:
-            unit.count(loss, 1)
-            unit.values["index"] = index
-            context.attach(unit.values, index)
+        for microbatch in step:
+            microbatch.count(loss, 1)
+            microbatch.values["index"] = index
+            context.attach(microbatch.values, index)
         for p, gradient in gradients.items():
             p.grad = gradient
         if not step.values[0]:

@@ -53,12 +53,12 @@ class ReplicatedWindow(Window):
         weights = Weights(self._trainer.lightning_module)
         signatures = weights.signatures()
         with self._staging.swapped():
-            for unit in self._microbatches:
+            for microbatch in self._microbatches:
                 with self._staging.swapped():
                     if self.span.leased:
-                        self._serve_leased(unit, self.span.leased(unit.number))
+                        self._serve_leased(microbatch, self.span.leased(microbatch.number))
                     else:
-                        self._serve(unit, record=True)
+                        self._serve(microbatch, record=True)
                     if changed := weights.overwritten(signatures):
                         raise UserError(
                             f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
@@ -107,14 +107,14 @@ class ReplicatedWindow(Window):
         assign_gradients(self._gradients)
         return result
 
-    def _serve_leased(self, unit: Unit, batch: Any) -> None:
+    def _serve_leased(self, microbatch: Unit, batch: Any) -> None:
         """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
-        self.span = replace(self.span, first_number=unit.number)
+        self.span = replace(self.span, first_number=microbatch.number)
         if batch is not None:
             self._first_batch = self._context.data.transfer(batch)
-        self._serve(unit, record=True, position=0, folds=batch is not None)
+        self._serve(microbatch, record=True, position=0, folds=batch is not None)
         if batch is None:  # past the end of its epoch
-            unit.values.get("forward", {}).get("buffers", {}).clear()
+            microbatch.values.get("forward", {}).get("buffers", {}).clear()
             self._take_gradients()
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:

@@ -19,13 +19,7 @@ from outlast.errors import ConfigError
 from outlast.integrations.epochs import EpochLayout
 from outlast.integrations.folding import OPTION, FoldingPolicy
 from outlast.integrations.semi_sync import is_extra, is_semi_sync
-from outlast.lightning.accumulation_window import (
-    LocalWindow,
-    Span,
-    StateReplaced,
-    Window,
-    WindowContext,
-)
+from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects
@@ -65,22 +59,19 @@ class Session:
         self._loop, self._leader_role, options = loop, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
         self.data = data = TrainingData(loop, options["seed"])
-        cleanup.callback(lambda: data.batches.close())
+        cleanup.callback(data.close)
         self._first_step, self._num_microbatches = trainer.global_step, trainer.accumulate_grad_batches
         self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)
         cleanup.enter_context(self.clock.driving_timers())
         self._manual = None if trainer.lightning_module.automatic_optimization else ManualSteps(trainer)
         if is_semi_sync():
             _check_semi_sync(trainer, self.reader)
-            self._epochs = EpochLayout(data.length, self._num_microbatches, len(data.batches), self._first_step)
+            self._epochs = EpochLayout(data.length, self._num_microbatches, len(data), self._first_step)
         self._num_steps = count_steps(loop, self.reader.length)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         registered = [*trainer.optimizers, *schedulers, *callback_models(trainer), *_loss_scalers(trainer)]
-        self.progress, self.logged, callbacks = (
-            LoopProgress(loop),
-            LoggedMetrics(trainer),
-            CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers)),
-        )
+        self.progress, self.logged = LoopProgress(loop), LoggedMetrics(trainer)
+        callbacks = CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers))
         self.attributes = UserAttributes(trainer, data.loader)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
         keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not is_semi_sync())

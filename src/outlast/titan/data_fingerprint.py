@@ -26,9 +26,8 @@ def fingerprint_data(trainer: Any, first_batches: int) -> tuple[dict[str, Any], 
     """Return the `hashed` and `settings` of `FingerprintEntries` for a trainer's data, given a hash of its start."""
     config = _with_default_path(trainer.config.dataloader)
     dataset = [hash_files(list(data_files(config))), first_batches]
-    return {"dataset": dataset, "tokenizer": describe_tokenizer(trainer.tokenizer)}, {
-        "dataloader": data_settings(config)
-    }
+    hashed = {"dataset": dataset, "tokenizer": describe_tokenizer(trainer.tokenizer)}
+    return hashed, {"dataloader": data_settings(config)}
 
 
 def _with_default_path(config: Any) -> dict[str, Any]:

@@ -129,11 +129,9 @@ class Session:
         self._run = self._stack.enter_context(outlast.run(str(self._run_dir), self._model, *objects, **options))
         folding.attach(self._run)
         self._data.attach(self._run)
-        tracker = self._run._loop.tracker
-        tracker.program.roots["trainer"], tracker.program.scope.filters = (
-            t,
-            {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])},
-        )
+        program = self._run._loop.tracker.program
+        program.roots["trainer"] = t
+        program.scope.filters = {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])}
         self._run.report_batch_size(None)
         self._steps = iter(self._run)
         self._set_progress(self._run.step)
