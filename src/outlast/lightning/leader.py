@@ -1,13 +1,16 @@
 """The leader's role in Lightning: only it logs, writes Lightning checkpoints and counts as the main process."""
 
 import shutil
+import sys
+import warnings
 from abc import ABC
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from lightning_utilities.core.rank_zero import rank_zero_only, rank_zero_warn
+from lightning_utilities.core import rank_zero
+from lightning_utilities.core.rank_zero import rank_zero_only
 
 from outlast.api.run import Run
 from outlast.lightning.hooks import inherits
@@ -42,6 +45,8 @@ class LeaderRole:
 
     _outlast_label = "Leading"
     compared = False
+    is_undecided = False
+    """Whether this process has started `fit`, and doesn't know the leader yet."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -65,7 +70,8 @@ class LeaderRole:
             for logger in loggers:
                 stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
             self._set_leader(is_leader=False)
-            stack.enter_context(self._until_elected).enter_context(_warning_on_any_rank())
+            _replace_rank_zero_warn()
+            stack.enter_context(self._until_elected).enter_context(replaced(LeaderRole, "is_undecided", True))
             stack.callback(lambda: self._set_leader(is_leader=self._is_leader))
             yield
 
@@ -144,26 +150,18 @@ class LeaderRole:
                     callback.setup(trainer, trainer.lightning_module, "fit")
 
 
-@contextmanager
-def _warning_on_any_rank() -> Iterator[None]:
-    """Context manager in which `rank_zero_warn` ignores the rank.
+def _rank_zero_warn(message: str | Warning, stacklevel: int = 4, **kwargs: Any) -> None:
+    """Warn as Lightning's `rank_zero_warn` does, but on every rank until the leader is known."""
+    if LeaderRole.is_undecided or cast(Any, rank_zero_only).rank == 0:
+        warnings.warn(message, stacklevel=stacklevel - 2, **kwargs)  # the original has two more frames
 
-    Lightning's modules import the function by name, so it is changed in place: its wrapper gets the code of one that
-    has the same free variables and no condition.
-    """
-    fn: Any = None
-    default = None
 
-    def unconditional(*args: Any, **kwargs: Any) -> Any:
-        return fn(*args, **kwargs) or default
-
-    original = rank_zero_warn.__code__
-    if original.co_freevars == unconditional.__code__.co_freevars:
-        rank_zero_warn.__code__ = unconditional.__code__
-    try:
-        yield
-    finally:
-        rank_zero_warn.__code__ = original
+def _replace_rank_zero_warn() -> None:
+    """Replace `rank_zero_warn` in each module that has imported it by name."""
+    original = rank_zero.rank_zero_warn
+    for module in [*sys.modules.values()]:
+        if (members := getattr(module, "__dict__", {})).get("rank_zero_warn") is original:
+            members["rank_zero_warn"] = _rank_zero_warn
 
 
 def _continue_csv(logger: Any) -> None:
