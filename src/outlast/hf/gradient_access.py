@@ -1,7 +1,6 @@
 """Detection of code in a trainer that could use a microbatch's gradients, which must then stay in `p.grad`."""
 
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 from outlast.hf import fused_backward
@@ -29,8 +28,3 @@ def find_obstacle(trainer: Any, backward: Callable[..., None]) -> str:
         if not is_defined_in(getattr(callback, "on_substep_end", None), "transformers.trainer_callback"):
             return f"{type(callback).__name__}.on_substep_end is overridden"
     return ""
-
-
-def is_training_step(caller: FrameType) -> bool:
-    """Return whether `accelerator.backward` is called by transformers, and not by a loss that uses the gradients."""
-    return (caller.f_globals.get("__name__"), caller.f_code.co_name) == ("transformers.trainer", "training_step")

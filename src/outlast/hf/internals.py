@@ -26,7 +26,7 @@ from outlast.utils.default_env import default_env_vars
 
 METHODS = (
     *("_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
-    *("_maybe_log_save_evaluate", "_save_checkpoint", "get_batch_samples", "_inner_training_loop"),
+    *("_maybe_log_save_evaluate", "_save_checkpoint", "get_batch_samples", "_inner_training_loop", "_prepare_inputs"),
 )
 """The methods of `Trainer` that its loop calls and that the integration overrides."""
 ATTRIBUTES = ("_globalstep_last_logged", "_total_loss_scalar", "current_flos", "current_gradient_accumulation_steps")

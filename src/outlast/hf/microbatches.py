@@ -26,6 +26,7 @@ from outlast.integrations.subclasses import is_user_class
 from outlast.log import logger
 from outlast.optim import side_values
 from outlast.state.tracking.side_effects import SideEffects
+from outlast.utils.patching import replaced
 
 
 class Placeholder(dict[str, Tensor]):
@@ -58,6 +59,8 @@ class MicrobatchRunner:
     """Whether the running pass only keeps this rank of a sharded model in step with the others."""
     _has_leftover = False
     """Whether the microbatch also trains on leftover batches, and so runs several backward passes."""
+    _is_before_backward = False
+    """Whether `training_step` is preparing inputs or computing the loss, where a backward pass isn't the last."""
 
     def __init__(self, trainer: Any, steps: StepLoader, metrics: TrlMetrics | None) -> None:
         self._trainer, self._steps, self._metrics = trainer, steps, metrics
@@ -216,7 +219,12 @@ class MicrobatchRunner:
             self._expect()
         else:
             items = items.as_subclass(mean_loss.TracedCount)
-        loss = float(self._original.training_step(model, batch, items))
+        before_backward = replaced(self, "_is_before_backward", True)
+        with (
+            replaced(t, "_prepare_inputs", before_backward(t._prepare_inputs)),
+            replaced(t, "compute_loss", before_backward(t.compute_loss)),
+        ):
+            loss = float(self._original.training_step(model, batch, items))
         if self._gradients and self._gradients != self._gradient_versions():
             self._log_once(
                 f"warning: {type(t).__name__}.training_step changes gradients after backward, where they are those of "
@@ -249,8 +257,8 @@ class MicrobatchRunner:
         return trained if slot < size else []
 
     def backward_pass(self, folding: FoldingPolicy) -> AbstractContextManager[None]:
-        """Return the context manager for the backward pass with which `Trainer.training_step` ends."""
-        if self.microbatch is None or self._has_leftover:
+        """Return the context manager for a backward pass, which may fold if `Trainer.training_step` ends with it."""
+        if self.microbatch is None or self._has_leftover or self._is_before_backward:
             return nullcontext()
         return folding.backward_pass(self.microbatch, self._weight, self._scale)
 

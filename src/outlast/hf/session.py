@@ -2,7 +2,6 @@
 
 import copy
 import inspect
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from functools import partial
@@ -190,8 +189,7 @@ class Session:
         self._was_leader = is_leader
 
     def _backward(self, *args: Any, **kwargs: Any) -> None:
-        is_last = gradient_access.is_training_step(sys._getframe(1))
-        with self.microbatches.backward_pass(self._folding) if is_last else nullcontext():
+        with self.microbatches.backward_pass(self._folding):
             self._original_backward(*args, **kwargs)
         self.microbatches.after_backward()
 
