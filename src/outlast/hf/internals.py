@@ -21,6 +21,7 @@ from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.integrations.semi_sync import is_semi_sync
+from outlast.integrations.tested_versions import warn_if_untested
 from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
 
@@ -49,6 +50,7 @@ def check_private_api() -> None:
             f"transformers {transformers.__version__} has no Trainer.{missing[0]}: expected a version that outlast.hf "
             "was tested with; run `pip install transformers==5.25.0`"
         )
+    warn_if_untested("transformers", transformers.__version__)
 
 
 def last_checkpoint(output_dir: str | None) -> str | None:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.errors import ConfigError
+from outlast.integrations.tested_versions import warn_if_untested
 
 Mixin: Any = object
 """The base of mixins for Lightning's classes. Its type lets them use the attributes of the class that they extend."""
@@ -54,6 +55,7 @@ def check_private_api(root: str) -> None:
     Raises:
         ConfigError: A name is missing.
     """
+    version = import_module(root.partition(".")[0]).__version__
     for path, names in PRIVATE_NAMES.items():
         module, _, kind = path.rpartition(".") if path.rpartition(".")[2].startswith("_") else (path, "", "")
         try:
@@ -61,8 +63,8 @@ def check_private_api(root: str) -> None:
         except ImportError:
             source = ""
         if missing := [name for name in (*names, kind) if name not in source]:
-            version = import_module(root.partition(".")[0]).__version__
             raise ConfigError(
                 f"Lightning {version} has no {root}.{path}.{missing[0]}: expected a version that outlast.lightning "
                 "was tested with; run `pip install lightning==2.6.6`"
             )
+    warn_if_untested("lightning", version)

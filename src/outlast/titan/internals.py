@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torchtitan.components.loss import IGNORE_INDEX
 
 from outlast.errors import ConfigError
+from outlast.integrations.tested_versions import warn_if_untested
 from outlast.utils.patching import replaced
 
 VERSION: str = torchtitan.__version__
@@ -47,6 +48,7 @@ def check_version(trainer: Any) -> None:
                 f"{type(trainer).__name__} of torchtitan {VERSION} has no {path}: expected the Trainer of torchtitan "
                 "0.3 or 0.4; install one of these releases"
             ) from None
+    warn_if_untested("torchtitan", VERSION)
 
 
 # Components --------------------------------------------------------------------------------------

@@ -1,0 +1,32 @@
+"""The warning about a framework that is newer than any tested release."""
+
+import re
+
+import pytest
+from packaging.version import Version
+from paths import ROOT
+
+from outlast.integrations.tested_versions import NEWEST_TESTED, warn_if_untested
+from outlast.utils.startup_notices import is_startup_notice
+
+
+@pytest.mark.parametrize("library", NEWEST_TESTED)
+def test_the_newest_tested_version_is_the_newest_pin(library: str) -> None:
+    pins = "\n".join(file.read_text() for file in (ROOT / "constraints.txt", *ROOT.glob("scripts/titan-*.txt")))
+    newest = max(map(Version, re.findall(rf"^{library}==(\S+)", pins, re.M)))
+    assert NEWEST_TESTED[library] == f"{newest.major}.{newest.minor}"
+
+
+@pytest.mark.parametrize(
+    ("version", "warns"),
+    [("1.9.0", False), ("2.6.99", False), ("unknown", False), ("2.7.0.dev0", True), ("2.10.0", True), ("3.0rc1", True)],
+)
+def test_a_newer_minor_version_is_reported_once(
+    version: str, warns: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(NEWEST_TESTED, "library", "2.6")
+    for _ in range(2):
+        warn_if_untested("library", version)
+    lines = capsys.readouterr().out.splitlines()
+    assert len(lines) == warns
+    assert all(f"library up to 2.6, but {version} is installed" in line and is_startup_notice(line) for line in lines)
