@@ -11,6 +11,7 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 from outlast.fingerprint.hyperparameters import unique_labels
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
+from outlast.state.forward_buffers import running_statistics
 from outlast.state.stateful_objects import SummarizedState
 
 _BLOCK = 1000
@@ -136,12 +137,15 @@ def _as_json(value: Any) -> Any:
 
 
 class BestWeights:
-    """An in-memory copy of the weights for `load_best_model_at_end`, whose checkpoint may be lost with the leader."""
+    """An in-memory copy of the weights for `load_best_model_at_end`, whose checkpoint may be lost with the leader.
+
+    It includes BatchNorm's running statistics, unless the checkpoint would hold only a PEFT adapter.
+    """
 
     _outlast_label = "Best"
 
     def __init__(self, model: nn.Module) -> None:
-        self._weights = dict(model.named_parameters())
+        self._model, self._weights = model, dict(model.named_parameters())
         self._best = dict[str, Tensor]()
         self.track()
 
@@ -154,14 +158,17 @@ class BestWeights:
     @torch.no_grad()
     def save(self) -> None:
         """Record the present weights as the best."""
+        tensors = self._weights | self._statistics()
         for name, best in self._best.items():
-            best.copy_(self._weights[name])
+            best.copy_(tensors[name])
+        self._best |= {name: t.clone() for name, t in self._statistics().items() if name not in self._best}
 
     @torch.no_grad()
     def restore(self) -> None:
         """Copy the best weights into the model."""
+        tensors = self._weights | self._statistics()
         for name, best in self._best.items():
-            self._weights[name].copy_(best)
+            tensors[name].copy_(best)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the best weights by name."""
@@ -169,7 +176,10 @@ class BestWeights:
 
     def load_state_dict(self, values: Mapping[str, Tensor]) -> None:
         """Restore the best weights."""
-        best = self._best
-        self._best = {name: best[name] if name in best else torch.empty_like(self._weights[name]) for name in values}
+        best, tensors = self._best, self._weights | self._statistics()
+        self._best = {name: best[name] if name in best else torch.empty_like(tensors[name]) for name in values}
         for name, weights in values.items():
             self._best[name].copy_(weights)
+
+    def _statistics(self) -> dict[str, Tensor]:
+        return {} if hasattr(self._model, "peft_config") else running_statistics({"model": self._model})

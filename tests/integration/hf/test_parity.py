@@ -370,3 +370,21 @@ def test_an_accelerator_that_accumulates_trains_as_plain_pytorch(tmp_path: Path,
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
     assert accelerator.gradient_accumulation_steps == 4
     assert capfd.readouterr().out.count("gradient_accumulation_steps=4") == 1
+
+
+def test_the_best_model_has_the_running_statistics_of_its_step(tmp_path: Path) -> None:
+    def train(name: str, *callbacks: Any) -> Any:
+        trainer = PROGRAMS["batch norm"](tmp_path / name)
+        vars(trainer.args).update(load_best_model_at_end=True, save_strategy="epoch", metric_for_best_model="age")
+        for callback in callbacks:
+            trainer.add_callback(callback)
+        trainer.compute_metrics = lambda _: {"age": trainer.state.epoch}  # the first epoch is the best
+        (trainer if name == "plain" else survive(trainer)).train()
+        assert trainer.state.best_global_step < trainer.state.global_step
+        return trainer
+
+    uninterrupted = train("uninterrupted")
+    assert_weights(uninterrupted, train("plain"))
+    with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+        train("resumed", terminate(4))
+    assert_weights(train("resumed"), uninterrupted, 0.0)
