@@ -18,7 +18,7 @@ from torchmetrics.classification import MulticlassAccuracy
 
 import outlast.lightning
 from outlast.api.run import Run
-from outlast.lightning import loop_mixins
+from outlast.lightning import internals
 
 case = sys.argv[1] if len(sys.argv) > 1 else ""
 group = Run.launched[0].fault_tolerance.replica_id if Run.launched else 0
@@ -71,7 +71,7 @@ class WithoutBatchIndex(Model):
 
 
 if case == "moved":
-    loop_mixins.PRIVATE_NAMES = {"loops.fit_loop._FitLoop": ("on_advance_start", "_old_name")}
+    internals.PRIVATE_NAMES = {"loops.fit_loop._FitLoop": ("on_advance_start", "_old_name")}
 L.seed_everything(3, verbose=False)
 rng = torch.Generator().manual_seed(1)
 x = torch.randn(530, 10, generator=rng)

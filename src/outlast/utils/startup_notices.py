@@ -6,6 +6,7 @@ PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
 MULTIPLIED_BATCH = "--batch-multiplier"
 OMITTED_SETTINGS = "notice: a resume doesn't compare"
 IDLE_GROUPS = "warning: a step has"
+UNTESTED_VERSION = "warning: outlast was tested with"
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
 
@@ -13,5 +14,5 @@ SEE_STATE = "; see `outlast docs state`"
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
     return line.endswith(SEE_STATE) or line.startswith(
-        (SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS)
+        (SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNTESTED_VERSION)
     )
