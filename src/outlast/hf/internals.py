@@ -20,12 +20,14 @@ from transformers.trainer_utils import get_last_checkpoint
 from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
+from outlast.integrations.semi_sync import is_semi_sync
+from outlast.integrations.tested_versions import warn_if_untested
 from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
 
 METHODS = (
     *("_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
-    *("_maybe_log_save_evaluate", "_save_checkpoint", "get_batch_samples", "_inner_training_loop"),
+    *("_maybe_log_save_evaluate", "_save_checkpoint", "get_batch_samples", "_inner_training_loop", "_prepare_inputs"),
 )
 """The methods of `Trainer` that its loop calls and that the integration overrides."""
 ATTRIBUTES = ("_globalstep_last_logged", "_total_loss_scalar", "current_flos", "current_gradient_accumulation_steps")
@@ -48,6 +50,7 @@ def check_private_api() -> None:
             f"transformers {transformers.__version__} has no Trainer.{missing[0]}: expected a version that outlast.hf "
             "was tested with; run `pip install transformers==5.25.0`"
         )
+    warn_if_untested("transformers", transformers.__version__)
 
 
 def last_checkpoint(output_dir: str | None) -> str | None:
@@ -84,7 +87,7 @@ class TrainerOverrides(Trainer):
         shared = session.run._loop.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
-        if not (self.control.should_evaluate and session._is_semi_sync):
+        if not (self.control.should_evaluate and is_semi_sync()):
             return nullcontext()
         getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
         return shared.swapped_in()
@@ -102,10 +105,7 @@ class TrainerOverrides(Trainer):
         marker = output_dir / f"{INCOMPLETE_PREFIX}checkpoint-{state.global_step}"
         if is_leader:
             output_dir.mkdir(parents=True, exist_ok=True)
-            for incomplete in {
-                marker,
-                *output_dir.glob(f"{INCOMPLETE_PREFIX}*"),
-            }:  # this step's, and those of a killed leader
+            for incomplete in {marker, *output_dir.glob(f"{INCOMPLETE_PREFIX}*")}:
                 shutil.rmtree(output_dir / incomplete.name.removeprefix(INCOMPLETE_PREFIX), ignore_errors=True)
                 incomplete.unlink(missing_ok=True)
             marker.touch()

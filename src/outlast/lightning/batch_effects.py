@@ -1,14 +1,14 @@
 """The side effects of computing a batch, which one group records and all groups replay."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from importlib import import_module
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from outlast.lightning.attributes import METRICS, UserAttributes, apply_change, batch_changes, describe
+from outlast.lightning.internals import import_for
 from outlast.state.tracking.objects import resolve
 from outlast.state.tracking.snapshot import Path, Snapshot
 from outlast.state.value_encoding import Encoded, UnsupportedValue, decode, encode, join
@@ -17,7 +17,7 @@ from outlast.utils.patching import replaced
 MAX_BYTES = 2**24
 """The size limit of a batch's recorded side effects. Above it, every group recomputes the batch instead."""
 
-_BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
+BUILTIN_REDUCTIONS: dict[str, Any] = {"min": min, "max": max, "sum": sum}
 _TORCH_REDUCTIONS: dict[str, Any] = {name: getattr(torch, name) for name in ("min", "max", "sum", "mean")}
 _LIST_READS = ("__len__", "__iter__", "__getitem__", "__contains__", "__reversed__", "clear", "pop", "copy", "count")
 
@@ -38,22 +38,20 @@ class Recording:
         self.buffers: dict[str, Any] = {}
 
     def add(self, name: str, *event: Any) -> None:
-        """Record a side effect. If it can't be serialized, record `name` as the reason that replay is impossible."""
-        try:
-            self.add_encoded(name, encode(event))
-        except UnsupportedValue:
-            self.add_encoded(name, None)
-
-    def add_encoded(self, name: str, event: Encoded | None) -> None:
         """Record one side effect of a batch, such as a `self.log` call, for other groups to repeat.
 
-        If it couldn't be serialized (`event` is None) or is too large, every group has to run the batch itself, and
-        `name` describes the effect in the notice.
+        If it can't be serialized or is too large, `name` describes it as the obstacle.
         """
-        if event is None or sum(t.nbytes for t in event.tensors) > MAX_BYTES:
-            self.obstacle = self.obstacle or name
-        else:
-            self._events.append(event)
+        with suppress(UnsupportedValue):
+            encoded = encode(event)
+            if sum(t.nbytes for t in encoded.tensors) <= MAX_BYTES:
+                self._events.append(encoded)
+                return
+        self.add_obstacle(name)
+
+    def add_obstacle(self, name: str) -> None:
+        """Note an effect that can't be replayed, so that every group has to run the batch itself."""
+        self.obstacle = self.obstacle or name
 
     def side_values(self) -> dict[str, Any]:
         """Return the recorded side effects as a dict that is sent to other groups for `BatchEffects.replay`."""
@@ -71,14 +69,13 @@ class BatchEffects:
 
     Args:
         trainer: Lightning's trainer.
-        root: The name of its package.
         attributes: The tracked attributes.
     """
 
-    def __init__(self, trainer: Any, root: str, attributes: UserAttributes) -> None:
+    def __init__(self, trainer: Any, attributes: UserAttributes) -> None:
         self._trainer, self._attributes = trainer, attributes
         self._results = trainer.fit_loop.epoch_loop._results
-        self._batch_size_of = import_module(f"{root}.utilities.data").extract_batch_size
+        self._batch_size_of = import_for(trainer, "utilities.data").extract_batch_size
 
     @contextmanager
     def record(self, batch: Any, is_first: bool) -> Iterator[Recording]:
@@ -109,12 +106,12 @@ class BatchEffects:
             if is_first or action == "append":
                 recording.add(describe(path), path, action, value)
             else:
-                recording.add_encoded(describe(path), None)
+                recording.add_obstacle(describe(path))
 
     def _log_recorder(self, recording: Recording, batch: Any, metrics: list[tuple[Path, Any]]) -> Callable[..., None]:
         def log(hook: str, name: str, value: Any, *, sync_dist_fn: Any, **options: Any) -> None:
             reduction = options.pop("reduce_fx")
-            for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", _BUILTIN_REDUCTIONS)):
+            for prefix, functions in (("", _TORCH_REDUCTIONS), ("builtin ", BUILTIN_REDUCTIONS)):
                 reduction = next((prefix + key for key, f in functions.items() if f is reduction), reduction)
             path = None
             if not isinstance(value, Tensor):
@@ -141,7 +138,7 @@ class BatchEffects:
         for event in decode(recorded["events"], self._trainer.strategy.root_device):
             match event:
                 case ("log", hook, name, value, path, reduction, options):
-                    reduce_fx = _BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)
+                    reduce_fx = BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)
                     self._log(hook, name, resolve(roots, path) if path else value, reduce_fx=reduce_fx, **options)
                 case ("metric", path, method, args, kwargs):
                     getattr(resolve(roots, path), method)(*args, **kwargs)
@@ -167,7 +164,7 @@ def _metric_recorder(
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if not active and method == "compute" and not is_first:  # the result depends on the preceding batches
-            recording.add_encoded(f"{describe(path)}.compute()", None)
+            recording.add_obstacle(f"{describe(path)}.compute()")
         elif not active:
             recording.add(f"the input of {describe(path)}", "metric", path, method, args, kwargs)
         active.append(path)

@@ -10,17 +10,19 @@ import functools
 import os
 import threading
 from abc import ABC
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from outlast.api.rank_agreement import broadcast_weights
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, UserError
+from outlast.integrations.rejection import exit_on_user_error
+from outlast.lightning.internals import Mixin
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded
 from outlast.parallel import Ranks
@@ -34,7 +36,7 @@ _COLLECTIVES = (
 )
 
 
-class DeviceStrategy(ABC):
+class DeviceStrategy(ABC, Mixin):
     """A mixin for `DDPStrategy`, which starts no processes and leaves the gradient all-reduce to outlast."""
 
     rank_env: RankEnv
@@ -52,7 +54,7 @@ class DeviceStrategy(ABC):
     @property
     def world_size(self) -> int:
         """The number of devices."""
-        return cast(Any, self).num_nodes * cast(Any, self).num_processes
+        return self.num_nodes * self.num_processes
 
     @property
     def global_rank(self) -> int:
@@ -62,12 +64,12 @@ class DeviceStrategy(ABC):
     @property
     def local_rank(self) -> int:
         """The global rank within its node."""
-        return self.global_rank % cast(Any, self).num_processes
+        return self.global_rank % self.num_processes
 
     @property
     def node_rank(self) -> int:
         """The node of the global rank."""
-        return self.global_rank // cast(Any, self).num_processes
+        return self.global_rank // self.num_processes
 
     @functools.cached_property
     def seed(self) -> int:
@@ -83,29 +85,25 @@ class DeviceStrategy(ABC):
 
     @property
     def _ranks(self) -> Ranks:
-        try:
-            return _connect(self.rank_env, self.device, cast(Any, self)._timeout.total_seconds())
-        except UserError as e:
-            raise exit_for_error(e) from None
+        with exit_on_user_error():
+            return _connect(self.rank_env, self.device, self._timeout.total_seconds())
 
-    @contextmanager
-    def as_device(self, index: int) -> Iterator[None]:
-        """Context manager in which this process loads and computes the batches of one device."""
-        with replaced(self, "device_index", index):
-            yield
+    def as_device(self, index: int) -> AbstractContextManager[None]:
+        """Return a context manager in which this process loads and computes the batches of one device."""
+        return replaced(self, "device_index", index)
 
     # Setup -------------------------------------------------------------------------------------------
 
     def setup_distributed(self) -> None:
         """Reset the seed as DDP does, and connect the ranks of the group."""
         if self.world_size == 1:  # the script may expect a process group
-            cast(Any, super()).setup_distributed()
+            super().setup_distributed()
             return
         import_module(self._base("DDPStrategy").__module__).reset_seed()
         if self.rank_env.size > 1:
             disable_metric_sync()
         _ = self.seed
-        trainer = cast(Any, self).lightning_module.trainer
+        trainer = self.lightning_module.trainer
         if "_prepare_dataloader" not in vars(trainer._data_connector):
             self._adapt(trainer)
 
@@ -129,25 +127,26 @@ class DeviceStrategy(ABC):
     def setup(self, trainer: Any) -> None:
         """Set up the module without wrapping it in `DistributedDataParallel`, and give it rank 0's weights."""
         module = trainer.lightning_module
-        is_fitting, synced = trainer.state.fn == "fit", cast(Any, self)._layer_sync
-        if is_fitting and self.world_size > 1 and not isinstance(self, StrategyMixin):
-            raise exit_for_error(
-                ConfigError(
-                    f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
-                    "expected survive(trainer).fit; or set devices=1"
-                )
-            )
-        layers = nn.modules.batchnorm._BatchNorm if synced else nn.SyncBatchNorm
-        if is_fitting and self.world_size > 1 and any(isinstance(m, layers) for m in module.modules()):
-            raise exit_for_error(
-                ConfigError(
-                    f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
-                    "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
-                )
-            )
+        is_fitting = trainer.state.fn == "fit"
+        if is_fitting and self.world_size > 1:
+            self._check_fitting(module)
         self._base("Strategy").setup(self, trainer)
         if self.rank_env.size > 1 and is_fitting:
             broadcast_weights([module], self._ranks)
+
+    @exit_on_user_error()
+    def _check_fitting(self, module: nn.Module) -> None:
+        if not isinstance(self, StrategyMixin):
+            raise ConfigError(
+                f"a trainer with {self.world_size} devices is fitted without outlast, which provides its ranks: "
+                "expected survive(trainer).fit; or set devices=1"
+            )
+        layers = nn.modules.batchnorm._BatchNorm if self._layer_sync else nn.SyncBatchNorm
+        if any(isinstance(m, layers) for m in module.modules()):
+            raise ConfigError(
+                f"synchronized BatchNorm on {self.world_size} devices: expected batches that can be computed one "
+                "at a time; set sync_batchnorm=False and use BatchNorm, which normalizes each device's batch"
+            )
 
     def _setup_model(self, model: nn.Module) -> nn.Module:
         return model
@@ -168,7 +167,7 @@ class DeviceStrategy(ABC):
             for name in _COLLECTIVES if self.world_size > 1 else ():
                 guarded = _rejecting(f"torch.distributed.{name}", getattr(dist, name))
                 stack.enter_context(replaced(dist, name, guarded))
-            return cast(Any, super()).training_step(*args, **kwargs)
+            return super().training_step(*args, **kwargs)
 
     def barrier(self, *_: Any, **__: Any) -> None:
         """Wait for the other ranks of the group, except while a batch is computed."""

@@ -1,8 +1,8 @@
 """An optimizer step whose batches several processes share. Uses private names of Lightning."""
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -23,6 +23,7 @@ from outlast.lightning.accumulation_window import (
 )
 from outlast.lightning.hooks import reseed
 from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.utils.patching import replaced
 
 
 class ReplicatedWindow(Window):
@@ -52,12 +53,12 @@ class ReplicatedWindow(Window):
         weights = Weights(self._trainer.lightning_module)
         signatures = weights.signatures()
         with self._staging.swapped():
-            for unit in self._microbatches:
+            for microbatch in self._microbatches:
                 with self._staging.swapped():
                     if self.span.leased:
-                        self._serve_leased(unit, self.span.leased(unit.number))
+                        self._serve_leased(microbatch, self.span.leased(microbatch.number))
                     else:
-                        self._serve(unit, record=True)
+                        self._serve(microbatch, record=True)
                     if changed := weights.overwritten(signatures):
                         raise UserError(
                             f"{changed[0]} changed while a batch was computed, but only the optimizer and hooks may "
@@ -93,7 +94,8 @@ class ReplicatedWindow(Window):
         backward_fn = closure._backward_fn if in_backward else lambda _: effects.replay(backward)
         buffers, written = self._context.buffers, dict[str, Any]()
         with (
-            _functions_replaced(closure, step_fn, backward_fn),
+            replaced(closure, "_step_fn", step_fn),
+            replaced(closure, "_backward_fn", backward_fn),
             buffers.recording(written) if obstacle else nullcontext(),
         ):
             result = run()
@@ -105,14 +107,14 @@ class ReplicatedWindow(Window):
         assign_gradients(self._gradients)
         return result
 
-    def _serve_leased(self, unit: Unit, batch: Any) -> None:
+    def _serve_leased(self, microbatch: Unit, batch: Any) -> None:
         """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
-        self.span = replace(self.span, first_number=unit.number)
+        self.span = replace(self.span, first_number=microbatch.number)
         if batch is not None:
             self._first_batch = self._context.data.transfer(batch)
-        self._serve(unit, record=True, position=0, folds=batch is not None)
+        self._serve(microbatch, record=True, position=0, folds=batch is not None)
         if batch is None:  # past the end of its epoch
-            unit.values.get("forward", {}).get("buffers", {}).clear()
+            microbatch.values.get("forward", {}).get("buffers", {}).clear()
             self._take_gradients()
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
@@ -144,13 +146,3 @@ class ReplicatedWindow(Window):
                 f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "
                 f"independent, or pass {remedies.option('sequential', True)}"
             )
-
-
-@contextmanager
-def _functions_replaced(closure: Any, step_fn: Any, backward_fn: Any) -> Iterator[None]:
-    original = closure._step_fn, closure._backward_fn
-    closure._step_fn, closure._backward_fn = step_fn, backward_fn
-    try:
-        yield
-    finally:
-        closure._step_fn, closure._backward_fn = original

@@ -13,13 +13,16 @@ import os
 from typing import Any, TypeVar, cast
 
 from outlast.api.run import Run
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error
+from outlast.integrations.mixins import mix_in
+from outlast.integrations.rejection import exit_on_user_error, reject_unsupported
 from outlast.integrations.run_options import with_current_names
 from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
 from outlast.lightning.fit_loop import FitLoop
+from outlast.lightning.internals import check_private_api, package_of
 from outlast.lightning.leader import LeaderRole, StrategyMixin
-from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization, check_private_api, mix_in
+from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
 from outlast.lightning.multiplied_batches import multiplied_accumulation
 from outlast.lightning.progress_bar import make_metrics_printer
 from outlast.lightning.run_selection import select_checkpoint
@@ -41,7 +44,7 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
     Raises:
         SystemExit: The trainer has a setting that isn't supported. One line names it.
     """
-    try:
+    with exit_on_user_error():
         if not isinstance(cast(Any, trainer).strategy, StrategyMixin):
             _install(trainer)
         strategy = cast(Any, trainer).strategy
@@ -49,8 +52,6 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         options = with_current_names(options)
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
         cast(Any, trainer).fit_loop.options = {"seed": seed, "check": "buffers", **options, **fixed}
-    except UserError as e:
-        raise exit_for_error(e) from None
     return trainer
 
 
@@ -60,7 +61,7 @@ def _install(trainer: Any) -> None:
     Raises:
         ConfigError: The trainer isn't supported.
     """
-    root = type(getattr(trainer, "fit_loop", None)).__module__.removesuffix(".loops.fit_loop")
+    root = package_of(trainer)
     if not root.endswith(("lightning.pytorch", "pytorch_lightning")):
         raise ConfigError(f"survive({type(trainer).__name__}): expected a Lightning Trainer")
     check_private_api(root)
@@ -75,9 +76,9 @@ def _install(trainer: Any) -> None:
     connector = trainer._checkpoint_connector
     connector._select_ckpt_path = functools.partial(select_checkpoint, trainer, connector._select_ckpt_path)
     if Run.launched and trainer.progress_bar_callback:
-        trainer.callbacks.insert(0, make_metrics_printer(root))
-    leader_role, original_fit = LeaderRole(trainer, root), trainer.fit
-    fit.root, fit.leader_role = root, leader_role
+        trainer.callbacks.insert(0, make_metrics_printer(trainer))
+    leader_role, original_fit = LeaderRole(trainer), trainer.fit
+    fit.leader_role = leader_role
 
     @functools.wraps(original_fit)
     def fit_with_leader(model: Any, *args: Any, **kwargs: Any) -> Any:
@@ -105,5 +106,4 @@ def _check_supported(trainer: Any) -> None:
             trainer.reload_dataloaders_every_n_epochs > 0
         ),
     }
-    if reasons := [reason for reason, applies in unsupported.items() if applies]:
-        raise ConfigError(f"survive({type(trainer).__name__}): {reasons[0]}")
+    reject_unsupported(trainer, unsupported)

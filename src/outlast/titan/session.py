@@ -19,6 +19,8 @@ from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.fingerprint.entries import FingerprintEntries
 from outlast.integrations.folding import OPTION, FoldingPolicy, is_defined_in
+from outlast.integrations.semi_sync import is_semi_sync
+from outlast.integrations.starting_point import launched_run_dir
 from outlast.integrations.subclasses import user_attributes
 from outlast.log import logger
 from outlast.parallel import Ranks
@@ -30,6 +32,7 @@ from outlast.titan.metrics import LeaderLogger
 from outlast.titan.microbatches import MicrobatchLoop
 from outlast.titan.starting_point import StartingPoint
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
 
@@ -74,15 +77,14 @@ class Session:
         self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
         self._launched = launched = Run.launched[0] if Run.launched else Config()
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
-        self._run_dir = Path(launched.job.run_dir or default)
-        self._is_semi_sync = bool(launched.fault_tolerance.semi_sync_method)
+        self._run_dir = launched_run_dir() or Path(default)
         self._microbatches = trainer.gradient_accumulation_steps * batch_multiplier()
         self._data = TrainingData(
             trainer,
             microbatches=self._microbatches,
             shards=data_shards,
             restore_shard=restore_shard,
-            is_semi_sync=self._is_semi_sync,
+            is_semi_sync=is_semi_sync(),
         )
         parts = self._core.model_parts
         self._model: nn.Module = parts[0] if len(parts) == 1 else nn.ModuleList(parts)
@@ -121,17 +123,15 @@ class Session:
         if (ema := getattr(optimization, "ema", None)) is not None:
             objects.append(_Averages(ema))
         folding = FoldingPolicy(self._folding_option(), self._model, self._microbatches, str)
-        self._loop = MicrobatchLoop(t, self._model, self._data, self._is_semi_sync, folding.is_enabled)
+        self._loop = MicrobatchLoop(t, self._model, self._data, folding.is_enabled)
         self._stack.enter_context(internals.without_layout_hooks(self._model))
         options: dict[str, Any] = self._run_options() | self._options | {OPTION: folding.is_enabled}
         self._run = self._stack.enter_context(outlast.run(str(self._run_dir), self._model, *objects, **options))
         folding.attach(self._run)
         self._data.attach(self._run)
-        tracker = self._run._loop.tracker
-        tracker.program.roots["trainer"], tracker.program.scope.filters = (
-            t,
-            {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])},
-        )
+        program = self._run._loop.tracker.program
+        program.roots["trainer"] = t
+        program.scope.filters = {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])}
         self._run.report_batch_size(None)
         self._steps = iter(self._run)
         self._set_progress(self._run.step)
@@ -183,7 +183,7 @@ class Session:
             for name in ("load", "save"):
                 self._wrap(manager, name, lambda *_, **__: False)
         writers = self._stack.enter_context(closing(LeaderLogger(t, self._start, lambda: self._run.is_leader_group)))
-        self._stack.enter_context(internals.replaced(processor, "logger", writers))
+        self._stack.enter_context(replaced(processor, "logger", writers))
         if Run.launched:
             for name in ("save_traces_folder", "save_memory_snapshot_folder"):
                 folder = getattr(t.config.profiler, name)
@@ -200,7 +200,7 @@ class Session:
             except (UserError, SystemExit) as e:
                 raise _Unwinding(e) from None
 
-        self._stack.enter_context(internals.replaced(owner, name, method))
+        self._stack.enter_context(replaced(owner, name, method))
 
     # The loop ----------------------------------------------------------------------------------------
 
@@ -222,7 +222,7 @@ class Session:
         t, step = self._trainer, self._step
         assert step
         try:
-            with internals.replaced(t, "gradient_accumulation_steps", 1):
+            with replaced(t, "gradient_accumulation_steps", 1):
                 train_step(internals.placeholder_batches())
         except _NoUpdate:
             internals.optimization(t).lr_schedulers.step()
