@@ -1,17 +1,21 @@
-"""Checks of the event fields that the launcher, alerts and the dashboard use, so that they can skip a damaged event.
+"""The types of the event fields, and the checks by which live readers skip a damaged event. Imports no torch.
 
-The audit has its own, stricter checks, because it must explain every defect. Imports no torch.
+Every reader checks only the fields that it uses. Those of the audit are declared in `outlast.audit.records`.
 """
 
+import contextlib
 import math
 import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from outlast.config import MAX_LEASED
 from outlast.events import MAX_STEP_GAP, parse_ranges
+
+Validator = Callable[[Any], Any]
+"""Returns the parsed value of an event field, or raises ValueError with the expected form."""
 
 _MEMBER = re.compile(r"g([0-9]{1,18})(?![^:.])")
 
@@ -33,89 +37,215 @@ def _count(ranges: str) -> int:
 _count_short = lru_cache(4096)(_count)  # most steps repeat the same assignment
 
 
-class _Type(NamedTuple):
-    """The values that a field may have."""
-
-    expected: str
-    accepts: Callable[[Any], bool]
-    is_required: bool = True
+# --- Field types -----------------------------------------------------------------------------------
 
 
-def _optional(base: _Type) -> _Type:
-    return base._replace(is_required=False)
+def count(value: Any) -> int:
+    """Check that an event field is a non-negative 64-bit integer."""
+    if type(value) is not int or value < 0:
+        raise ValueError("expected a non-negative integer")
+    if value >= 2**63:
+        raise ValueError("expected an integer below 2**63")
+    return value
 
 
-def _nullable(base: _Type) -> _Type:
-    return _Type(f"{base.expected} or null", lambda value: value is None or base.accepts(value))
+def num_units(value: Any) -> int:
+    """Check that an event field is a valid number of microbatches in a step."""
+    if type(value) is not int or not 0 <= value <= MAX_LEASED:
+        raise ValueError(f"expected an integer from 0 to {MAX_LEASED}")
+    return value
 
 
-def is_step_range(value: Any) -> bool:
-    """Return whether an event's field is a list of a first and a last step."""
-    return type(value) is list and len(value) == 2 and all(map(_COUNT.accepts, value)) and value[0] <= value[1]
+def integer(value: Any) -> int:
+    """Check that an event field is a 64-bit integer."""
+    if type(value) is not int or abs(value) >= 2**63:
+        raise ValueError("expected a 64-bit integer")
+    return value
 
 
-def _is_assignment(value: Any) -> bool:
+def number(value: Any) -> float:
+    """Check that an event field is an integer or float, and return it as a float."""
+    if type(value) not in (int, float):
+        raise ValueError("expected a number")
     try:
-        return type(value) is dict and all(
-            (not name or group_number(name) is not None)
-            and type(held) is str
-            and count_microbatches(held) <= MAX_LEASED
-            for name, held in value.items()
-        )
-    except ValueError:
-        return False
+        return float(value)
+    except OverflowError:
+        raise ValueError("expected a number within the range of float64") from None
 
 
-_INTEGER = _Type("a 64-bit integer", lambda value: type(value) is int and abs(value) < 2**63)
-_COUNT = _Type("a non-negative 64-bit integer", lambda value: type(value) is int and 0 <= value < 2**63)
-_NUMBER = _Type("a number", lambda value: type(value) is float or _INTEGER.accepts(value))
-_FINITE = _Type("a finite number", lambda value: _NUMBER.accepts(value) and math.isfinite(value))
-_AMOUNT = _Type("a number below 2**63", lambda value: _NUMBER.accepts(value) and abs(value) < 2**63)
-_STRING = _Type("a string", lambda value: type(value) is str)
-_BOOLEAN = _Type("true or false", lambda value: type(value) is bool)
-_OBJECT = _Type("an object", lambda value: type(value) is dict)
-_TEXTS = _Type("an object of strings", lambda value: type(value) is dict and all(map(_STRING.accepts, value.values())))
-_GROUPS = _Type("a list of group numbers", lambda value: type(value) is list and all(map(_COUNT.accepts, value)))
-_STEP_RANGE = _Type("a first and a last step", is_step_range)
-_ASSIGNMENT = _Type(f"ranges of at most {MAX_LEASED:,} microbatches by member name", _is_assignment)
+def finite(value: Any) -> float:
+    """Check that an event field is a finite number, and return it as a float."""
+    if not math.isfinite(result := number(value)):
+        raise ValueError("expected a finite number")
+    return result
 
-_COMMON = {"group": _optional(_COUNT), "life": _optional(_STRING)}
-_MEMBER_STEP = {"group": _COUNT, "life": _STRING, "step": _COUNT}
-_KINDS: dict[str, dict[str, _Type]] = {
-    "start": _MEMBER_STEP
-    | {"steps": _COUNT, "pid": _optional(_COUNT), "trainer": _optional(_STRING), "trajectory": _optional(_OBJECT)},
-    "unit": {"life": _STRING},
-    "commit": _MEMBER_STEP
-    | {"loss": _nullable(_NUMBER), "tokens": _AMOUNT, "seconds": _optional(_AMOUNT)}
-    | dict.fromkeys(("lr", "grad_norm"), _optional(_nullable(_NUMBER)))
-    | {"by": _optional(_nullable(_ASSIGNMENT))},
-    "validation": {"step": _COUNT, "loss": _nullable(_FINITE)},
-    "prompts": {"step": _COUNT, "texts": _TEXTS},
-    "checkpoint": {"action": _STRING, "step": _COUNT, "path": _optional(_STRING)},
-    "undo": {"step": _COUNT},
-    "exit": {"life": _STRING},
-    "quorum": {"members": _OBJECT},
-    "plan": {"exchange": _BOOLEAN, "reason": _STRING},
-    "retry": {"step": _COUNT, "cause": _STRING},
-    "heal": _MEMBER_STEP | {"seconds": _AMOUNT},
-    "excluded": {"round": _COUNT, "member": _STRING, "machine": _STRING, "reason": _STRING},
-    "bucket": _MEMBER_STEP | {"path": _STRING, "why": _STRING},
-    "wrong": {"machine": _STRING},
-    "suspect": {"machine": _STRING, "steps": _nullable(_STEP_RANGE)},
-    "spawn": {"group": _COUNT},
-    "died": {"group": _COUNT, "pid": _INTEGER, "code": _INTEGER, "restart_in": _nullable(_NUMBER), "reason": _STRING},
-    "lost": {"launch": _STRING},
-    "chaos": {"action": _STRING, "target": _STRING},
-    "lighthouse": {"action": _STRING},
-    "join": {"groups": _GROUPS},
-    "leave": {"groups": _GROUPS},
-    "end": {"code": _INTEGER, "reason": _STRING},
+
+def seconds(value: Any) -> float:
+    """Check that an event field is a time or a duration, small enough that sums of them stay finite."""
+    if not -1e15 < (result := number(value)) < 1e15:
+        raise ValueError("expected a finite number of seconds")
+    return result
+
+
+def string(value: Any) -> str:
+    """Check that an event field is a string."""
+    if not isinstance(value, str):
+        raise ValueError("expected a string")
+    return value
+
+
+def boolean(value: Any) -> bool:
+    """Check that an event field is a boolean."""
+    if not isinstance(value, bool):
+        raise ValueError("expected true or false")
+    return value
+
+
+def json_object(value: Any) -> dict[str, Any]:
+    """Check that an event field is a JSON object."""
+    if not isinstance(value, dict):
+        raise ValueError("expected a JSON object")
+    return value
+
+
+def setting_changes(value: Any) -> dict[str, tuple[Any, Any]]:
+    """Check that an event field is a mapping from each changed setting to its old and new value."""
+    if not all(isinstance(pair, list) and len(pair) == 2 for pair in json_object(value).values()):
+        raise ValueError("expected a JSON object of [old, new] pairs")
+    return {key: (old, new) for key, (old, new) in value.items()}
+
+
+def span(value: Any) -> tuple[int, int]:
+    """Check that an event field is a pair of integers `[first, end]` that denotes a range excluding `end`."""
+    if not isinstance(value, list) or len(value) != 2:
+        raise ValueError("expected a range as two integers, [first, end), that excludes end")
+    return count(value[0]), count(value[1])
+
+
+def step_range(value: Any) -> tuple[int, int]:
+    """Check that an event field is a pair of integers `[first, last]` that denotes steps, including both."""
+    if not isinstance(value, list) or len(value) != 2 or count(value[0]) > count(value[1]):
+        raise ValueError("expected a first and a last step")
+    return value[0], value[1]
+
+
+def assignment(value: Any) -> dict[str, str]:
+    """Check that an event field maps member names to ranges of microbatches, without expanding the ranges."""
+    with contextlib.suppress(ValueError):
+        if all(
+            (not name or group_number(name) is not None) and count_microbatches(string(held)) <= MAX_LEASED
+            for name, held in json_object(value).items()
+        ):
+            return value
+    raise ValueError(f"expected ranges of at most {MAX_LEASED:,} microbatches by member name")
+
+
+def mapping_of(read: Validator) -> Validator:
+    """Return a validator for a JSON object whose values all pass the validator `read`."""
+    return lambda value: {name: read(item) for name, item in json_object(value).items()}
+
+
+def member_names(value: Any) -> tuple[str, ...]:
+    """Check that an event field names replica groups, as a list or as the keys of a JSON object."""
+    if not isinstance(value, list | dict) or not all(isinstance(name, str) for name in value):
+        raise ValueError("expected a list of replica group names")
+    return tuple(value)
+
+
+def numbers(value: Any) -> tuple[int, ...]:
+    """Check that an event field is a list of non-negative integers."""
+    if not isinstance(value, list):
+        raise ValueError("expected a list of non-negative integers")
+    return tuple(count(v) for v in value)
+
+
+def optional(read: Validator) -> Validator:
+    """Return a validator that accepts null and any value that the validator `read` accepts."""
+    return lambda value: None if value is None else read(value)
+
+
+FIELD_TYPES: dict[str, Validator] = {
+    **dict.fromkeys(("group", "ranks", "step", "steps", "round", "fragment", "unit", "unit_samples"), count),
+    **dict.fromkeys(("seq_len", "tokens", "checked", "parameters", "sent_bytes", "arithmetic"), count),
+    **dict.fromkeys(("pid", "code"), integer),
+    **dict.fromkeys(("loss", "lr", "grad_norm", "restart_in"), number),
+    **dict.fromkeys(("t", "seconds", "steps_seconds"), seconds),
+    **dict.fromkeys(("life", "member", "machine", "wrong", "launch", "trainer", "path", "parent", "skip"), string),
+    **dict.fromkeys(("key", "lineage", "previous", "hash", "data", "outer", "sha256"), string),
+    **dict.fromkeys(("action", "target", "cause", "reason", "why", "skipped"), string),
+    **dict.fromkeys(("drop", "exchange", "finite", "last"), boolean),
+    **dict.fromkeys(("trajectory", "members", "excluded"), json_object),
+    "active": member_names,
+    "by": assignment,
+    "changes": setting_changes,
+    "groups": numbers,
+    "samples": span,
+    "texts": mapping_of(string),
+    "units": num_units,
+    "weights": mapping_of(count),
+}
+"""The type of each field that is read, unless a reader declares another for one kind of event."""
+
+
+def read_field(event: Mapping[str, Any], name: str, read: Validator) -> Any:
+    """Return the validated value of an event's field.
+
+    Raises:
+        ValueError: The field is missing or invalid. The message completes a sentence that starts with "the event".
+    """
+    if name not in event:
+        raise ValueError(f"has no field {name!r}")
+    try:
+        return read(event[name])
+    except ValueError as e:
+        raise ValueError(f"has {name} = {str(event[name])[:60]!r}; {e}") from None
+
+
+# --- Live readers: the launcher, alerts and the dashboard ------------------------------------------
+
+_Fields = dict[str, tuple[Validator, bool]]
+"""Field name -> its validator, and whether the field is required."""
+_NULLABLE = ("loss", "lr", "grad_norm", "by", "restart_in")
+
+
+def _fields(*required: str, if_present: tuple[str, ...] = (), **other_types: Validator) -> _Fields:
+    """Declare the fields that live readers use. `other_types` are required too, but differ from `FIELD_TYPES`."""
+    fields: _Fields = {}
+    for name in (*required, *if_present):
+        fields[name] = optional(FIELD_TYPES[name]) if name in _NULLABLE else FIELD_TYPES[name], name in required
+    return fields | {name: (read, True) for name, read in other_types.items()}
+
+
+_COMMON = _fields(if_present=("group", "life"))
+_KINDS = {
+    "start": _fields("group", "life", "step", "steps", if_present=("pid", "trainer", "trajectory")),
+    "unit": _fields("life"),
+    "commit": _fields("group", "life", "step", "loss", "tokens", if_present=("seconds", "lr", "grad_norm", "by")),
+    "validation": _fields("step", loss=optional(finite)),
+    "prompts": _fields("step", "texts"),
+    "checkpoint": _fields("action", "step", if_present=("path",)),
+    "undo": _fields("step"),
+    "exit": _fields("life"),
+    "quorum": _fields("members"),
+    "plan": _fields("exchange", "reason"),
+    "retry": _fields("step", "cause"),
+    "heal": _fields("group", "life", "step", "seconds"),
+    "excluded": _fields("round", "member", "machine", "reason"),
+    "bucket": _fields("group", "life", "step", "path", "why"),
+    "wrong": _fields("machine"),
+    "suspect": _fields("machine", steps=optional(step_range)),
+    "spawn": _fields("group"),
+    "died": _fields("group", "pid", "code", "restart_in", "reason"),
+    "lost": _fields("launch"),
+    "chaos": _fields("action", "target"),
+    "lighthouse": _fields("action"),
+    "join": _fields("groups"),
+    "leave": _fields("groups"),
+    "end": _fields("code", "reason"),
 }
 _FIELDS = {kind: _COMMON | fields for kind, fields in _KINDS.items()}
-_ROUND = {"round": _COUNT, "fragment": _COUNT, "seconds": _AMOUNT, "weights": _optional(_OBJECT)} | dict.fromkeys(
-    ("sent_bytes", "steps_seconds"), _optional(_AMOUNT)
-)
-_CHECKPOINT_ACTIONS = {"save": {"path": _STRING}, "store": {"path": _STRING}, "fail": {"path": _STRING, "why": _STRING}}
+_ROUND = _fields("round", "fragment", "seconds", if_present=("weights", "sent_bytes", "steps_seconds"))
+_CHECKPOINT_ACTIONS = {"save": _fields("path"), "store": _fields("path"), "fail": _fields("path", "why")}
 
 
 class EventChecker:
@@ -144,13 +274,10 @@ class EventChecker:
             self._highest_step = max(self._highest_step, event["step"])
 
 
-def _check_fields(event: Mapping[str, Any], fields: Mapping[str, _Type]) -> None:
-    for name, (expected, accepts, is_required) in fields.items():
-        if name not in event:
-            if is_required:
-                raise ValueError(f"has no field {name!r}")
-        elif not accepts(event[name]):
-            raise ValueError(f"has {name} = {event[name]!r:.60}; expected {expected}")
+def _check_fields(event: Mapping[str, Any], fields: _Fields) -> None:
+    for name, (read, is_required) in fields.items():
+        if is_required or name in event:
+            read_field(event, name, read)
 
 
 def describe_damage(path: Path, problem: str) -> str:

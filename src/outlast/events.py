@@ -12,6 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -172,7 +173,7 @@ class EventTail:
     def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
         for lines, offset in iter_line_blocks(path, self._offsets.get(path.name, 0)):
             self._offsets[path.name] = offset
-            yield from _parse_lines(path, lines, self._on_damaged, self._check)
+            yield from parse_events(lines, self._on_damaged and partial(self._on_damaged, path), self._check)
 
     def follow(self, source: str) -> None:
         """Read a source whose process is still running, although it started before this reader."""
@@ -192,9 +193,13 @@ def iter_events(path: str | Path, on_damaged: OnDamaged | None = None) -> Iterat
         path: An event file.
         on_damaged: Called for each line that is skipped. The unfinished last line of a killed process doesn't count.
     """
-    path = Path(path)
-    for lines, _ in iter_line_blocks(path):
-        yield from _parse_lines(path, lines, on_damaged)
+    return parse_events(iter_lines(Path(path)), on_damaged and partial(on_damaged, Path(path)))
+
+
+def iter_lines(path: Path, offset: int = 0) -> Iterator[bytes]:
+    """Yield the lines of `iter_line_blocks` one by one."""
+    for lines, _ in iter_line_blocks(path, offset):
+        yield from lines
 
 
 def iter_line_blocks(path: Path, offset: int = 0) -> Iterator[tuple[list[bytes], int]]:
@@ -269,7 +274,7 @@ def _current_files(run_dir: str | Path) -> Iterator[Path]:
 
 def first_event(path: Path, kind: str) -> dict[str, Any] | None:
     """Return the first event of a kind in one process's file, if there is one."""
-    return next(_of_kind(kind, (line for lines, _ in iter_line_blocks(path) for line in lines)), None)
+    return next(_of_kind(kind, iter_lines(path)), None)
 
 
 def _of_kind(kind: str, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
@@ -325,17 +330,12 @@ def parse_event(line: bytes) -> dict[str, Any]:
     return event
 
 
-def parse_events(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
-    """Yield the events in these lines, skipping lines that are not valid events."""
-    return _parse_lines(Path(), lines, None)
-
-
-def _parse_lines(
-    path: Path,
+def parse_events(
     lines: Iterable[bytes],
-    on_damaged: OnDamaged | None,
+    on_damaged: Callable[[str], object] | None = None,
     check: Callable[[dict[str, Any]], object] | None = None,
 ) -> Iterator[dict[str, Any]]:
+    """Yield the valid events in these lines. `on_damaged` gets the problem of each other line, unless it is blank."""
     for line in lines:
         try:
             event = parse_event(line)
@@ -343,7 +343,7 @@ def _parse_lines(
                 check(event)
         except ValueError as e:
             if on_damaged and line.strip():
-                on_damaged(path, str(e))
+                on_damaged(str(e))
         else:
             yield event
 
@@ -369,18 +369,13 @@ def seconds_since(started: float) -> float:
 
 def to_ranges(numbers: Iterable[int]) -> str:
     """Format integers in any order as sorted ranges: `{0, 1, 2, 7}` becomes `"0-2,7"`."""
-    out: list[str] = []
-    first = last = None
+    spans: list[list[int]] = []
     for n in sorted(numbers):
-        if last is not None and n == last + 1:
-            last = n
-            continue
-        if first is not None:
-            out.append(f"{first}-{last}" if last != first else f"{first}")
-        first = last = n
-    if first is not None:
-        out.append(f"{first}-{last}" if last != first else f"{first}")
-    return ",".join(out)
+        if spans and n == spans[-1][1] + 1:
+            spans[-1][1] = n
+        else:
+            spans.append([n, n])
+    return ",".join(f"{first}-{last}" if last != first else f"{first}" for first, last in spans)
 
 
 def from_ranges(text: str, limit: int | None = None, max_count: int | None = None) -> set[int]:

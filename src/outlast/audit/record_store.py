@@ -5,28 +5,36 @@ at about 20 bytes per microbatch. Only the few blocks in use exist as objects, s
 records rather than collect them.
 """
 
-import dataclasses
 import json
 import zlib
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any, Generic, cast
 
 from outlast.audit.range_set import RangeSet, union
-from outlast.audit.records import Commit, Digest, Fragment, Plan, Quorum, R, Record, Round, Unit, new_record
+from outlast.audit.records import (
+    Commit,
+    Digest,
+    Fragment,
+    Plan,
+    Quorum,
+    R,
+    Record,
+    Round,
+    Unit,
+    event_fields,
+    new_record,
+)
 from outlast.events import to_ranges
 
 BLOCK_RECORDS = 256
 _BUCKET_STEPS = 32
-_PACKED_FIELDS: dict[type[Record], dict[str, Callable[[Any], Any]]] = {
-    kind: {f.name: f.metadata["read"] for f in dataclasses.fields(kind) if f.name != "life"}
-    for kind in (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
-}
-"""The kinds of records that are compressed, each with the names and validators of its fields."""
+_PACKED_KINDS = (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
+"""The kinds of records that are compressed."""
 
 
 def _encode_set(numbers: frozenset[int] | RangeSet) -> str:
@@ -40,7 +48,7 @@ class _Block(Generic[R]):
 
     def __init__(self, records: Sequence[R]) -> None:
         self.kind, self.life, self.first_t = type(records[0]), records[0].life, records[0].t
-        columns = {name: list(map(attrgetter(name), records)) for name in _PACKED_FIELDS[self.kind]}
+        columns = {name: list(map(attrgetter(name), records)) for name in event_fields(self.kind)}
         self.steps = RangeSet(columns.get("step", ()))
         text = json.dumps(columns, separators=(",", ":"), default=_encode_set, check_circular=False)
         self.data = zlib.compress(text.encode(), 3)
@@ -54,7 +62,8 @@ class _UnpackedBlock(Generic[R]):
         for name in columns.keys() & {"samples", "members", "active"}:
             columns[name] = map(tuple, columns[name])
         for name in columns.keys() & {"by", "held", "work"}:
-            columns[name] = map(_PACKED_FIELDS[block.kind][name], columns[name])
+            read, _ = event_fields(block.kind)[name]
+            columns[name] = map(read, columns[name])
         names, rows = ("life", *columns), zip(repeat(block.life), *columns.values())
         self.records = [new_record(block.kind, zip(names, row, strict=True)) for row in rows]
 
@@ -179,7 +188,7 @@ class RecordLog:
         code = self._codes.get(type(record))
         if code is None:
             code = self._codes[type(record)] = len(self._by_code)
-            self._by_code.append(PackedRecords(self.cache) if type(record) in _PACKED_FIELDS else [])
+            self._by_code.append(PackedRecords(self.cache) if type(record) in _PACKED_KINDS else [])
         if not self._order:
             self.first_t = record.t
         self.last_t = record.t

@@ -2,22 +2,59 @@
 
 Each class is one event kind, with only the fields that the audit needs. Unknown kinds and fields are ignored. A missing
 or invalid field in a known kind is reported as a one-line finding.
+
+A field is checked as its name's entry in `FIELD_TYPES` says. It may be null if its annotation allows None, and missing
+if it has a default.
 """
 
 import dataclasses
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cache
-from typing import Any, TypeVar
+from functools import cache, lru_cache
+from types import NoneType
+from typing import Any, TypeVar, get_args
 
-from outlast.audit import field_validators
+from outlast import event_checks
 from outlast.audit.range_set import RangeSet
-from outlast.events import VERSION
+from outlast.config import MAX_LEASED
+from outlast.event_checks import FIELD_TYPES, Validator, group_number, mapping_of, optional, read_field, string
+from outlast.events import VERSION, from_ranges, parse_ranges
 
 
-def _validated(read: Callable[[Any], Any], **default: Any) -> Any:
-    """Declare a dataclass field with its validator. A field without a default is required in the event."""
+def microbatch_ranges(value: Any) -> frozenset[int]:
+    """Parse ranges of microbatch indices within a step or a round."""
+    try:
+        return _few_microbatches(string(value))
+    except ValueError:
+        pass
+    try:
+        return frozenset(from_ranges(string(value), MAX_LEASED))
+    except ValueError:
+        raise ValueError('expected ranges of microbatch indices, like "0-3,7"') from None
+
+
+@lru_cache(maxsize=512)
+def _few_microbatches(text: str) -> frozenset[int]:
+    """Parse a small set of microbatch indices. Most steps repeat the same sets, so their records share the objects."""
+    if len(text) > 1024:
+        raise ValueError("too long to cache")
+    return frozenset(from_ranges(text, MAX_LEASED, max_count=1024))
+
+
+def work_unit_ranges(value: Any) -> RangeSet:
+    """Parse ranges of work unit indices, which count microbatches from the start of the run."""
+    try:
+        parts = list(parse_ranges(string(value)))
+        if sum(part.stop - part.start for part in parts) > MAX_LEASED:
+            raise ValueError("too many microbatches")
+        return RangeSet.from_spans((part.start, part.stop) for part in parts)
+    except ValueError:
+        raise ValueError('expected ranges of microbatch numbers, like "120-155,168"') from None
+
+
+def _parsed(read: Validator, **default: Any) -> Any:
+    """Declare a record's field with a validator other than that in `FIELD_TYPES`."""
     return field(metadata={"read": read}, **default)
 
 
@@ -31,7 +68,7 @@ class Record:
     `life` names the group process that wrote the event, such as `g0:c13c72ec`, or is "" for the launcher.
     """
 
-    t: float = _validated(field_validators.seconds)
+    t: float
     life: str = ""
 
 
@@ -39,29 +76,29 @@ class Record:
 class Start(Record):
     """Event: a replica group has started or restarted, and is ready to train."""
 
-    pid: int | None = _validated(field_validators.optional(field_validators.integer), default=None)
-    step: int = _validated(field_validators.count)
-    steps: int = _validated(field_validators.count)
-    units: int = _validated(field_validators.num_units)
-    unit_samples: int = _validated(field_validators.count)
-    seq_len: int = _validated(field_validators.count)
-    ranks: int = _validated(field_validators.count, default=1)
-    parameters: int = _validated(field_validators.count, default=0)
-    trajectory: Mapping[str, Any] = _validated(field_validators.json_object)
-    arithmetic: int = _validated(field_validators.count, default=1)
-    trainer: str = _validated(field_validators.string, default="")
+    pid: int | None = None
+    step: int
+    steps: int
+    units: int
+    unit_samples: int
+    seq_len: int
+    ranks: int = 1
+    parameters: int = 0
+    trajectory: Mapping[str, Any]
+    arithmetic: int = 1
+    trainer: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Unit(Record):
     """Event: a group computed a microbatch and accumulated its gradient."""
 
-    step: int = _validated(field_validators.count)
-    unit: int = _validated(field_validators.count)
-    samples: tuple[int, int] = _validated(field_validators.span)
-    tokens: int = _validated(field_validators.count, default=0)
-    hash: str = _validated(field_validators.string)
-    seconds: float = _validated(field_validators.seconds)
+    step: int
+    unit: int
+    samples: tuple[int, int]
+    tokens: int = 0
+    hash: str
+    seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,12 +108,12 @@ class Committed(Record):
     `key` and `lineage` are None without fault tolerance.
     """
 
-    step: int = _validated(field_validators.count)
-    lr: float | None = _validated(field_validators.optional(field_validators.number))
+    step: int
+    lr: float | None
     """The learning rate. None for a semi-synchronous custom loop, where each group has its own scheduler."""
-    tokens: int = _validated(field_validators.count)
-    key: str | None = _validated(field_validators.optional(field_validators.string), default=None)
-    lineage: str | None = _validated(field_validators.optional(field_validators.string), default=None)
+    tokens: int
+    key: str | None = None
+    lineage: str | None = None
 
     @property
     def attempt(self) -> str:
@@ -91,15 +128,13 @@ class Commit(Committed):
     `by` maps each group to the microbatches that it contributed, and is None without fault tolerance.
     """
 
-    loss: float = _validated(field_validators.number)
-    grad_norm: float | None = _validated(field_validators.optional(field_validators.number))
-    samples: tuple[int, int] = _validated(field_validators.span)
-    units: int = _validated(field_validators.num_units)
-    skipped: str | None = _validated(field_validators.optional(field_validators.string))
-    by: Mapping[str, frozenset[int]] | None = _validated(
-        field_validators.optional(field_validators.mapping_of(field_validators.microbatch_ranges)), default=None
-    )
-    checked: int = _validated(field_validators.count, default=0)
+    loss: float
+    grad_norm: float | None
+    samples: tuple[int, int]
+    units: int
+    skipped: str | None
+    by: Mapping[str, frozenset[int]] | None = _parsed(mapping_of(microbatch_ranges), default=None)
+    checked: int = 0
 
     @property
     def holders(self) -> Mapping[str, frozenset[int]]:
@@ -115,19 +150,17 @@ class Round(Committed):
     identifies the preceding round, and is None without fault tolerance.
     """
 
-    round: int = _validated(field_validators.count)
-    fragment: int = _validated(field_validators.count)
-    loss: float | None = _validated(field_validators.optional(field_validators.number))
-    data: str = _validated(field_validators.string)
-    work: RangeSet = _validated(field_validators.work_unit_ranges)  # noqa: RUF009 (a field, not a default)
-    by: Mapping[str, RangeSet] = _validated(field_validators.mapping_of(field_validators.work_unit_ranges))
-    weights: Mapping[str, int] = _validated(field_validators.mapping_of(field_validators.count))
-    outer: str = _validated(field_validators.string)
-    previous: str | None = _validated(field_validators.optional(field_validators.string), default=None)
-    excluded: Mapping[str, str] | None = _validated(
-        field_validators.optional(field_validators.json_object), default=None
-    )
-    sent_bytes: int = _validated(field_validators.count, default=0)
+    round: int
+    fragment: int
+    loss: float | None
+    data: str
+    work: RangeSet = _parsed(work_unit_ranges)  # noqa: RUF009 (a field, not a default)
+    by: Mapping[str, RangeSet] = _parsed(mapping_of(work_unit_ranges))
+    weights: Mapping[str, int]
+    outer: str
+    previous: str | None = None
+    excluded: Mapping[str, str] | None = None
+    sent_bytes: int = 0
 
     @property
     def node_id(self) -> str:
@@ -155,43 +188,43 @@ class Round(Committed):
 class Fragment(Record):
     """Event: in a semi-synchronous run, a group captured its update to one fragment (part) of the model for sending."""
 
-    round: int = _validated(field_validators.count)
-    fragment: int = _validated(field_validators.count)
-    tokens: int = _validated(field_validators.count)
-    finite: bool = _validated(field_validators.boolean)
+    round: int
+    fragment: int
+    tokens: int
+    finite: bool
 
 
 @dataclass(frozen=True, kw_only=True)
 class Digest(Record):
     """Event: a group logged the SHA-256 of its weights and optimizer state after a step."""
 
-    step: int = _validated(field_validators.count)
-    sha256: str = _validated(field_validators.string)
-    last: bool = _validated(field_validators.boolean, default=False)
+    step: int
+    sha256: str
+    last: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Validation(Record):
     """Event: a group measured the loss on the validation set after a step."""
 
-    step: int = _validated(field_validators.count)
-    loss: float | None = _validated(field_validators.optional(field_validators.number))
+    step: int
+    loss: float | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint(Record):
     """Event: a checkpoint operation, such as a save or a load."""
 
-    action: str = _validated(field_validators.string)
-    step: int = _validated(field_validators.count)
+    action: str
+    step: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Change(Record):
     """Event: the run resumed from the checkpoint of `step` with deliberately changed settings."""
 
-    step: int = _validated(field_validators.count)
-    changes: Mapping[str, tuple[Any, Any]] = _validated(field_validators.setting_changes)
+    step: int
+    changes: Mapping[str, tuple[Any, Any]]
 
     @property
     def dedup_key(self) -> str:
@@ -203,9 +236,9 @@ class Change(Record):
 class Undo(Change):
     """Event: the run was rolled back to `step`, so the steps committed after it no longer count."""
 
-    machine: str = _validated(field_validators.string)
-    cause: str = _validated(field_validators.string, default="")
-    changes: Mapping[str, tuple[Any, Any]] = _validated(field_validators.setting_changes, default_factory=dict)
+    machine: str
+    cause: str = ""
+    changes: Mapping[str, tuple[Any, Any]] = field(default_factory=dict)
 
     @property
     def dedup_key(self) -> str:
@@ -225,66 +258,66 @@ class Upgrade(Change):
 class Branch(Change):
     """Event: `outlast branch` created the run from the first `step` steps of `parent`, without its steps `skip`."""
 
-    parent: str = _validated(field_validators.string)
-    skip: str = _validated(field_validators.string)
+    parent: str
+    skip: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Wrong(Record):
     """Event: the host `machine`, on which the member `wrong` ran, was found to have silent data corruption."""
 
-    machine: str = _validated(field_validators.string)
-    wrong: str = _validated(field_validators.string, default="")
+    machine: str
+    wrong: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Suspect(Record):
     """Event: the weights contain unchecked work of the faulty host `machine` from these `steps`, or none."""
 
-    machine: str = _validated(field_validators.string)
-    steps: tuple[int, int] | None = _validated(field_validators.optional(field_validators.step_range))
+    machine: str
+    steps: tuple[int, int] | None = _parsed(event_checks.step_range)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Exit(Record):
     """Event: a group's process exited cleanly."""
 
-    code: int = _validated(field_validators.integer)
+    code: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Quorum(Record):
     """Event: the lighthouse reported which groups take part in an attempt at a step (the quorum)."""
 
-    step: int = _validated(field_validators.count)
-    members: tuple[str, ...] = _validated(field_validators.member_names)
+    step: int
+    members: tuple[str, ...] = _parsed(event_checks.member_names)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Plan(Record):
     """Event: a step's microbatches were assigned to the participating groups."""
 
-    step: int = _validated(field_validators.count)
-    active: tuple[str, ...] = _validated(field_validators.member_names)
-    held: frozenset[int] = _validated(field_validators.microbatch_ranges)
-    drop: bool = _validated(field_validators.boolean)
-    exchange: bool = _validated(field_validators.boolean)
+    step: int
+    active: tuple[str, ...]
+    held: frozenset[int] = _parsed(microbatch_ranges)
+    drop: bool
+    exchange: bool
 
 
 @dataclass(frozen=True, kw_only=True)
 class Retry(Record):
     """Event: an attempt at a step failed."""
 
-    step: int = _validated(field_validators.count)
-    held: frozenset[int] = _validated(field_validators.microbatch_ranges)
+    step: int
+    held: frozenset[int] = _parsed(microbatch_ranges)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Heal(Record):
     """Event: a group finished loading the training state from a peer."""
 
-    step: int = _validated(field_validators.count)
-    seconds: float = _validated(field_validators.seconds)
+    step: int
+    seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -296,7 +329,7 @@ class HealFailed(Record):
 class Bucket(Record):
     """Event: a group can't use the bucket for the reason `why`, or can again if that is empty."""
 
-    why: str = _validated(field_validators.string)
+    why: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -308,45 +341,44 @@ class Refused(Record):
 class Died(Record):
     """Event: the launcher saw a group's process exit."""
 
-    group: int = _validated(field_validators.count)
-    pid: int | None = _validated(field_validators.optional(field_validators.integer), default=None)
-    code: int = _validated(field_validators.integer)
+    group: int
+    pid: int | None = None
+    code: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Chaos(Record):
     """Event: the launcher is about to inject a fault."""
 
-    action: str = _validated(field_validators.string)
-    target: str = _validated(field_validators.string)
-    pid: int | None = _validated(field_validators.optional(field_validators.integer), default=None)
+    action: str
+    target: str
+    pid: int | None = None
 
     @property
     def group(self) -> int | None:
         """The number of the targeted group (`g1`, or one of its ranks, `g1.0`), or None for the lighthouse."""
-        number = self.target[1:].partition(".")[0]
-        return int(number) if self.target[:1] == "g" and number.isdecimal() and len(number) < 19 else None
+        return group_number(self.target)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Lighthouse(Record):
     """Event: the lighthouse started or died."""
 
-    action: str = _validated(field_validators.string)
+    action: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class Join(Record):
     """Event: groups were added to the run."""
 
-    groups: tuple[int, ...] = _validated(field_validators.numbers)
+    groups: tuple[int, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Leave(Record):
     """Event: groups were asked to finish their step and leave the run."""
 
-    groups: tuple[int, ...] = _validated(field_validators.numbers)
+    groups: tuple[int, ...]
 
 
 GROUP_KINDS: dict[str, type[Record]] = {
@@ -401,10 +433,7 @@ def read_record(event: Mapping[str, Any]) -> tuple[Record, int] | None:
         raise ValueError(f"has format version {event.get('v')!r}; this version of outlast reads {VERSION}")
     if kind in LAUNCHER_KINDS:
         return _build_record(LAUNCHER_KINDS[kind], event, ""), -1
-    group, life = (
-        _read_field(event, "group", field_validators.count),
-        _read_field(event, "life", field_validators.string),
-    )
+    group, life = read_field(event, "group", event_checks.count), read_field(event, "life", string)
     is_round = kind == "commit" and "round" in event
     return _build_record(Round if is_round else GROUP_KINDS[kind], event, sys.intern(f"g{group}:{life}")), group
 
@@ -417,27 +446,20 @@ def new_record(kind: type[R], values: Iterable[tuple[str, Any]]) -> R:
 
 
 @cache
-def _event_fields(kind: type[Record]) -> tuple[tuple[str, Callable[[Any], Any], Any], ...]:
-    """Return the name, validator and default (or `MISSING`) of each field that is read from the event."""
-    return tuple(
-        (f.name, f.metadata["read"], f.default if f.default_factory is dataclasses.MISSING else f.default_factory())
-        for f in dataclasses.fields(kind)
-        if f.name != "life"
-    )
+def event_fields(kind: type[Record]) -> dict[str, tuple[Validator, Any]]:
+    """Return the validator and the default (or `MISSING`) of each field that a record takes from its event."""
+    fields: dict[str, tuple[Validator, Any]] = {}
+    for f in dataclasses.fields(kind):
+        read = f.metadata.get("read") or FIELD_TYPES[f.name]
+        default = f.default if f.default_factory is dataclasses.MISSING else f.default_factory()
+        fields[f.name] = optional(read) if NoneType in get_args(f.type) else read, default
+    del fields["life"]
+    return fields
 
 
 def _build_record(kind: type[R], event: Mapping[str, Any], life: str) -> R:
     values = [
-        (name, _read_field(event, name, read) if name in event or default is dataclasses.MISSING else default)
-        for name, read, default in _event_fields(kind)
+        (name, read_field(event, name, read) if name in event or default is dataclasses.MISSING else default)
+        for name, (read, default) in event_fields(kind).items()
     ]
     return new_record(kind, [("life", life), *values])
-
-
-def _read_field(event: Mapping[str, Any], name: str, read: Callable[[Any], Any]) -> Any:
-    if name not in event:
-        raise ValueError(f"has no field {name!r}")
-    try:
-        return read(event[name])
-    except ValueError as e:
-        raise ValueError(f"has {name} = {str(event[name])[:60]!r}; {e}") from None

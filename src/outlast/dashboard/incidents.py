@@ -15,7 +15,7 @@ from outlast.audit.run_model import read_run
 from outlast.audit.semisync_history import round_history
 from outlast.dashboard.event_reader import event_files, peek_kind, peek_time
 from outlast.event_checks import EventChecker
-from outlast.events import iter_line_blocks, parse_event
+from outlast.events import iter_lines, parse_events
 
 SETTLED_S = 30.0
 """The time from the commit that follows an incident until its cost is considered final."""
@@ -51,12 +51,8 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
 
 def _events(file: Path, begin: float, end: float) -> Iterator[dict[str, Any]]:
     """Yield the intact events among `_lines`. The dashboard's model reports the others."""
-    checker = EventChecker()
     with contextlib.suppress(OSError):
-        for line in _lines(file, begin, end):
-            with contextlib.suppress(ValueError):
-                checker.check(event := parse_event(line))
-                yield event
+        yield from parse_events(_lines(file, begin, end), check=EventChecker().check)
 
 
 def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:
@@ -66,7 +62,7 @@ def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:
         return
     offset = bisect_left(range(stat.st_size), begin, key=lambda offset: _time_after(file, offset))
     if offset and _time_after(file, offset) < end:
-        head = itertools.islice(_lines_after(file, 0), _MAX_LINES_BEFORE_START)
+        head = itertools.islice(iter_lines(file), _MAX_LINES_BEFORE_START)
         start = next((line for line in head if peek_kind(line) == b"start"), b"")
         if peek_time(start) < begin:
             yield start
@@ -75,8 +71,7 @@ def _lines(file: Path, begin: float, end: float) -> Iterator[bytes]:
 
 def _lines_after(file: Path, offset: int) -> Iterator[bytes]:
     """Yield the lines that start at or after a byte offset."""
-    lines = (line for block, _ in iter_line_blocks(file, max(offset - 1, 0)) for line in block)
-    return itertools.islice(lines, 1 if offset else 0, None)
+    return itertools.islice(iter_lines(file, max(offset - 1, 0)), 1 if offset else 0, None)
 
 
 def _time_after(file: Path, offset: int) -> float:

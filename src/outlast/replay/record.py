@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.audit.event_source import open_run
-from outlast.audit.records import Checkpoint, Commit, Round, Start
+from outlast.audit.records import Checkpoint, Commit, Round, Start, Wrong
 from outlast.audit.run_model import RecordedRun, split_at_changes
 from outlast.errors import UserError
 from outlast.storage.program_record import ProgramRecord, launched_program, read_program
@@ -98,7 +98,6 @@ class RunRecord:
         self._starts: dict[str, Mapping[str, Any]] = {}
         self._details: dict[tuple[int, str], CommitDetails] = {}
         self._processes: dict[str, Process] = {}
-        self._faulty = set[str]()
         with open_run(str(run_dir), kinds=_KINDS, on_event=self._keep) as recorded:
             if any(x.first(Round) for x in recorded.incarnations):
                 raise UserError(
@@ -110,14 +109,13 @@ class RunRecord:
         if not self.last_step:
             raise UserError(f"{run_dir} has no committed step to replay")
         self.started_at = min(x.first_t for x in recorded.incarnations)
+        self._faulty = {finding.wrong for x in recorded.incarnations for finding in x.all(Wrong)}
         self._reopened = {c.step for x in self._run.incarnations for c in x.all(Checkpoint) if c.action == "reopen"}
 
     def _keep(self, event: Mapping[str, Any]) -> None:
         name = f"g{event.get('group')}:{event.get('life')}"
         if event["kind"] == "start":
             self._starts[name] = {key: event.get(key) for key in ("host", "groups", "platform", "program")}
-        elif event["kind"] == "wrong":
-            self._faulty.add(_typed(event, "wrong", str))
         elif event["kind"] == "commit" and _typed(event, "step", int) in self._steps:
             self._details[event["step"], _typed(event, "key", str) or name] = CommitDetails.of(event)
 
