@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
 from outlast.audit.numerics_versions import Versions, bitwise_equal, values_agree
+from outlast.audit.record_store import group_by
 from outlast.audit.records import (
     Checkpoint,
     Commit,
@@ -106,17 +107,12 @@ def check_configs(run: RecordedRun, free: Collection[str] = ()) -> Iterator[Find
     If outlast's numerics were upgraded during the run, each version is checked separately, because a newer one may have
     more settings.
     """
-    references: dict[str, Start | None] = {}
-    for numerics in {incarnation.versions.numerics for incarnation in run.incarnations} if run.upgrades else ():
-        references[numerics] = RecordedRun(
-            tuple(x for x in run.incarnations if x.versions.numerics == numerics)
-        ).reference
+    by_numerics = group_by(run.incarnations, lambda x: x.versions.numerics) if run.upgrades else {}
+    references = {numerics: RecordedRun(tuple(same)).reference for numerics, same in by_numerics.items()}
     for incarnation in run.incarnations:
         if incarnation.start is None:
-            if incarnation.commits:
-                yield Finding(
-                    incarnation.commits[0].step, "config", f"{incarnation.name} committed without a start event"
-                )
+            if commits := incarnation.commits:
+                yield Finding(commits[0].step, "config", f"{incarnation.name} committed without a start event")
             continue
         reference = references.get(incarnation.versions.numerics, run.reference)
         assert reference is not None
@@ -167,10 +163,7 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
                     text = f"{incarnation.name} accumulated microbatch {r.unit} of step {r.step} twice"
                     yield Finding(r.step, "units", text)
                 held.add(r.unit)
-            case Start() | Heal():
-                committed = r.step
-                held.clear()
-            case Checkpoint(action="load"):
+            case Start() | Heal() | Checkpoint(action="load"):
                 committed = r.step
                 held.clear()
             case HealFailed():
@@ -191,8 +184,6 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
                     yield Finding(r.step, "units", text)
                 committed = r.step
                 held.clear()
-            case _:
-                pass
 
 
 def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
@@ -277,9 +268,7 @@ def _check_samples(run: RecordedRun) -> Iterator[Finding]:
 def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
     """Check that all groups report the same results for a step, also if it was committed in several attempts."""
     for step, commits in run.commits.items():
-        attempts: dict[str, list[Commit]] = {}
-        for c in commits:
-            attempts.setdefault(c.attempt, []).append(c)
+        attempts = group_by(commits, lambda c: c.attempt)
         firsts = [members[0] for members in attempts.values()]
         reported: set[str] = set()
         for group, fields in [
@@ -296,10 +285,9 @@ def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
 
 def _check_validation_losses(run: RecordedRun) -> Iterator[Finding]:
     """Check that, with exact accumulation, all groups report the same validation loss for a step."""
-    by_step: dict[int, list[Validation]] = {}
-    for v in (v for incarnation in run.incarnations for v in incarnation.all(Validation) if run.exact):
-        by_step.setdefault(v.step, []).append(v)
-    for step, validations in by_step.items():
+    if not run.exact:
+        return
+    for step, validations in group_by(run.all(Validation), lambda v: v.step).items():
         if pair := _first_mismatch(run, validations, "loss"):
             a, b = pair
             text = f"validation loss after step {step} is {a.loss!r} in {a.life} and {b.loss!r} in {b.life}"
@@ -343,7 +331,7 @@ def _describe_mismatch(field: str, a: Commit, b: Commit) -> str:
 
 
 def _check_digests(run: RecordedRun) -> Iterator[Finding]:
-    for step, found in digests_by_step(run).items():
+    for step, found in run.digests.items():
         first_by_lineage: dict[str | None, Digest] = {}
         for d in found:
             # With float accumulation, only groups with the same commit history must have identical weights.
@@ -352,11 +340,13 @@ def _check_digests(run: RecordedRun) -> Iterator[Finding]:
                 continue
             other = first_by_lineage.setdefault(lineage, d)
             if other.sha256 != d.sha256:
-                text = (
-                    f"digest after step {step} is {other.sha256[:16]} in {other.life} and {d.sha256[:16]} in {d.life}"
-                )
-                yield Finding(step, "digests", text)
+                yield Finding(step, "digests", describe_digests(f"step {step}", other, d))
                 break
+
+
+def describe_digests(when: str, a: Digest, b: Digest) -> str:
+    """Describe two different digests of the state after the same step or round."""
+    return f"digest after {when} is {a.sha256[:16]} in {a.life} and {b.sha256[:16]} in {b.life}"
 
 
 def _lineage(run: RecordedRun, digest: Digest) -> str | None:

@@ -81,8 +81,6 @@ def find_disruptions(run: RecordedRun) -> list[Disruption]:
             case Leave():
                 for group in r.groups:
                     add("leave", r.t, group, None)
-            case _:
-                pass
     out += _unrecorded_crashes(run, gone)
     out += _lost_groups(run, {d.incarnation.name for d in out if d.incarnation})
     out += [Disruption("bucket", r.t, x.group) for x in run.incarnations for r in x.all(Bucket) if r.why]
@@ -91,13 +89,10 @@ def find_disruptions(run: RecordedRun) -> list[Disruption]:
 
 def incarnation_end_time(incarnation: Incarnation, disruptions: Iterable[Disruption]) -> float:
     """Return when a group's process ended: the time of its exit, else of its kill or crash, else of its last event."""
-    done = incarnation.first(Exit)
-    if done is not None:
+    if done := incarnation.first(Exit):
         return done.t
-    return next(
-        (t.t for t in disruptions if t.incarnation is incarnation and t.kind in ("kill", "crash")),
-        incarnation.last_t,
-    )
+    deaths = (d.t for d in disruptions if d.incarnation is incarnation and d.kind in ("kill", "crash"))
+    return next(deaths, incarnation.last_t)
 
 
 def _exited(incarnation: Incarnation, t: float) -> bool:

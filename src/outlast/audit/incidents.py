@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise, takewhile
 
 from outlast.audit.incident_causes import Disruption
-from outlast.audit.record_store import count_until, iter_from
-from outlast.audit.records import Committed, Exit, Heal, Plan, Quorum, R, Record, Retry
+from outlast.audit.record_store import count_until, group_by, iter_from
+from outlast.audit.records import Committed, Exit, Heal, Plan, Quorum, Record, Retry
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.audit.semisync_history import RoundHistory
 from outlast.audit.timeline import Timeline, progress_records
@@ -60,8 +60,7 @@ def find_incidents(
     """
     if not run.incarnations:
         return ()
-    timeline = Timeline(run)
-    began = min([*(x.first_t for x in run.incarnations), *(r.t for r in run.launcher)])
+    timeline, began = Timeline(run), run.first_t
     deaths: dict[int | None, list[float]] = {}
     for disruption in sorted(disruptions, key=lambda d: d.t):
         if disruption.kind in ("kill", "crash"):
@@ -86,12 +85,8 @@ def _join_and_leave_spans(timeline: Timeline) -> Iterator[tuple[float, float]]:
     for incarnation in timeline.run.incarnations:
         begin, end = incarnation.first_t, incarnation.last_t
         yield begin, incarnation.commits[0].t if incarnation.commits else end
-        done = incarnation.first(Exit)
-        if done is not None:
-            yield (
-                incarnation.commits[-1].t if incarnation.commits else begin,
-                timeline.all_committed_at(done.t),
-            )
+        if done := incarnation.first(Exit):
+            yield incarnation.commits[-1].t if incarnation.commits else begin, timeline.all_committed_at(done.t)
 
 
 def _join_incident(timeline: Timeline, disruption: Disruption, began: float) -> tuple[Incident, float]:
@@ -119,14 +114,14 @@ def _failure_incident(
     end = new_plan.t if new_plan else disruption.t
     gap, until = _commit_gap(_others(timeline, disruption, disruption.since, end), disruption.since, end)
     if gap is None:  # no group survived, so the incident lasts until the next commit
-        commit = timeline.earliest(disruption.t, lambda x: _first_after(x, Committed, disruption.t))
+        commit = timeline.earliest(disruption.t, lambda x: x.first_after(Committed, disruption.t))
         until = commit.t if commit else math.inf
     restarts = disruption.kind not in ("leave", "bucket")  # otherwise the next incarnation is unrelated
     recovering = timeline.next_incarnation(disruption.group, disruption.t) if restarts else None
     if disruption.kind == "stop" and incarnation is not None:
         recovering = incarnation
         if disruption.ended_at < math.inf:
-            back = _first_after(incarnation, Committed, disruption.ended_at)
+            back = incarnation.first_after(Committed, disruption.ended_at)
             until = max(until, back.t if back else incarnation.last_t)
     next_death = bisect_right(deaths, disruption.t)
     incident = Incident(
@@ -148,11 +143,8 @@ def _failed_attempts(timeline: Timeline, explained: list[tuple[float, float]], b
     steps = run.reference.steps if run.reference else 0
     spans = sorted(explained)
     ends = [-math.inf, *accumulate((end for _, end in spans), max)]
-    found: dict[int, list[Retry]] = {}
-    for r in timeline.retries:
-        if r.step <= steps and r.t > ends[bisect_right(spans, (r.t, math.inf))]:
-            found.setdefault(r.step, []).append(r)
-    for step, retries in found.items():
+    unexplained = (r for r in timeline.retries if r.step <= steps and r.t > ends[bisect_right(spans, (r.t, math.inf))])
+    for step, retries in group_by(unexplained, lambda r: r.step).items():
         first, incarnations = retries[0], [run.by_name[name] for name in dict.fromkeys(r.life for r in retries)]
         new_plan = next((p for p in incarnations[0].after(Plan, first.t) if p.exchange), None)
         yield Incident(
@@ -221,7 +213,7 @@ def _recovery(timeline: Timeline, disruption: Disruption) -> tuple[Record | None
     if lost is None:
         return None, None
     survivors = [x for x in _others(timeline, disruption, since, since) if _plan_includes(x, since, lost.name)]
-    back = _first_after(lost, Committed, disruption.ended_at)  # the group commits again if its pause went undetected
+    back = lost.first_after(Committed, disruption.ended_at)  # the group commits again if its pause went undetected
     detection = _first_detection(survivors, lost.name, since, back.t if back else math.inf)
     if detection is None:
         return None, None
@@ -247,16 +239,8 @@ def _plan_includes(incarnation: Incarnation, t: float, name: str) -> bool:
     return plan is not None and name in plan.active
 
 
-def _shows_missing(r: Record, name: str) -> bool:
-    match r:
-        case Retry():
-            return True
-        case Quorum():
-            return name not in r.members
-        case Plan():
-            return name not in r.active
-        case _:
-            return False
+def _shows_missing(r: Retry | Quorum | Plan, name: str) -> bool:
+    return isinstance(r, Retry) or name not in (r.members if isinstance(r, Quorum) else r.active)
 
 
 def _plan_without(incarnation: Incarnation, after: float, name: str) -> Plan | None:
@@ -282,12 +266,8 @@ def _commit_gap(incarnations: Iterable[Incarnation], begin: float, end: float) -
 
 
 def _heal_s(incarnation: Incarnation | None, after: float, before: float) -> float | None:
-    healed = _first_after(incarnation, Heal, after) if incarnation else None
+    healed = incarnation.first_after(Heal, after) if incarnation else None
     return _round_s(healed.seconds) if healed and healed.t <= before else None
-
-
-def _first_after(incarnation: Incarnation, kind: type[R], after: float) -> R | None:
-    return next(incarnation.after(kind, after), None)
 
 
 def _round_s(seconds: float) -> float:

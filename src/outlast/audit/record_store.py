@@ -9,11 +9,11 @@ import json
 import zlib
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, islice, repeat
 from operator import attrgetter
-from typing import Any, Generic, cast
+from typing import Any, Generic, TypeVar, cast
 
 from outlast.audit.range_set import RangeSet, union
 from outlast.audit.records import (
@@ -35,6 +35,17 @@ BLOCK_RECORDS = 256
 _BUCKET_STEPS = 32
 _PACKED_KINDS = (Unit, Commit, Round, Quorum, Plan, Fragment, Digest)
 """The kinds of records that are compressed."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def group_by(items: Iterable[V], key: Callable[[V], K]) -> dict[K, list[V]]:
+    """Return the items with each key, in their given order."""
+    groups: dict[K, list[V]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
+    return groups
 
 
 def _encode_set(numbers: frozenset[int] | RangeSet) -> str:
@@ -70,10 +81,7 @@ class _UnpackedBlock(Generic[R]):
     @cached_property
     def by_step(self) -> dict[int, list[R]]:
         """The records of each step, in order."""
-        out: dict[int, list[R]] = {}
-        for record in cast("list[Any]", self.records):
-            out.setdefault(record.step, []).append(record)
-        return out
+        return group_by(self.records, attrgetter("step"))
 
 
 class BlockCache:

@@ -142,11 +142,8 @@ def _print_report(audits: list[Audit], names: list[str], comparison: Comparison 
     if comparison is not None:
         suspect = [name for a, name in zip(audits, names, strict=False) if a.suspect]
         caveat = f"; there are suspect steps in {' and '.join(suspect)}" if suspect else ""
-        console.print(
-            _literal(_describe_comparison(comparison, audits) + caveat),
-            style="bold" if comparison.same and not caveat else "bold red",
-            soft_wrap=True,
-        )
+        style = "bold" if comparison.same and not caveat else "bold red"
+        console.print(_literal(_describe_comparison(comparison, audits) + caveat), style=style, soft_wrap=True)
 
 
 def _print_findings(console: Console, a: Audit, name: str) -> None:
@@ -177,14 +174,13 @@ def _summary(a: Audit, name: str) -> Table:
     count = len(a.broken) - len(a.suspect)
     problems = ["suspect steps"] * bool(a.suspect) + [f"{count} violation{'s' * (count > 1)}"] * bool(count)
     verdict = f"[bold red]{', '.join(problems)}[/]" if a.broken else "[bold green]all checks passed[/]"
+    table.add_row("run", _literal(name))
     if _is_empty(a):
-        table.add_row("run", _literal(name))
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
         table.add_row("groups, process starts", f"{a.groups}, {a.lives}")
         return table
     rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
     rows = [
-        ("run", _literal(name)),
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {a.steps}{rounds}{'' if a.finished else ' (not finished)'}"),
         ("each microbatch used once", _yes_no(a.units_exactly_once)),
@@ -212,11 +208,9 @@ def _semisync_rows(a: Audit, r: SemiSyncStats) -> list[tuple[str, str]]:
         if r.gradient_bytes_per_token:
             sent += f" (all-reducing fp32 gradients every step: {r.gradient_bytes_per_token:,.0f}"
             sent += f", {r.gradient_bytes_per_token / r.bytes_per_token:.3g} times as many)"
+    lost = f"{_format_inner_steps(r, a.redone_units)}, redone by other groups" if a.redone_units else "none"
     return [
-        (
-            "inner steps lost",
-            f"{_format_inner_steps(r, a.redone_units)}, redone by other groups" if a.redone_units else "none",
-        ),
+        ("inner steps lost", lost),
         ("unsynchronized updates lost", _format_unsent(r, r.never_sent) or "none"),
         ("updates excluded", _format_steps(tuple(c.round for c in r.history if c.excluded), "rounds")),
         ("sent by all groups", sent),

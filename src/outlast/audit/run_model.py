@@ -1,10 +1,11 @@
 """The audit's model of a run: its event records, grouped by the process that wrote them."""
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import accumulate, takewhile
+from itertools import accumulate, chain, takewhile
 from typing import Any
 
 from outlast.audit.numerics_versions import Versions
@@ -54,6 +55,10 @@ class Incarnation:
         """Return this group process's first event record of type `kind`, or None."""
         return next(iter(self.all(kind)), None)
 
+    def first_after(self, kind: type[R], t: float) -> R | None:
+        """Return the first event record of type `kind` that was written after time `t`, or None."""
+        return next(self.after(kind, t), None)
+
     def after(self, kind: type[R], t: float) -> Iterator[R]:
         """Iterate over the event records of type `kind` that were written after time `t`."""
         return iter_from(self.all(kind), count_until(self.all(kind), t))
@@ -67,6 +72,11 @@ class Incarnation:
     def start(self) -> Start | None:
         """The `start` event, written when the group was ready to train, or None if it never was."""
         return self.first(Start)
+
+    @cached_property
+    def unit_samples(self) -> int:
+        """The number of samples per microbatch, or 1 if that is unknown."""
+        return max(self.start.unit_samples, 1) if self.start else 1
 
     @cached_property
     def versions(self) -> Versions:
@@ -98,6 +108,15 @@ class RecordedRun:
     start_step: int = 0
     is_uploaded: bool = False
 
+    def all(self, kind: type[R]) -> Iterator[R]:
+        """Iterate over the groups' event records of type `kind`, including its subclasses, by incarnation."""
+        return chain.from_iterable(x.all(kind) for x in self.incarnations)
+
+    @property
+    def first_t(self) -> float:
+        """The time of the first event, or infinity."""
+        return min([*(x.first_t for x in self.incarnations), *(r.t for r in self.launcher)], default=math.inf)
+
     @cached_property
     def by_name(self) -> dict[str, Incarnation]:
         """The records of each start of a group, by its unique name, such as `g0:c13c72ec`."""
@@ -109,9 +128,8 @@ class RecordedRun:
 
         It is that of the first group process that committed a step, or else of the first that started.
         """
-        started = [incarnation for incarnation in self.incarnations if incarnation.start is not None]
-        first = next((incarnation for incarnation in started if incarnation.commits), started[0] if started else None)
-        return first.start if first else None
+        started = [x for x in self.incarnations if x.start]
+        return next((x.start for x in started if x.commits), started[0].start if started else None)
 
     @cached_property
     def commits(self) -> Mapping[int, list[Commit]]:
@@ -150,9 +168,7 @@ class RecordedRun:
     @cached_property
     def upgrades(self) -> list[Upgrade]:
         """The points at which the run switched to an outlast version with newer numerics, in time order."""
-        starts = sorted(
-            (incarnation.start for incarnation in self.incarnations if incarnation.start), key=lambda start: start.t
-        )
+        starts = sorted((x.start for x in self.incarnations if x.start), key=lambda start: start.t)
         out: list[Upgrade] = []
         newest = starts[0] if starts else None
         for start in starts:
@@ -169,7 +185,7 @@ class RecordedRun:
             x for x in self.incarnations if x.commits and x.start and numerics_version(x.start.trajectory) >= version
         ]
         if not incarnations:
-            return max((c.step for incarnation in self.incarnations for c in incarnation.commits), default=start.step)
+            return max((c.step for c in self.all(Committed)), default=start.step)
         incarnation = min(incarnations, key=lambda incarnation: incarnation.commits[0].t)
         before = takewhile(lambda r: not isinstance(r, Committed), incarnation.records)
         loads = (r for r in before if isinstance(r, Start | Heal) or (isinstance(r, Checkpoint) and r.action == "load"))
@@ -181,21 +197,12 @@ class RecordedRun:
         earlier = [f"{u.changes[NUMERICS_KEY][0]}@{u.step}" for u in self.upgrades if u.step and u.t <= commit.t]
         return Versions(" ".join([*earlier, versions.numerics]), versions.arithmetic)
 
-    @cached_property
-    def records(self) -> list[Record]:
-        """The event records of all groups and the launcher, in time order. Unpacks them all: use on short excerpts."""
-        return sorted(
-            [r for incarnation in self.incarnations for r in incarnation.records] + list(self.launcher),
-            key=lambda r: r.t,
-        )
-
 
 def run_changes(run: RecordedRun) -> list[Change]:
     """Return a run's setting changes, branch points, rollbacks and numerics upgrades, once each and in time order."""
     out: dict[str, Change] = {}
-    reported = (c for incarnation in run.incarnations for c in incarnation.all(Change))
     branches = (r for r in run.launcher if isinstance(r, Change))
-    for c in sorted([*reported, *branches, *run.upgrades], key=lambda c: c.t):
+    for c in sorted([*run.all(Change), *branches, *run.upgrades], key=lambda c: c.t):
         # each group reports a change, and repeats it whenever it resumes from the same checkpoint
         out.setdefault(f"{c.step} {c.dedup_key}", c)
     return list(out.values())
@@ -221,11 +228,8 @@ def _until_step(incarnation: Incarnation, step: int) -> Incarnation:
     log = incarnation.records
     if all(max(RecordsByStep([log], kind), default=0) <= step for kind in (Unit, Commit, Digest)):
         return incarnation
-    return replace(incarnation, records=RecordLog(log.cache, (r for r in log if not _is_after_step(r, step))))
-
-
-def _is_after_step(record: Record, step: int) -> bool:
-    return isinstance(record, Unit | Commit | Digest) and record.step > step
+    kept = (r for r in log if not isinstance(r, Unit | Commit | Digest) or r.step <= step)
+    return replace(incarnation, records=RecordLog(log.cache, kept))
 
 
 def read_run(events: Iterable[Mapping[str, Any]]) -> RecordedRun:

@@ -7,17 +7,18 @@ on, and no update remains unsynchronized at the end.
 
 from array import array
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from outlast.audit.checks import Finding, Invariant, check_configs, fingerprint
+from outlast.audit.checks import Finding, Invariant, check_configs, describe_digests, fingerprint
 from outlast.audit.numerics_versions import Versions, bitwise_equal, values_agree
 from outlast.audit.range_set import RangeSet, overlap, union
+from outlast.audit.record_store import group_by
 from outlast.audit.records import Digest, Round, Unit
 from outlast.audit.run_model import Incarnation, run_changes
-from outlast.audit.semisync_history import Contribution, RoundHistory
+from outlast.audit.semisync_history import RoundHistory
 from outlast.audit.trainer_kind import target_name, trainer_kind
 from outlast.config import MAX_LEASED
 from outlast.events import HASH_BITS, to_ranges
@@ -74,7 +75,7 @@ def find_violations(history: RoundHistory) -> list[Finding]:
     changed = {key for c in run_changes(history.run) for key in c.changes}
     free = {"units", "unit_samples", "torch", *changed}  # groups may run different torch versions
     found += check_configs(history.run, {*free, *(key.removeprefix("training.") for key in changed)})
-    checks: list[Callable[[RoundHistory], Iterator[Finding]]] = [
+    for check in (
         _check_commits_agree,
         _check_chain,
         _check_work_units,
@@ -82,8 +83,7 @@ def find_violations(history: RoundHistory) -> list[Finding]:
         _check_contributions,
         _check_fragments,
         _check_digests,
-    ]
-    for check in checks:
+    ):
         found += check(history)
     return sorted(found, key=lambda f: f.step)
 
@@ -95,7 +95,7 @@ def compute_stats(history: RoundHistory, findings: list[Finding]) -> SemiSyncSta
     for segment in history.segments:
         if not history.is_in_last_round(segment):
             lost.update({fragment: len(units) for fragment, units in history.unsent_units(segment).items()})
-    sent = sum(c.sent_bytes for incarnation in history.run.incarnations for c in incarnation.all(Round))
+    sent = sum(c.sent_bytes for c in history.run.all(Round))
     tokens = sum(c.tokens for c in history.final_rounds)
     groups = max((len(c.by) for c in history.final_rounds), default=1)
     steps = history.final_rounds[-1].step if history.final_rounds else 0
@@ -123,8 +123,7 @@ def fingerprint_of(history: RoundHistory) -> dict[str, Any]:
 
 def digests(history: RoundHistory) -> dict[int, str]:
     """Return the logged training state hashes by step, omitting rounds that were later discarded."""
-    found = ((d, _round_before(x, d)) for x in history.run.incarnations for d in x.all(Digest))
-    return {d.step: d.sha256 for d, c in found if c and c.node_id in history.node_ids}
+    return {d.step: d.sha256 for d, c in _digests_after_rounds(history) if c.node_id in history.node_ids}
 
 
 COMPARED_FIELDS = ("groups", "data", "tokens", "lr", "loss", "weights", "outer")
@@ -192,7 +191,7 @@ def _display_value(c: Round, name: str) -> Any:
 def _check_commits_agree(history: RoundHistory) -> Iterator[Finding]:
     """Check that all groups that committed the same attempt at a round report the same values."""
     first: dict[str, Round] = {}
-    for c in (c for incarnation in history.run.incarnations for c in incarnation.all(Round)):
+    for c in history.run.all(Round):
         other = first.setdefault(c.attempt, c)
         for name, invariant in AGREED_FIELDS.items():
             expected, actual = _display_value(other, name), _display_value(c, name)
@@ -283,7 +282,7 @@ def _check_data(history: RoundHistory) -> Iterator[Finding]:
     for segment in history.segments:
         numerics = segment.incarnation.versions.numerics
         for position, u in enumerate(segment.units, segment.first_unit):
-            number, size = segment.unit_index(u), segment.unit_samples
+            number, size = segment.unit_index(u), segment.incarnation.unit_samples
             if u.samples != (number * size, (number + 1) * size):
                 text = f"{u.life} computed samples [{u.samples[0]}, {u.samples[1]}): expected a microbatch of {size}"
                 yield Finding(0, "samples", text)
@@ -294,9 +293,8 @@ def _check_data(history: RoundHistory) -> Iterator[Finding]:
                 text = f"microbatch {number} had different data: {other.hash} in {other.life}, {u.hash} in {u.life}"
                 yield Finding(0, "samples", text)
     for c in history.final_rounds:
-        incarnation = history.run.by_name[c.life]
-        size = max(incarnation.start.unit_samples, 1) if incarnation.start else 1
-        hashes = [u.hash for index in c.work if (u := first.get(incarnation.versions.numerics, size, index))]
+        x = history.run.by_name[c.life]
+        hashes = [u.hash for index in c.work if (u := first.get(x.versions.numerics, x.unit_samples, index))]
         if len(hashes) == len(c.work):  # _check_contributions reports work units that were never computed
             try:
                 data = sum(int(value, 16) for value in hashes) % 2**HASH_BITS
@@ -348,10 +346,8 @@ def _check_fragments(history: RoundHistory) -> Iterator[Finding]:
 
     In a finished run, also check that the surviving groups have sent all of their updates.
     """
-    by_fragment: dict[int, list[Contribution]] = {}
     kept = (s for segment in history.segments for s in segment.contributions if s.round.node_id in history.node_ids)
-    for contribution in sorted(kept, key=lambda s: s.round.round):
-        by_fragment.setdefault(contribution.round.fragment, []).append(contribution)
+    by_fragment = group_by(sorted(kept, key=lambda s: s.round.round), lambda s: s.round.fragment)
     for fragment, contributions in by_fragment.items():
         sent = [history.to_common_units(s.round.life, s.sent) for s in contributions]
         for contribution, repeats in zip(contributions, _find_repeats(sent), strict=True):
@@ -362,23 +358,20 @@ def _check_fragments(history: RoundHistory) -> Iterator[Finding]:
                 yield Finding(c.round, "weights", text)
     for segment in history.segments if history.finished else ():
         for fragment, units in history.unsent_units(segment).items() if history.is_in_last_round(segment) else ():
-            text = (
-                f"the run ended before {segment.incarnation.name} sent fragment {fragment}'s update from microbatches "
-            )
-            yield Finding(history.final_rounds[-1].round, "weights", text + str(units))
+            update = f"fragment {fragment}'s update from microbatches {units}"
+            text = f"the run ended before {segment.incarnation.name} sent {update}"
+            yield Finding(history.final_rounds[-1].round, "weights", text)
 
 
 def _check_digests(history: RoundHistory) -> Iterator[Finding]:
     """Check that groups log the same hash of the synchronized weights and outer momentum after the same round."""
     first: dict[tuple[str, str], Digest] = {}
-    for incarnation in history.run.incarnations:
-        for d in incarnation.all(Digest):
-            c = _round_before(incarnation, d)
-            other = first.setdefault((incarnation.versions.numerics, c.node_id), d) if c else d
-            if c and other.sha256 != d.sha256:
-                both = f"{other.sha256[:16]} in {other.life} and {d.sha256[:16]} in {d.life}"
-                yield Finding(c.round, "digests", f"digest after round {c.round} is {both}")
+    for d, c in _digests_after_rounds(history):
+        other = first.setdefault((history.run.by_name[d.life].versions.numerics, c.node_id), d)
+        if other.sha256 != d.sha256:
+            yield Finding(c.round, "digests", describe_digests(f"round {c.round}", other, d))
 
 
-def _round_before(incarnation: Incarnation, digest: Digest) -> Round | None:
-    return incarnation.latest(Round, digest.t)
+def _digests_after_rounds(history: RoundHistory) -> Iterator[tuple[Digest, Round]]:
+    """Yield each digest that follows a round of the same incarnation, with the last such round."""
+    return ((d, c) for x in history.run.incarnations for d in x.all(Digest) if (c := x.latest(Round, d.t)))

@@ -14,7 +14,7 @@ from itertools import islice
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.range_set import RangeSet, union
-from outlast.audit.record_store import iter_from
+from outlast.audit.record_store import group_by, iter_from
 from outlast.audit.records import Checkpoint, Digest, Exit, Fragment, Heal, Plan, Retry, Round, Start, Unit
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config import MAX_UNITS
@@ -62,14 +62,9 @@ class Segment:
         """The microbatches that the group computed in this period of training, in order."""
         return islice(iter_from(self.incarnation.all(Unit), self.first_unit), self.num_units)
 
-    @cached_property
-    def unit_samples(self) -> int:
-        """The number of samples per microbatch in this period of training."""
-        return max(self.incarnation.start.unit_samples, 1) if self.incarnation.start else 1
-
     def unit_index(self, unit: Unit) -> int:
         """Return a microbatch's index, counted from the start of the run rather than within its step."""
-        return unit.samples[0] // self.unit_samples
+        return unit.samples[0] // self.incarnation.unit_samples
 
 
 @dataclass(frozen=True)
@@ -106,9 +101,9 @@ class RoundHistory:
         """Whether `run.end()` made the newest round the run's last, and the run wasn't reopened."""
         if not self.final_rounds:
             return False
-        last, incarnations = self.final_rounds[-1], self.run.incarnations
-        ended = any(d.last and d.step == last.step and d.t >= last.t for i in incarnations for d in i.all(Digest))
-        reopened = any(c.action == "reopen" and c.t > last.t for i in incarnations for c in i.all(Checkpoint))
+        last = self.final_rounds[-1]
+        ended = any(d.last and d.step == last.step and d.t >= last.t for d in self.run.all(Digest))
+        reopened = any(c.action == "reopen" and c.t > last.t for c in self.run.all(Checkpoint))
         return ended and not reopened
 
     @property
@@ -135,18 +130,13 @@ class RoundHistory:
 
         Sizes can differ because older versions of outlast scaled them by the number of ranks.
         """
-        return min(
-            (max(incarnation.start.unit_samples, 1) for incarnation in self.run.incarnations if incarnation.start),
-            default=1,
-        )
+        return min((x.unit_samples for x in self.run.incarnations if x.start), default=1)
 
     def to_common_units(self, member: str, units: RangeSet) -> RangeSet:
         """Convert a group's microbatch indices to indices of the smallest microbatch size used in the run."""
-        start = self.run.by_name[member].start if member in self.run.by_name else None
-        ratio = max(start.unit_samples, 1) // self.unit_samples if start else 1
-        return (
-            units if ratio == 1 else RangeSet.from_spans((first * ratio, end * ratio) for first, end in units.spans())
-        )
+        incarnation = self.run.by_name.get(member)
+        ratio = incarnation.unit_samples // self.unit_samples if incarnation and incarnation.start else 1
+        return units if ratio == 1 else RangeSet.from_spans((a * ratio, b * ratio) for a, b in units.spans())
 
     def lacks_events(self, member: str, c: Round) -> bool:
         """Return whether a group's events of a round may exist, but haven't been uploaded to the remote store."""
@@ -189,10 +179,7 @@ class RoundHistory:
 
     @cached_property
     def _segments_by_name(self) -> dict[str, list[Segment]]:
-        out: dict[str, list[Segment]] = {}
-        for segment in self.segments:
-            out.setdefault(segment.incarnation.name, []).append(segment)
-        return out
+        return group_by(self.segments, lambda segment: segment.incarnation.name)
 
     def cost(self, disruption: Disruption) -> tuple[int | None, dict[int, int] | None]:
         """Return the cost of losing a group: how many microbatches are redone, and how many lost their update.
@@ -219,32 +206,27 @@ def round_history(run: RecordedRun) -> RoundHistory | None:
     """Reconstruct a semi-synchronous run's rounds from its events. Return None for a synchronous run."""
     start = run.reference
     first_commits: dict[str, tuple[float, int, Round]] = {}
-    for position, c in enumerate(c for incarnation in run.incarnations for c in incarnation.all(Round)):
+    for position, c in enumerate(run.all(Round)):
         if c.node_id not in first_commits or c.t < first_commits[c.node_id][0]:
             first_commits[c.node_id] = c.t, position, c
     if not first_commits and not (start and start.trajectory.get("fault_tolerance.semi_sync_method")):
         return None
     nodes = {c.node_id: c for _, _, c in sorted(first_commits.values())}
-    final_rounds, is_truncated = _trace_history(nodes)
+    by_number = group_by(nodes.values(), lambda c: c.round)
+    final_rounds, is_truncated = _trace_history(nodes, by_number)
     kept = {c.node_id for c in final_rounds}
     superseded = sorted((c for c in nodes.values() if c.node_id not in kept), key=lambda c: c.round)
-    by_number: dict[int, list[Round]] = {}
-    for c in nodes.values():
-        by_number.setdefault(c.round, []).append(c)
     segments = tuple(segment for incarnation in run.incarnations for segment in _Replay(incarnation, by_number).run())
     return RoundHistory(run, final_rounds, tuple(superseded), is_truncated, segments)
 
 
-def _trace_history(nodes: Mapping[str, Round]) -> tuple[tuple[Round, ...], bool]:
+def _trace_history(nodes: Mapping[str, Round], by_number: Mapping[int, list[Round]]) -> tuple[tuple[Round, ...], bool]:
     """Find the rounds that training continued from, by following predecessors back from the newest round.
 
     Returns those rounds in order, and whether the chain breaks off before reaching round 1.
     """
     followed = {c.previous for c in nodes.values()}
     current = max((c for c in nodes.values() if c.node_id not in followed), key=lambda c: c.t, default=None)
-    by_number: dict[int, list[Round]] = {}
-    for c in nodes.values():
-        by_number.setdefault(c.round, []).append(c)
     out: list[Round] = []
     while current is not None:
         out.append(current)
@@ -262,14 +244,14 @@ class _Replay:
     """Reads one group process's events in order, to find what it trained on and sent in each round."""
 
     def __init__(self, incarnation: Incarnation, rounds: Mapping[int, list[Round]]) -> None:
-        self.life, self.rounds = incarnation, rounds
-        self.stretches: list[Segment] = []
+        self.incarnation, self.rounds = incarnation, rounds
+        self.segments: list[Segment] = []
         self.num_units = 0
         self.begin()
 
     def begin(self) -> None:
         """Start tracking a new period of training, as after the group has loaded a state."""
-        self.now = Segment(self.life, first_unit=self.num_units)
+        self.current = Segment(self.incarnation, first_unit=self.num_units)
         self.indices, self.tokens = array("q"), array("q")
         """The work unit index and the number of targets of each of the segment's microbatches."""
         self.committed = 0
@@ -281,10 +263,10 @@ class _Replay:
 
     def run(self) -> list[Segment]:
         """Process all of the group's events, and return its periods of training between state reloads."""
-        for r in self.life.records:
+        for r in self.incarnation.records:
             match r:
                 case Unit():
-                    self.indices.append(self.now.unit_index(r))
+                    self.indices.append(self.current.unit_index(r))
                     self.tokens.append(r.tokens)
                     self.num_units += 1
                 case Fragment():
@@ -295,10 +277,8 @@ class _Replay:
                     self.end(r.t)
                 case Retry() if not r.held and len(self.indices) > self.committed:
                     self.end(r.t)  # asked to stop, the group left its microbatches to its peers
-                case _:
-                    pass
-        self.end(self.life.last_t)
-        return self.stretches
+        self.end(self.incarnation.last_t)
+        return self.segments
 
     def deduplicate(self, c: Round) -> Round:
         """Return a commit that shares its large values with the round's first commit, to save memory."""
@@ -312,12 +292,12 @@ class _Replay:
         captured = self.captured
         if captured and (captured.round, captured.fragment) != (c.round, c.fragment):
             captured = None
-        is_counted = captured is not None and captured.finite and not c.excludes(self.life.name)
+        is_counted = captured is not None and captured.finite and not c.excludes(self.incarnation.name)
         part = slice(self.sent.get(c.fragment, 0), self.captured_at if is_counted else 0)
         indices = self.indices[self.committed :]
         done, weight = RangeSet(indices), sum(self.tokens[part]) if captured else None
         repeats = tuple((Counter(indices) - Counter(done)).elements()) if len(done) < len(indices) else ()
-        self.now.contributions.append(Contribution(c, done, RangeSet(self.indices[part]), weight, repeats))
+        self.current.contributions.append(Contribution(c, done, RangeSet(self.indices[part]), weight, repeats))
         self.sent[c.fragment], self.committed, self.captured = self.captured_at, len(self.indices), None
         if captured and not is_counted:
             self.end(c.t)  # the update was excluded, so the group reset to the outer weights
@@ -328,12 +308,12 @@ class _Replay:
         The group's last update still counts if its peers committed the current round with it.
         """
         if self.captured:
-            candidates = (c for c in self.rounds.get(self.captured.round, ()) if self.life.name in c.holders)
+            candidates = (c for c in self.rounds.get(self.captured.round, ()) if self.incarnation.name in c.holders)
             if peer_commit := next(candidates, None):
                 self.commit(peer_commit)
-        if self.indices or self.now.contributions:
-            self.now.ended, self.now.num_units = t, len(self.indices)
-            self.stretches.append(self.now)
+        if self.indices or self.current.contributions:
+            self.current.ended, self.current.num_units = t, len(self.indices)
+            self.segments.append(self.current)
         self.begin()
 
 

@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator, Sequence
 
+from outlast.audit.record_store import group_by
 from outlast.audit.records import Suspect, Undo, Wrong
 from outlast.audit.run_model import RecordedRun
 from outlast.event_checks import group_number
-from outlast.suspect_steps import StepRange, SuspectSteps, SuspectTracker
+from outlast.suspect_steps import SuspectSteps, SuspectTracker
 
 
 def find_suspect_steps(run: RecordedRun) -> tuple[SuspectSteps, ...]:
@@ -13,17 +14,15 @@ def find_suspect_steps(run: RecordedRun) -> tuple[SuspectSteps, ...]:
 
     Groups report them. Earlier versions didn't, nor does the faulty group itself, so the commits may have to show them.
     """
-    tracker, findings = SuspectTracker(), dict[str, list[Wrong]]()
-    for incarnation in run.incarnations:
-        for report in incarnation.all(Suspect):
-            tracker.add_report(report.t, report.machine, report.steps)
-        for undo in incarnation.all(Undo):
-            tracker.add_rollback(undo.t, undo.machine, undo.step)
-        for wrong in incarnation.all(Wrong):
-            findings.setdefault(wrong.machine, []).append(wrong)
-    for host, same_host in findings.items():
+    tracker = SuspectTracker()
+    for report in run.all(Suspect):
+        tracker.add_report(report.t, report.machine, report.steps)
+    for undo in run.all(Undo):
+        tracker.add_rollback(undo.t, undo.machine, undo.step)
+    for host, findings in group_by(run.all(Wrong), lambda wrong: wrong.machine).items():
         if not tracker.has_report(host):
-            tracker.add_report(float("inf"), host, _bounds(_unchecked_steps(run, same_host)))
+            steps = list(_unchecked_steps(run, findings))
+            tracker.add_report(float("inf"), host, (min(steps), max(steps)) if steps else None)
     return tuple(tracker.suspects())
 
 
@@ -35,8 +34,3 @@ def _unchecked_steps(run: RecordedRun, findings: Sequence[Wrong]) -> Iterator[in
         contributors = {group_number(name) for name, units in commit.holders.items() if units}
         if commit.t <= found_at and commit.checked < commit.units and (contributors & groups or not groups):
             yield step
-
-
-def _bounds(steps: Iterator[int]) -> StepRange | None:
-    found = list(steps)
-    return (min(found), max(found)) if found else None

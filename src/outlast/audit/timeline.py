@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain
 from operator import attrgetter
 
+from outlast.audit.record_store import group_by
 from outlast.audit.records import Committed, Heal, R, Retry, Start
 from outlast.audit.run_model import Incarnation, RecordedRun
 
@@ -22,14 +23,10 @@ class Timeline:
 
     def __init__(self, run: RecordedRun) -> None:
         self.run = run
-        self.retries = sorted((r for x in run.incarnations for r in x.all(Retry)), key=attrgetter("t"))
+        self.retries = sorted(run.all(Retry), key=attrgetter("t"))
         self._by_start = sorted(run.incarnations, key=_FIRST_T)
-        self._by_group: dict[int, list[Incarnation]] = {}
-        self._by_pid: dict[tuple[int, int], list[Incarnation]] = {}
-        for x in self._by_start:
-            self._by_group.setdefault(x.group, []).append(x)
-            if x.start is not None and x.start.pid is not None:
-                self._by_pid.setdefault((x.group, x.start.pid), []).append(x)
+        self._by_group = group_by(self._by_start, lambda x: x.group)
+        self._by_pid = group_by(self._by_start, lambda x: (x.group, x.start and x.start.pid))
         self._latest_ends = [[x.last_t for x in self._by_start]]
         """A binary tree: entry `i` of level `k` is the latest end among the `i`-th `2**k` incarnations."""
         while len(level := self._latest_ends[-1]) > 1:
@@ -62,7 +59,7 @@ class Timeline:
 
     def all_committed_at(self, t: float) -> float:
         """Return the time by which all incarnations that train after time `t` have committed their next step."""
-        times = [c.t for x in self.running(t) if (c := next(x.after(Committed, t), None))]
+        times = [c.t for x in self.running(t) if (c := x.first_after(Committed, t))]
         return max((time for time in (*times, self._last_first_commit_t) if time > t), default=math.inf)
 
     def highest_step(self, t: float) -> int:

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from outlast.audit import semisync_checks as rounds
-from outlast.audit.checks import allowed_differences, digests_by_step, find_violations, fingerprint, first_difference
+from outlast.audit.checks import Finding, allowed_differences, find_violations, fingerprint, first_difference
 from outlast.audit.incident_causes import Disruption, find_disruptions, incarnation_end_time
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
-from outlast.audit.records import Branch, Change, Checkpoint, Undo, Upgrade
+from outlast.audit.record_store import group_by
+from outlast.audit.records import Branch, Change, Checkpoint, Digest, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
@@ -141,91 +142,80 @@ def audit_run(recorded: RecordedRun) -> Audit:
     if history := round_history(recorded):
         return _audit_rounds(history)
     parts = split_at_changes(recorded)
-    findings = [
-        finding
-        for part in (RecordedRun((), unreadable=recorded.unreadable), *parts)
-        for finding in find_violations(part)
-    ]
+    findings = [f for part in (RecordedRun((), unreadable=recorded.unreadable), *parts) for f in find_violations(part)]
     kept = tuple(incarnation for part in parts for incarnation in part.incarnations)
     run = RecordedRun(kept, recorded.launcher, recorded.unreadable)
     current_start = next((part.reference for part in reversed(parts) if part.reference), None)
-    violated = {f.invariant for f in findings}
-    disruptions = find_disruptions(run)
-    history = tuple(_history(run))
+    history, logged = tuple(_history(run)), run.digests
     redone_units, useful_s = _count_work(run)
-    logged = digests_by_step(run)
-    reopened = {c.step for incarnation in run.incarnations for c in incarnation.all(Checkpoint) if c.action == "reopen"}
-    ended = [d.step for same_step in logged.values() for d in same_step if d.last and d.step not in reopened]
+    reopened = {c.step for c in run.all(Checkpoint) if c.action == "reopen"}
+    ended = [d.step for d in run.all(Digest) if d.last and d.step not in reopened]
     steps = min(ended, default=current_start.steps if current_start else 0)
-    last, suspect = history[-1].step if history else 0, find_suspect_steps(run)
+    last = history[-1].step if history else 0
+    notes = [f.text for part in parts for f in allowed_differences(part)]
     return Audit(
         steps=steps,
         committed_steps=len(history),
         finished=0 < steps == len(history) == last,
-        groups=len({incarnation.group for incarnation in run.incarnations}),
-        lives=len(run.incarnations),
-        accumulation="exact" if run.exact else "float",
-        units_exactly_once=not violated & {"steps", "units"},
-        samples_exactly_once=not violated & {"steps", "units", "samples"},
         digests_equal=all(map(_digests_equal, parts)) if logged else None,
         final_digest=logged[last][-1].sha256 if last in logged else None,
         final_loss=history[-1].loss if history else None,
-        goodput=_goodput(useful_s, run, disruptions),
         redone_units=redone_units,
         checked_units=sum(c.checked for c in run.final_commits.values()),
         twice_committed=tuple(s for s, commits in run.commits.items() if len({c.attempt for c in commits}) > 1),
-        broken=(*map(str, suspect), *(f.text for f in findings)),
-        notes=(
-            *map(_describe_change, run_changes(run)),
-            *(f.text for part in parts for f in allowed_differences(part)),
-        ),
-        incidents=find_incidents(run, disruptions),
         trajectory=fingerprint(current_start) if current_start else {},
         history=history,
         digests={step: same_step[-1].sha256 for step, same_step in logged.items()},
-        suspect=suspect,
+        **_common_results(run, findings, notes, useful_s),
     )
 
 
 def _audit_rounds(history: RoundHistory) -> Audit:
     """Audit a semi-synchronous run."""
-    run, findings = history.run, rounds.find_violations(history)
-    violated = {f.invariant for f in findings}
-    disruptions, logged = find_disruptions(run), rounds.digests(history)
+    findings, logged = rounds.find_violations(history), rounds.digests(history)
     last = history.final_rounds[-1].step if history.final_rounds else 0
     counted = ((s, history.committed_units(s)) for s in history.segments)
-    suspect = find_suspect_steps(run)  # from before the run became semi-synchronous
-    useful = math.fsum(u.seconds for s, counts in counted for u in s.units if s.unit_index(u) in counts)
+    useful_s = math.fsum(u.seconds for s, counts in counted for u in s.units if s.unit_index(u) in counts)
     return Audit(
         steps=history.steps,
         committed_steps=last,
         finished=history.finished,
-        groups=len({incarnation.group for incarnation in run.incarnations}),
-        lives=len(run.incarnations),
-        accumulation="exact" if run.exact else "float",
-        units_exactly_once=not violated & {"steps", "units"},
-        samples_exactly_once=not violated & {"steps", "units", "samples"},
-        digests_equal="digests" not in violated,
+        digests_equal=not any(f.invariant == "digests" for f in findings),
         final_digest=logged.get(last),
         final_loss=next((c.loss for c in reversed(history.final_rounds) if c.loss is not None), None),
-        goodput=_goodput(useful, run, disruptions),
         redone_units=history.redone,
         checked_units=0,
         twice_committed=tuple(sorted({c.round for c in history.superseded})),
-        broken=(*map(str, suspect), *(f.text for f in findings)),
-        notes=(*map(_describe_change, run_changes(run)), *rounds.notes(history)),
-        incidents=find_incidents(run, disruptions, history),
         trajectory=rounds.fingerprint_of(history),
         history=(),
         digests=logged,
         rounds=rounds.compute_stats(history, findings),
-        suspect=suspect,
+        **_common_results(history.run, findings, rounds.notes(history), useful_s, history),
     )
+
+
+def _common_results(
+    run: RecordedRun, findings: list[Finding], notes: list[str], useful_s: float, history: RoundHistory | None = None
+) -> dict[str, Any]:
+    """Return the fields of an `Audit` that synchronous and semi-synchronous runs compute alike."""
+    violated, disruptions, suspect = {f.invariant for f in findings}, find_disruptions(run), find_suspect_steps(run)
+    return {
+        "groups": len({incarnation.group for incarnation in run.incarnations}),
+        "lives": len(run.incarnations),
+        "accumulation": "exact" if run.exact else "float",
+        "units_exactly_once": not violated & {"steps", "units"},
+        "samples_exactly_once": not violated & {"steps", "units", "samples"},
+        "goodput": _goodput(useful_s, run, disruptions),
+        "broken": (*map(str, suspect), *(f.text for f in findings)),
+        "notes": (*map(_describe_change, run_changes(run)), *notes),
+        "incidents": find_incidents(run, disruptions, history),
+        "suspect": suspect,
+    }
 
 
 def _digests_equal(part: RecordedRun) -> bool:
     """Return whether each step's digests are equal within a part of a run. A rollback may repair earlier parts."""
-    return all(len({d.sha256 for d in same_step}) == 1 for same_step in digests_by_step(part).values())
+    return all(len({d.sha256 for d in same_step}) == 1 for same_step in part.digests.values())
 
 
 def _describe_change(change: Change) -> str:
@@ -245,43 +235,27 @@ def _describe_change(change: Change) -> str:
 
 def compare(a: Audit, b: Audit) -> Comparison:
     """Check whether two runs have the same config and bitwise identical results for the steps they share."""
-    steps_a, steps_b = {s.step: s for s in a.history}, {s.step: s for s in b.history}
-    common = sorted(steps_a.keys() & steps_b.keys())
     versions_a, versions_b = _versions(a), _versions(b)
-    other_numerics = {
-        step for step in versions_a.keys() & versions_b.keys() if versions_a[step].numerics != versions_b[step].numerics
-    }
-    common_digests = (a.digests.keys() & b.digests.keys()) - other_numerics
+    versions = {step: (versions_a[step], versions_b[step]) for step in versions_a.keys() & versions_b.keys()}
+    other_numerics = {step for step, (x, y) in versions.items() if x.numerics != y.numerics}
+    common_digests = sorted((a.digests.keys() & b.digests.keys()) - other_numerics)
+    values = [(step, "digest", a.digests[step], b.digests[step]) for step in common_digests]
     difference = _config_difference(a, b)
     if a.rounds and b.rounds:
         num_identical, first = rounds.compare(a.rounds, b.rounds) if difference is None else (0, None)
-        if first is None and difference is None:
-            digests = ((s, "digest", a.digests[s], b.digests[s]) for s in sorted(common_digests))
-            first = next((d for d in digests if d[2] != d[3]), None)
-        difference = difference or (Difference(*first) if first else None)
-        num_cross_version = sum(
-            x != y for x, y in zip(a.rounds.versions[:num_identical], b.rounds.versions, strict=False)
-        )
-        return Comparison(
-            difference is None and num_identical > 0, difference, num_identical, len(common_digests), num_cross_version
-        )
-    if difference is None:
-        pairs = [
-            (step, name, getattr(steps_a[step], name), getattr(steps_b[step], name))
-            for step in common
-            for name in COMPARED_FIELDS
-        ]
-        pairs += [(step, "digest", a.digests[step], b.digests[step]) for step in common_digests]
-        pairs.sort(key=lambda pair: pair[0])  # stable, so a step's digest comes after its other fields
-        versions = {step: (versions_a[step], versions_b[step]) for step in common}
+        compared = list(zip(a.rounds.versions[:num_identical], b.rounds.versions, strict=False))
+        first = first or next((v for v in values if v[2] != v[3]), None)
+    else:
+        steps_b = {s.step: s for s in b.history}
+        pairs = [(s, steps_b[s.step]) for s in a.history if s.step in steps_b]
+        compared = [versions[x.step] for x, _ in pairs]
+        results = [(x.step, name, getattr(x, name), getattr(y, name)) for x, y in pairs for name in COMPARED_FIELDS]
+        values = sorted(results + values, key=lambda v: v[0])  # stable, so a step's digest comes after its other fields
         unknown = Versions(), Versions()
-        difference = next(
-            (Difference(*p) for p in pairs if not values_agree(*p[1:], *versions.get(p[0], unknown))), None
-        )
-    num_cross_version = sum(versions_a[step] != versions_b[step] for step in common)
-    return Comparison(
-        difference is None and bool(common), difference, len(common), len(common_digests), num_cross_version
-    )
+        first = next((v for v in values if not values_agree(*v[1:], *versions.get(v[0], unknown))), None)
+    difference = difference or (Difference(*first) if first else None)
+    same = difference is None and bool(compared)
+    return Comparison(same, difference, len(compared), len(common_digests), sum(x != y for x, y in compared))
 
 
 def _versions(a: Audit) -> dict[int, Versions]:
@@ -321,13 +295,7 @@ def _count_work(run: RecordedRun) -> tuple[int, float]:
 
 def _goodput(useful_s: float, run: RecordedRun, disruptions: list[Disruption]) -> float | None:
     """Return the time spent on committed microbatches as a fraction of the time that groups were ready to train."""
-    by_name: dict[str, list[Disruption]] = {}
-    for disruption in disruptions:
-        if disruption.incarnation is not None:
-            by_name.setdefault(disruption.incarnation.name, []).append(disruption)
-    alive_s = math.fsum(
-        max(0.0, incarnation_end_time(x, by_name.get(x.name, ())) - x.start.t)
-        for x in run.incarnations
-        if x.start is not None
-    )
+    by_name = group_by(disruptions, lambda d: d.incarnation and d.incarnation.name)
+    spans = ((x.start.t, incarnation_end_time(x, by_name.get(x.name, ()))) for x in run.incarnations if x.start)
+    alive_s = math.fsum(max(0.0, end - start) for start, end in spans)
     return round(useful_s / alive_s, 3) if alive_s > 0 else None

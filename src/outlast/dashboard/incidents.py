@@ -43,10 +43,8 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
     files = event_files(run_dir)
     events = sorted((event for file in files for event in _events(file, begin, end)), key=lambda e: e["t"])
     run = read_run(events)
-    if not run.records:
-        return []
-    began = run.records[0].t
-    return [TimedIncident(began + i.at_s, i) for i in find_incidents(run, find_disruptions(run), round_history(run))]
+    began, incidents = run.first_t, find_incidents(run, find_disruptions(run), round_history(run))
+    return [TimedIncident(began + incident.at_s, incident) for incident in incidents]
 
 
 def _events(file: Path, begin: float, end: float) -> Iterator[dict[str, Any]]:

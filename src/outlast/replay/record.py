@@ -99,7 +99,7 @@ class RunRecord:
         self._details: dict[tuple[int, str], CommitDetails] = {}
         self._processes: dict[str, Process] = {}
         with open_run(str(run_dir), kinds=_KINDS, on_event=self._keep) as recorded:
-            if any(x.first(Round) for x in recorded.incarnations):
+            if any(recorded.all(Round)):
                 raise UserError(
                     f"{run_dir} is a semi-synchronous run, whose results depend on the timing of its groups: only "
                     "synchronous runs can be replayed"
@@ -109,8 +109,8 @@ class RunRecord:
         if not self.last_step:
             raise UserError(f"{run_dir} has no committed step to replay")
         self.started_at = min(x.first_t for x in recorded.incarnations)
-        self._faulty = {finding.wrong for x in recorded.incarnations for finding in x.all(Wrong)}
-        self._reopened = {c.step for x in self._run.incarnations for c in x.all(Checkpoint) if c.action == "reopen"}
+        self._faulty = {finding.wrong for finding in recorded.all(Wrong)}
+        self._reopened = {c.step for c in self._run.all(Checkpoint) if c.action == "reopen"}
 
     def _keep(self, event: Mapping[str, Any]) -> None:
         name = f"g{event.get('group')}:{event.get('life')}"
