@@ -89,11 +89,9 @@ def _notify(to: str, message: Mapping[str, Any]) -> str:
     service = apprise.Apprise(asset=asset)
     if not service.add(to):
         return "apprise doesn't support this URL; correct it in alerts.to"
-    return (
-        ""
-        if service.notify(body=apprise_text(to, message["text"]), body_format=apprise.NotifyFormat.TEXT)
-        else "apprise reported a failure; check the URL and its credentials in alerts.to"
-    )
+    if not service.notify(body=apprise_text(to, message["text"]), body_format=apprise.NotifyFormat.TEXT):
+        return "apprise reported a failure; check the URL and its credentials in alerts.to"
+    return ""
 
 
 @dataclass

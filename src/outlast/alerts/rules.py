@@ -15,6 +15,7 @@ MAX_NONFINITE_STEPS = 5
 """The number of consecutive non-finite losses that triggers an alert. An isolated one only skips an update."""
 MAX_MISSED_CHECKPOINTS = 3
 """The number of checkpoint intervals without a checkpoint that triggers an alert."""
+_EXITS_WITHOUT_RESTART = (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING)
 
 
 @dataclass(frozen=True)
@@ -86,11 +87,7 @@ class AlertRules:
                 yield from self._on_commit(event)
             case "retry":
                 self._retry_suffix = f": {event['cause']}"
-            case "died" if event["restart_in"] is None and event["code"] not in (
-                EXIT_OK,
-                EXIT_STOPPED,
-                EXIT_FAILED_AFTER_TRAINING,
-            ):
+            case "died" if event["restart_in"] is None and event["code"] not in _EXITS_WITHOUT_RESTART:
                 group = f"g{event['group']}"
                 text = f"{group} will not be restarted: {event['reason']}"
                 yield from self._open_problem("given up", text, event["t"], group)
@@ -101,9 +98,8 @@ class AlertRules:
                 text = f"uploads to {event['path']} are failing and being retried: {event['why']}"
                 yield from self._open_problem("store", text, self._outage.began or event["t"])
             case "checkpoint" if event["action"] == "fail":
-                yield from self._open_problem(
-                    "unsaved", f"saving the checkpoint of step {event['step']} failed: {event['why']}", event["step"]
-                )
+                text = f"saving the checkpoint of step {event['step']} failed: {event['why']}"
+                yield from self._open_problem("unsaved", text, event["step"])
             case "checkpoint" if event["action"] == "save":
                 self._checkpoint_step = max(self._checkpoint_step, event["step"])
                 yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
@@ -127,8 +123,6 @@ class AlertRules:
                 suspects = [suspect.describe(self._run_dir) for suspect in self._suspect_steps.suspects()]
                 text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
                 yield self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
-            case _:
-                pass
 
     def on_tick(self, now: float) -> Iterator[Alert]:
         """Yield the alerts that depend on elapsed time: training has stalled, or checkpoint uploads work again."""
@@ -172,20 +166,14 @@ class AlertRules:
             self._num_nonfinite = 0 if loss is not None and math.isfinite(loss) else self._num_nonfinite + 1
         if self._num_nonfinite >= MAX_NONFINITE_STEPS:
             self._last_nonfinite_step = self._step
-            yield from self._open_problem(
-                "loss",
-                f"the loss has been NaN or infinite since step {self._step - MAX_NONFINITE_STEPS + 1}",
-                self._step,
-            )
+            text = f"the loss has been NaN or infinite since step {self._step - MAX_NONFINITE_STEPS + 1}"
+            yield from self._open_problem("loss", text, self._step)
         # A restart replays steps that were finite before, which is no recovery.
         elif not self._num_nonfinite and self._step >= self._last_nonfinite_step:
             yield from self._resolve_problem("loss", f"the loss is finite again at step {self._step}: {loss}")
         if self._save_every and self._step >= self._checkpoint_step + MAX_MISSED_CHECKPOINTS * self._save_every:
-            yield from self._open_problem(
-                "unsaved",
-                f"no checkpoint since step {self._checkpoint_step}, {self._progress()}",
-                self._checkpoint_step,
-            )
+            text = f"no checkpoint since step {self._checkpoint_step}, {self._progress()}"
+            yield from self._open_problem("unsaved", text, self._checkpoint_step)
 
     def _progress(self) -> str:
         return f"at step {self._step} of {self._steps or '?'}"
@@ -201,6 +189,5 @@ class AlertRules:
             yield Alert(cause, text, False, f"{key} over")
 
     def _message(self, cause: str, text: str, needs_you: bool, marker: float, subject: str = "") -> Alert:
-        return Alert(
-            cause, text, needs_you, " ".join(filter(None, (cause, subject, f"{marker:.3f}".rstrip("0").rstrip("."))))
-        )
+        key = " ".join(filter(None, (cause, subject, f"{marker:.3f}".rstrip("0").rstrip("."))))
+        return Alert(cause, text, needs_you, key)

@@ -145,11 +145,8 @@ def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: flo
     if not state.timeline.incarnations:
         return {"edges": [], "groups": {}}
     times = state.steps.times(steps)
-    begin = (
-        float(times[0])
-        if step_range.first > 1 and len(times)
-        else min(x.began for x in state.timeline.incarnations.values())
-    )
+    began = min(x.began for x in state.timeline.incarnations.values())
+    begin = float(times[0]) if step_range.first > 1 and len(times) else began
     end = float(times[-1]) if step_range.last and step_range.last < state.steps.last and len(times) else last
     edges = np.linspace(begin, max(end, begin + 1), NUM_TIME_BINS + 1)
     states = {g: timeline.bin_states(state.timeline.spans(g, last), edges.tolist()) for g in state.timeline.groups()}

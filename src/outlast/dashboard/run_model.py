@@ -84,9 +84,7 @@ class RunState:
                 self.newest[event["kind"]] = event
         last_event_at = next((t for line in reversed(lines) if (t := peek_time(line)) == t), 0.0)
         self.last_event_at = max(self.last_event_at, last_event_at)
-        if (incarnation := self.timeline.incarnations.get(source)) or (
-            incarnation := self._add_incarnation(source, lines[0])
-        ):
+        if incarnation := self._incarnation(source, lines[0]):
             incarnation.last_event_at = max(incarnation.last_event_at, last_event_at)
 
     def _parse(self, source: str, line: bytes) -> Event | None:
@@ -103,7 +101,10 @@ class RunState:
             return None
         return event
 
-    def _add_incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
+    def _incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
+        """Return the incarnation that writes a file, or None for a launcher. A new one begins with `line`."""
+        if known := self.timeline.incarnations.get(source):
+            return known
         group, began = peek_int(line, b"group"), peek_time(line)
         if group < 0 or not peek_string(line, b"life") or began != began:
             return None
@@ -111,7 +112,7 @@ class RunState:
 
     def _add_commit(self, source: str, line: bytes) -> None:
         """Record a `commit` event line. Most duplicate another group's, and are skipped without parsing their JSON."""
-        incarnation = self.timeline.incarnations.get(source) or self._add_incarnation(source, line)
+        incarnation = self._incarnation(source, line)
         step, t = peek_int(line, b"step"), peek_time(line)
         attempt = hash(peek_string(line, b"key") or source)
         known = self.steps.is_known(step, attempt, t)
@@ -143,7 +144,7 @@ class RunState:
             case "start":
                 self.total_steps = event["steps"]
                 self.trainer_kind = trainer_kind(event.get("trainer", ""), event.get("trajectory", {}))
-                if incarnation := self.timeline.incarnations.get(source) or self._add_incarnation(source, line):
+                if incarnation := self._incarnation(source, line):
                     incarnation.pid = event.get("pid", 0)
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
@@ -175,9 +176,9 @@ class RunState:
                 self.timeline.deaths.setdefault(event["group"], []).append((t, event["pid"]))
                 if event["code"] not in (EXIT_OK, EXIT_STOPPED):
                     self.disruptions.append((t, event["group"]))
-            case "chaos" if (
-                event["action"] in ("stop", "continue") and (number := group_number(event["target"])) is not None
-            ):
+            case "chaos" if event["action"] in ("stop", "continue"):
+                if (number := group_number(event["target"])) is None:
+                    return
                 self.timeline.pauses.setdefault(number, []).append((t, event["action"] == "stop"))
                 if event["action"] == "stop":
                     self.disruptions.append((t, number))
@@ -188,8 +189,6 @@ class RunState:
                 self.disruptions += [(t, event["group"])] if event["why"] else []
             case "join" | "leave":
                 self.disruptions += [(t, number) for number in event["groups"]]
-            case _:
-                pass
 
     @property
     def end(self) -> Event | None:

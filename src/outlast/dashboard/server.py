@@ -113,21 +113,21 @@ class DashboardApp:
 
     def _view(self, request: Request) -> Mapping[str, Any]:
         step_range = StepRange(request.args.get("first", 0, int), request.args.get("last", 0, int))
-        view = self._view_of(request.args.get("run", self.run_dir.name))
+        view = self._view_of(request)
         if request.args.get("version", -1, int) == view.run.version:
             return view.status_update()
         return view.full_update(step_range)
 
     def _steps(self, request: Request) -> tuple[int, int]:
-        view = self._view_of(request.args.get("run", self.run_dir.name))
-        return view.steps_between(float(request.args["since"]), float(request.args["until"]))
+        return self._view_of(request).steps_between(float(request.args["since"]), float(request.args["until"]))
 
     def _prompts(self, request: Request) -> Mapping[str, str]:
-        run = self._view_of(request.args.get("run", self.run_dir.name)).run
+        run = self._view_of(request).run
         with run.lock:
             return run.state.prompts[request.args.get("step", 0, int)]
 
-    def _view_of(self, name: str) -> RunView:
+    def _view_of(self, request: Request) -> RunView:
+        name = request.args.get("run", self.run_dir.name)
         with self._lock:
             if name not in self._views:
                 if name not in self.sibling_runs():

@@ -9,6 +9,7 @@ import numpy as np
 
 from outlast.audit.trainer_kind import loss_unit, target_name
 from outlast.dashboard.run_model import Event, RunState
+from outlast.dashboard.step_series import Column
 from outlast.dashboard.timeline import STATES, GroupTimeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_outage
@@ -75,7 +76,7 @@ def _number(value: float) -> float | None:
     return float(f"{value:.6g}") if math.isfinite(value) else None
 
 
-def _step_s(times: np.ndarray[Any, Any], steps: np.ndarray[Any, Any]) -> float:
+def _step_s(times: Column, steps: Column) -> float:
     """Return the median duration of the recent steps in seconds, or 0 if there are too few."""
     if len(times) < 2:
         return 0.0
@@ -100,11 +101,8 @@ def _state(run: RunState, now: float, step_s: float) -> tuple[str, str]:
     if run.total_steps and run.steps.last >= run.total_steps:
         return "finished", ""
     silent = now - run.last_event_at
-    if (
-        not run.launches
-        and run.timeline.incarnations
-        and all(x.exited_at < math.inf for x in run.timeline.incarnations.values())
-    ):
+    incarnations = run.timeline.incarnations.values()
+    if not run.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):
         return "stopped", ""
     outage = run.newest.get("bucket")
     if outage and outage["why"] and silent < SILENT_S and run.steps.time_after(outage["t"]) == math.inf:

@@ -22,9 +22,7 @@ class StepSeries:
     def __init__(self) -> None:
         self.last = 0
         """The highest committed step."""
-        self._columns: dict[str, Column] = {
-            name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()
-        }
+        self._columns = {name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()}
         self._units: dict[int, Column] = {}
         """The number of microbatches that each group computed in each step."""
 
@@ -45,12 +43,10 @@ class StepSeries:
         if step >= size:
             extra = max(step + 1, min(2 * size, MAX_STEPS + 1)) - size
             self._columns = {
-                name: np.concatenate([column, np.full(extra, _COLUMNS[name][1], column.dtype)])
+                name: np.pad(column, (0, extra), constant_values=_COLUMNS[name][1])
                 for name, column in self._columns.items()
             }
-            self._units = {
-                group: np.concatenate([column, np.zeros(extra, column.dtype)]) for group, column in self._units.items()
-            }
+            self._units = {group: np.pad(column, (0, extra)) for group, column in self._units.items()}
         self._columns["t"][step], self._columns["attempt"][step] = t, attempt
         for name in _METRICS:
             value = metrics.get(name)
@@ -108,10 +104,6 @@ class StepSeries:
         return {group: count / total for group, count in counts.items()}
 
 
-def _edges(count: int, num_buckets: int) -> Column:
-    return np.unique(np.linspace(0, count, min(num_buckets, count), endpoint=False).astype(np.int64))
-
-
 def downsample(steps: Column, values: Column, max_points: int, weights: Column | None = None) -> list[list[float]]:
     """Downsample a curve into buckets, keeping each bucket's minimum and maximum so that spikes stay visible.
 
@@ -128,7 +120,7 @@ def downsample(steps: Column, values: Column, max_points: int, weights: Column |
     steps, values = steps[finite], values[finite].astype(np.float64)
     if not len(steps):
         return [[], [], [], []]
-    edges = _edges(len(steps), max_points)
+    edges = np.unique(np.linspace(0, len(steps), min(max_points, len(steps)), endpoint=False).astype(np.int64))
     weights = np.ones(len(steps)) if weights is None else np.maximum(np.nan_to_num(weights[finite]), 1e-9)
     means = np.add.reduceat(values * weights, edges) / np.add.reduceat(weights, edges)
     middles = (edges + np.append(edges[1:], len(steps)) - 1) // 2

@@ -56,21 +56,6 @@ class GroupTimeline:
         """Return the numbers of all groups that ever took part."""
         return sorted({incarnation.group for incarnation in self.incarnations.values()} | self.spawns.keys())
 
-    def alive(self, over: float) -> dict[int, IncarnationSpan]:
-        """Return the time span of each group's latest process, omitting those that are known to have ended.
-
-        Args:
-            over: The time at which the last launch ended. Infinity if a launch is running or there was none.
-        """
-        last: dict[int, IncarnationSpan] = {}
-        for incarnation in sorted(self.incarnations.values(), key=lambda x: x.began):
-            last[incarnation.group] = incarnation
-        return {
-            g: incarnation
-            for g, incarnation in sorted(last.items())
-            if self._end(incarnation, math.inf) > max(incarnation.last_event_at, over)
-        }
-
     def spans(self, group: int, now: float) -> Iterator[tuple[str, float, float]]:
         """Yield (state, start, end) intervals in which a group was training, healing, paused or gone until `now`."""
         incarnations = sorted((x for x in self.incarnations.values() if x.group == group), key=lambda x: x.began)
@@ -102,11 +87,9 @@ class GroupTimeline:
         """Return when a group's process ended, or infinity if unknown. `following` is when the group next started."""
         deaths = self.deaths.get(incarnation.group, ())
         seen = [t for t, pid in deaths if incarnation.began <= t <= following and incarnation.pid in (0, pid)]
-        if (
-            incarnation.last_event_at < self.missed_at.get(incarnation.group, 0)
-            and incarnation.group not in self.pauses
-        ):
-            seen.append(self.missed_at[incarnation.group])
+        missed_at = self.missed_at.get(incarnation.group, 0)
+        if incarnation.last_event_at < missed_at and incarnation.group not in self.pauses:
+            seen.append(missed_at)
         return min([incarnation.exited_at, *seen, incarnation.last_event_at if following < math.inf else math.inf])
 
 
@@ -143,18 +126,13 @@ def mark_stragglers(states: Mapping[int, list[int]], shares: Mapping[int, Column
     equal = 1 / np.maximum(is_training.sum(axis=0), 1)
     for row, (group, bins) in zip(is_training, states.items(), strict=True):
         share = shares.get(group, np.full(len(row), math.nan))
-        marked = [
-            slow if is_slow else current
-            for current, is_slow in zip(bins, row & (share < STRAGGLER_SHARE * equal), strict=True)
-        ]
+        marked = np.where(row & (share < STRAGGLER_SHARE * equal), slow, bins).tolist()
         for state, first, last in run_length_encode(marked):
             if state == slow:
-                before, after = (
-                    marked[first - 1] if first else training,
-                    marked[last] if last < len(marked) else training,
-                )
-                is_slow = training in (before, after) and paused != before and after == training
-                bins[first:last] = [slow if is_slow else healing if before == paused else training] * (last - first)
+                before = marked[first - 1] if first else training
+                after = marked[last] if last < len(marked) else training
+                shown = healing if before == paused else slow if after == training else training
+                bins[first:last] = [shown] * (last - first)
 
 
 def run_length_encode(states: Sequence[int]) -> list[tuple[int, int, int]]:

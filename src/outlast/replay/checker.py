@@ -157,7 +157,6 @@ def contributors(record: RunRecord, commit: Commit) -> list[Contributor]:
     for name, held in sorted(commit.holders.items()):
         group, _, incarnation = name.partition(":")
         if held:
-            found.append(
-                Contributor(group, incarnation, record.host(name), tuple(sorted(held)), record.is_quarantined(name))
-            )
+            indices = tuple(sorted(held))
+            found.append(Contributor(group, incarnation, record.host(name), indices, record.is_quarantined(name)))
     return found

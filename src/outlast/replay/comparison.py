@@ -92,9 +92,9 @@ def _platform_differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dic
     found = {name: (then.get(name), now[name]) for name in names if then.get(name) != now[name]}
     if "threads" in found:
         found.pop("processor", None)  # a CPU's description includes the threads
-    return found or (
-        {"kernels": (then.get("kernels"), now["kernels"])} if then.get("kernels") != now["kernels"] else {}
-    )
+    if not found and then.get("kernels") != now["kernels"]:
+        found["kernels"] = then.get("kernels"), now["kernels"]
+    return found
 
 
 def changed_settings(recorded: Mapping[str, Any], replayed: Mapping[str, Any]) -> dict[str, list[Any]]:

@@ -110,9 +110,8 @@ def _script(run_dir: Path, segment: Segment, options: ReplayOptions) -> Program:
             f"{program.target}, which a replay of {run_dir} has to run, doesn't exist: restore it or {remedy}"
         )
     args = options.program_args if options.program_args is not None else recorded.args if recorded else ()
-    return replace(
-        program, target=program.target if program.module_root else os.path.realpath(program.target), args=args
-    )
+    target = program.target if program.module_root else os.path.realpath(program.target)
+    return replace(program, target=target, args=args)
 
 
 def _config_text(run_dir: Path, segment: Segment, options: ReplayOptions) -> str:
