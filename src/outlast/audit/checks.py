@@ -191,7 +191,7 @@ def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
     for step, commits in run.commits.items():
         done: set[str] = set()
         computed: dict[str, set[int]] = {}
-        for u in run.units.get(step, ()):
+        for u in run.microbatches.get(step, ()):
             computed.setdefault(u.life, set()).add(u.unit)
         for c in commits:
             if run.reference and c.units != run.reference.units:
@@ -200,19 +200,19 @@ def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
             if c.by is None or c.attempt in done:
                 continue
             done.add(c.attempt)
-            counts = Counter(u for units in c.by.values() for u in units)
+            counts = Counter(u for indices in c.by.values() for u in indices)
             expected = set(range(c.units))
-            for problem, units in [
+            for problem, indices in [
                 ("contributed by no member", expected - counts.keys()),
                 ("contributed by more than one member", {u for u, n in counts.items() if n > 1}),
                 (f"out of range for a step of {c.units}", counts.keys() - expected),
             ]:
-                if units:
-                    text = f"{c.life} committed step {step} with microbatches {_ranges(units)} {problem}"
+                if indices:
+                    text = f"{c.life} committed step {step} with microbatches {_ranges(indices)} {problem}"
                     yield Finding(step, "units", text)
             # Timestamps are ignored here, because the clocks of different hosts are not synchronized closely enough.
-            for name, units in c.by.items():
-                if missing := units - computed.get(name, set()):
+            for name, indices in c.by.items():
+                if missing := indices - computed.get(name, set()):
                     text = f"{c.life} committed step {step} with microbatches {_ranges(missing)} from {name}, "
                     text += "which never computed them" if name in run.by_name else "which has no events"
                     yield Finding(step, "units", text)
@@ -222,15 +222,15 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     """Check that a microbatch's samples and data depend only on its step and index, not on the group."""
     if run.reference is None:
         return
-    num_units, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
-    for units in run.units.values():
+    per_step, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
+    for computed in run.microbatches.values():
         first: dict[int, Unit] = {}
-        for u in units:
-            if u.unit >= num_units:
-                text = f"{u.life} computed microbatch {u.unit} of step {u.step}, but a step has only {num_units}"
+        for u in computed:
+            if u.unit >= per_step:
+                text = f"{u.life} computed microbatch {u.unit} of step {u.step}, but a step has only {per_step}"
                 yield Finding(u.step, "units", text)
                 continue
-            begin = ((skipped.batch_of(u.step) - 1) * num_units + u.unit) * size
+            begin = ((skipped.batch_of(u.step) - 1) * per_step + u.unit) * size
             if u.samples != (begin, begin + size):
                 text = (
                     f"{u.life} computed microbatch {u.unit} of step {u.step} on samples {_interval(u.samples)}: "
@@ -322,7 +322,7 @@ def _num_ranks(run: RecordedRun, commit: Commit | Validation) -> int:
 
 def _value(commit: Commit | Validation, field: str) -> Any:
     if field == "by" and isinstance(commit, Commit):  # an idle member may or may not be listed
-        return {name: to_ranges(units) for name, units in sorted((commit.by or {}).items()) if units}
+        return {name: to_ranges(indices) for name, indices in sorted((commit.by or {}).items()) if indices}
     return getattr(commit, field)
 
 
@@ -354,8 +354,8 @@ def _lineage(run: RecordedRun, digest: Digest) -> str | None:
     return commits[-1].lineage if commits else None
 
 
-def _ranges(units: set[int] | frozenset[int]) -> str:
-    return to_ranges(units) or "none"
+def _ranges(indices: set[int] | frozenset[int]) -> str:
+    return to_ranges(indices) or "none"
 
 
 def _interval(samples: tuple[int, int]) -> str:

@@ -73,7 +73,7 @@ def find_incidents(
         else:
             incident, until = _failure_incident(timeline, disruption, deaths.get(disruption.group, ()), began)
         explained.append((disruption.since, until))
-        cost = history.cost(disruption) if history else (_wasted_units(run, disruption, incident.step), None)
+        cost = history.cost(disruption) if history else (_wasted_microbatches(run, disruption, incident.step), None)
         out.append(replace(incident, redone_units=cost[0], never_sent=cost[1]))
     failed = _failed_attempts(timeline, explained, began)
     out += [replace(incident, redone_units=0) for incident in failed] if history else failed
@@ -163,15 +163,16 @@ def _failed_attempts(timeline: Timeline, explained: list[tuple[float, float]], b
 
 def lost_units(run: RecordedRun, incarnation: Incarnation, step: int) -> int:
     """Return how many microbatches a group process computed for a step but didn't contribute to its commit."""
-    computed = sum(u.life == incarnation.name for u in run.units.get(step, ()))
+    computed = sum(u.life == incarnation.name for u in run.microbatches.get(step, ()))
     commit = run.final_commits.get(step)
     return max(0, computed - len(commit.holders.get(incarnation.name, ()))) if commit else computed
 
 
-def _wasted_units(run: RecordedRun, disruption: Disruption, step: int) -> int | None:
+def _wasted_microbatches(run: RecordedRun, disruption: Disruption, step: int) -> int | None:
     incarnation = disruption.incarnation
     if disruption.kind == "lighthouse":
-        return sum(lost_units(run, run.by_name[name], step) for name in {u.life for u in run.units.get(step, ())})
+        names = {u.life for u in run.microbatches.get(step, ())}
+        return sum(lost_units(run, run.by_name[name], step) for name in names)
     if incarnation is None:
         return None
     lost = lost_units(run, incarnation, step)

@@ -118,14 +118,14 @@ def incident_table(a: Audit) -> Table:
     return table
 
 
-def _format_inner_steps(rounds: SemiSyncStats, units: int) -> str:
+def _format_inner_steps(rounds: SemiSyncStats, microbatches: int) -> str:
     """Convert a microbatch count to the equivalent number of semi-synchronous inner steps, formatted for display."""
-    return f"{units / max(rounds.step_units, 1):.3g}"
+    return f"{microbatches / max(rounds.step_units, 1):.3g}"
 
 
-def _format_unsent(rounds: SemiSyncStats, units: Mapping[int, int]) -> str:
+def _format_unsent(rounds: SemiSyncStats, microbatches: Mapping[int, int]) -> str:
     """Format how many steps of updates were lost for each model fragment, as in `fragment 1: 6 steps`."""
-    return ", ".join(f"fragment {f}: {_format_inner_steps(rounds, count)} steps" for f, count in units.items())
+    return ", ".join(f"fragment {f}: {_format_inner_steps(rounds, count)} steps" for f, count in microbatches.items())
 
 
 def _print_report(audits: list[Audit], names: list[str], comparison: Comparison | None) -> None:

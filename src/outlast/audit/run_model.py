@@ -137,7 +137,7 @@ class RecordedRun:
         return RecordsByStep((x.records for x in self.incarnations), Commit, by_time=True)
 
     @cached_property
-    def units(self) -> Mapping[int, list[Unit]]:
+    def microbatches(self) -> Mapping[int, list[Unit]]:
         """The microbatches that were computed, grouped by ascending step and by incarnation within a step."""
         return RecordsByStep((x.records for x in self.incarnations), Unit)
 

@@ -31,6 +31,6 @@ def _unchecked_steps(run: RecordedRun, findings: Sequence[Wrong]) -> Iterator[in
     groups = {group_number(wrong.wrong) for wrong in findings} - {None}  # a group that missed the finding names none
     found_at = max(wrong.t for wrong in findings)
     for step, commit in run.final_commits.items():
-        contributors = {group_number(name) for name, units in commit.holders.items() if units}
+        contributors = {group_number(name) for name, held in commit.holders.items() if held}
         if commit.t <= found_at and commit.checked < commit.units and (contributors & groups or not groups):
             yield step

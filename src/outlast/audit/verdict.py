@@ -147,7 +147,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
     run = RecordedRun(kept, recorded.launcher, recorded.unreadable)
     current_start = next((part.reference for part in reversed(parts) if part.reference), None)
     history, logged = tuple(_history(run)), run.digests
-    redone_units, useful_s = _count_work(run)
+    num_redone, useful_s = _count_work(run)
     reopened = {c.step for c in run.all(Checkpoint) if c.action == "reopen"}
     ended = [d.step for d in run.all(Digest) if d.last and d.step not in reopened]
     steps = min(ended, default=current_start.steps if current_start else 0)
@@ -160,7 +160,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
         digests_equal=all(map(_digests_equal, parts)) if logged else None,
         final_digest=logged[last][-1].sha256 if last in logged else None,
         final_loss=history[-1].loss if history else None,
-        redone_units=redone_units,
+        redone_units=num_redone,
         checked_units=sum(c.checked for c in run.final_commits.values()),
         twice_committed=tuple(s for s, commits in run.commits.items() if len({c.attempt for c in commits}) > 1),
         trajectory=fingerprint(current_start) if current_start else {},
@@ -274,8 +274,8 @@ def _config_difference(a: Audit, b: Audit) -> Difference | None:
 
 def _history(run: RecordedRun) -> Iterator[Step]:
     for c in run.final_commits.values():
-        hashes = {u.unit: u.hash for u in run.units.get(c.step, ())}
-        text = " ".join(f"{unit}:{value}" for unit, value in sorted(hashes.items()))
+        hashes = {u.unit: u.hash for u in run.microbatches.get(c.step, ())}
+        text = " ".join(f"{index}:{value}" for index, value in sorted(hashes.items()))
         data = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
         yield Step(c.step, c.loss, c.lr, c.grad_norm, c.tokens, c.samples, c.skipped, data, run.versions_of(c))
 
@@ -283,12 +283,12 @@ def _history(run: RecordedRun) -> Iterator[Step]:
 def _count_work(run: RecordedRun) -> tuple[int, float]:
     """Return the number of microbatches that were computed in vain, and the seconds spent on the committed ones."""
     redone, useful_s = 0, list[float]()
-    for step, units in run.units.items():
-        redone += len(units)
+    for step, computed in run.microbatches.items():
+        redone += len(computed)
         if commit := run.final_commits.get(step):
-            redone -= len({u.unit for u in units})
-            seconds = {(u.life, u.unit): u.seconds for u in units}
-            counted = ((name, unit) for name, listed in commit.holders.items() for unit in listed)
+            redone -= len({u.unit for u in computed})
+            seconds = {(u.life, u.unit): u.seconds for u in computed}
+            counted = ((name, index) for name, listed in commit.holders.items() for index in listed)
             useful_s.append(math.fsum(seconds.get(key, 0.0) for key in counted))
     return redone, math.fsum(useful_s)
 

@@ -121,10 +121,10 @@ class RunState:
         if not (event := self._parse(source, line)) or event["kind"] != "commit":
             return
         by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
-        units = {_group_of(name, event): count_microbatches(held) for name, held in by.items() if held}
+        counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items() if held}
         if not known:
-            self.steps.put(event["step"], attempt, event["t"], event, units)
-        if incarnation and incarnation.group in units:
+            self.steps.put(event["step"], attempt, event["t"], event, counts)
+        if incarnation and incarnation.group in counts:
             incarnation.training_since = min(incarnation.training_since, event["t"])
         if "round" in event:
             self.rounds = [*self.rounds[-63:], event]

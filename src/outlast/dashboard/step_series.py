@@ -23,7 +23,7 @@ class StepSeries:
         self.last = 0
         """The highest committed step."""
         self._columns = {name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()}
-        self._units: dict[int, Column] = {}
+        self._counts: dict[int, Column] = {}
         """The number of microbatches that each group computed in each step."""
 
     def is_known(self, step: int, attempt: int, t: float) -> bool:
@@ -37,7 +37,7 @@ class StepSeries:
             return True
         return t < times[step] < NO_TIME
 
-    def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], units: Mapping[int, int]) -> None:
+    def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], counts: Mapping[int, int]) -> None:
         """Store a committed step's metrics. Those that are missing, None or out of range are stored as NaN."""
         size = len(self._columns["t"])
         if step >= size:
@@ -46,15 +46,15 @@ class StepSeries:
                 name: np.pad(column, (0, extra), constant_values=_COLUMNS[name][1])
                 for name, column in self._columns.items()
             }
-            self._units = {group: np.pad(column, (0, extra)) for group, column in self._units.items()}
+            self._counts = {group: np.pad(column, (0, extra)) for group, column in self._counts.items()}
         self._columns["t"][step], self._columns["attempt"][step] = t, attempt
         for name in _METRICS:
             value = metrics.get(name)
             self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
-        for group, count in units.items():
-            if group not in self._units:
-                self._units[group] = np.zeros(len(self._columns["t"]), np.uint16)
-            self._units[group][step] = min(count, 0xFFFF)
+        for group, count in counts.items():
+            if group not in self._counts:
+                self._counts[group] = np.zeros(len(self._columns["t"]), np.uint16)
+            self._counts[group][step] = min(count, 0xFFFF)
         self.last = max(self.last, step)
 
     def between(self, first: int, last: int) -> Column:
@@ -97,7 +97,7 @@ class StepSeries:
         times = self.times(steps)
         first = np.searchsorted(times, edges[:-1])
         last = np.minimum(np.maximum(np.searchsorted(times, edges[1:]), first + 1), len(steps))
-        done = {g: np.append(0, np.cumsum(units[steps], dtype=np.int64)) for g, units in sorted(self._units.items())}
+        done = {g: np.append(0, np.cumsum(n[steps], dtype=np.int64)) for g, n in sorted(self._counts.items())}
         counts = {group: (sums[last] - sums[np.minimum(first, last)]).astype(float) for group, sums in done.items()}
         total = sum(counts.values(), np.zeros(len(first)))
         total[total == 0] = math.nan
