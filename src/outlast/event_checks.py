@@ -58,7 +58,9 @@ def num_units(value: Any) -> int:
 
 def integer(value: Any) -> int:
     """Check that an event field is a 64-bit integer."""
-    if type(value) is not int or abs(value) >= 2**63:
+    if type(value) is not int:
+        raise ValueError("expected an integer")
+    if abs(value) >= 2**63:
         raise ValueError("expected a 64-bit integer")
     return value
 
