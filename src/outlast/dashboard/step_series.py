@@ -51,6 +51,8 @@ class StepSeries:
         for name in _METRICS:
             value = metrics.get(name)
             self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
+        for column in self._counts.values():
+            column[step] = 0  # an earlier attempt at this step may have had other groups
         for group, count in counts.items():
             if group not in self._counts:
                 self._counts[group] = np.zeros(len(self._columns["t"]), np.uint16)

@@ -22,7 +22,7 @@ from outlast.dashboard.other_sites import download_new_events
 from outlast.dashboard.run_model import RunFollower, RunState
 from outlast.dashboard.server import DashboardApp
 from outlast.dashboard.status import run_status
-from outlast.dashboard.step_series import downsample
+from outlast.dashboard.step_series import StepSeries, downsample
 from outlast.dashboard.timeline import STATES, mark_stragglers
 from outlast.errors import ConfigError
 from outlast.events import read_events
@@ -68,6 +68,14 @@ def test_the_order_of_the_files_does_not_matter(tmp_path: Path) -> None:
     shares = view["lanes"]["shares"]
     assert {round(s, 2) for s in shares["g1"] if s is not None} == {0.0, 0.33}
     assert all(abs(sum(at) - 1) < 0.01 for at in zip(*shares.values(), strict=True) if None not in at)
+
+
+def test_a_redone_step_credits_only_the_groups_of_its_last_attempt() -> None:
+    series = StepSeries()
+    series.put(1, attempt=1, t=10.0, metrics={}, counts={0: 3, 1: 3})
+    series.put(1, attempt=2, t=20.0, metrics={}, counts={0: 6})
+    shares = series.shares(series.between(1, 1), np.array([0.0, 30.0]))
+    assert {group: share.tolist() for group, share in shares.items()} == {0: [1.0], 1: [0.0]}
 
 
 def test_the_gradient_norm_is_plotted_where_it_is_finite(tmp_path: Path) -> None:
