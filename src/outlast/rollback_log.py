@@ -62,8 +62,10 @@ def cause_of(key: str) -> str:
 
 def append(run_dir: str | Path, rollback: Rollback) -> None:
     """Append a rollback to the log."""
-    with _file(run_dir).open("a", encoding="utf-8") as f:
-        f.write(to_line(rollback))  # one write, because several groups may append at once
+    with _file(run_dir).open("a+b") as f:
+        f.seek(max(f.tell() - 1, 0))
+        line_end = b"" if f.read(1) in (b"", b"\n") else b"\n"  # or a partial last line would damage this one too
+        f.write(line_end + to_line(rollback).encode())  # one write, because several groups may append at once
 
 
 def append_new(run_dir: str | Path, rollbacks: Iterable[Rollback]) -> None:
