@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
 from outlast.audit.numerics_versions import Versions, bitwise_equal, values_agree
+from outlast.audit.record_store import group_by
 from outlast.audit.records import (
     Checkpoint,
     Commit,
@@ -106,17 +107,12 @@ def check_configs(run: RecordedRun, free: Collection[str] = ()) -> Iterator[Find
     If outlast's numerics were upgraded during the run, each version is checked separately, because a newer one may have
     more settings.
     """
-    references: dict[str, Start | None] = {}
-    for numerics in {incarnation.versions.numerics for incarnation in run.incarnations} if run.upgrades else ():
-        references[numerics] = RecordedRun(
-            tuple(x for x in run.incarnations if x.versions.numerics == numerics)
-        ).reference
+    by_numerics = group_by(run.incarnations, lambda x: x.versions.numerics) if run.upgrades else {}
+    references = {numerics: RecordedRun(tuple(same)).reference for numerics, same in by_numerics.items()}
     for incarnation in run.incarnations:
         if incarnation.start is None:
-            if incarnation.commits:
-                yield Finding(
-                    incarnation.commits[0].step, "config", f"{incarnation.name} committed without a start event"
-                )
+            if commits := incarnation.commits:
+                yield Finding(commits[0].step, "config", f"{incarnation.name} committed without a start event")
             continue
         reference = references.get(incarnation.versions.numerics, run.reference)
         assert reference is not None
@@ -167,10 +163,7 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
                     text = f"{incarnation.name} accumulated microbatch {r.unit} of step {r.step} twice"
                     yield Finding(r.step, "units", text)
                 held.add(r.unit)
-            case Start() | Heal():
-                committed = r.step
-                held.clear()
-            case Checkpoint(action="load"):
+            case Start() | Heal() | Checkpoint(action="load"):
                 committed = r.step
                 held.clear()
             case HealFailed():
@@ -191,8 +184,6 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
                     yield Finding(r.step, "units", text)
                 committed = r.step
                 held.clear()
-            case _:
-                pass
 
 
 def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
@@ -200,7 +191,7 @@ def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
     for step, commits in run.commits.items():
         done: set[str] = set()
         computed: dict[str, set[int]] = {}
-        for u in run.units.get(step, ()):
+        for u in run.microbatches.get(step, ()):
             computed.setdefault(u.life, set()).add(u.unit)
         for c in commits:
             if run.reference and c.units != run.reference.units:
@@ -209,19 +200,19 @@ def _check_contributions(run: RecordedRun) -> Iterator[Finding]:
             if c.by is None or c.attempt in done:
                 continue
             done.add(c.attempt)
-            counts = Counter(u for units in c.by.values() for u in units)
+            counts = Counter(u for indices in c.by.values() for u in indices)
             expected = set(range(c.units))
-            for problem, units in [
+            for problem, indices in [
                 ("contributed by no member", expected - counts.keys()),
                 ("contributed by more than one member", {u for u, n in counts.items() if n > 1}),
                 (f"out of range for a step of {c.units}", counts.keys() - expected),
             ]:
-                if units:
-                    text = f"{c.life} committed step {step} with microbatches {_ranges(units)} {problem}"
+                if indices:
+                    text = f"{c.life} committed step {step} with microbatches {_ranges(indices)} {problem}"
                     yield Finding(step, "units", text)
             # Timestamps are ignored here, because the clocks of different hosts are not synchronized closely enough.
-            for name, units in c.by.items():
-                if missing := units - computed.get(name, set()):
+            for name, indices in c.by.items():
+                if missing := indices - computed.get(name, set()):
                     text = f"{c.life} committed step {step} with microbatches {_ranges(missing)} from {name}, "
                     text += "which never computed them" if name in run.by_name else "which has no events"
                     yield Finding(step, "units", text)
@@ -231,15 +222,15 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     """Check that a microbatch's samples and data depend only on its step and index, not on the group."""
     if run.reference is None:
         return
-    num_units, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
-    for units in run.units.values():
+    per_step, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
+    for computed in run.microbatches.values():
         first: dict[int, Unit] = {}
-        for u in units:
-            if u.unit >= num_units:
-                text = f"{u.life} computed microbatch {u.unit} of step {u.step}, but a step has only {num_units}"
+        for u in computed:
+            if u.unit >= per_step:
+                text = f"{u.life} computed microbatch {u.unit} of step {u.step}, but a step has only {per_step}"
                 yield Finding(u.step, "units", text)
                 continue
-            begin = ((skipped.batch_of(u.step) - 1) * num_units + u.unit) * size
+            begin = ((skipped.batch_of(u.step) - 1) * per_step + u.unit) * size
             if u.samples != (begin, begin + size):
                 text = (
                     f"{u.life} computed microbatch {u.unit} of step {u.step} on samples {_interval(u.samples)}: "
@@ -277,9 +268,7 @@ def _check_samples(run: RecordedRun) -> Iterator[Finding]:
 def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
     """Check that all groups report the same results for a step, also if it was committed in several attempts."""
     for step, commits in run.commits.items():
-        attempts: dict[str, list[Commit]] = {}
-        for c in commits:
-            attempts.setdefault(c.attempt, []).append(c)
+        attempts = group_by(commits, lambda c: c.attempt)
         firsts = [members[0] for members in attempts.values()]
         reported: set[str] = set()
         for group, fields in [
@@ -296,10 +285,9 @@ def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
 
 def _check_validation_losses(run: RecordedRun) -> Iterator[Finding]:
     """Check that, with exact accumulation, all groups report the same validation loss for a step."""
-    by_step: dict[int, list[Validation]] = {}
-    for v in (v for incarnation in run.incarnations for v in incarnation.all(Validation) if run.exact):
-        by_step.setdefault(v.step, []).append(v)
-    for step, validations in by_step.items():
+    if not run.exact:
+        return
+    for step, validations in group_by(run.all(Validation), lambda v: v.step).items():
         if pair := _first_mismatch(run, validations, "loss"):
             a, b = pair
             text = f"validation loss after step {step} is {a.loss!r} in {a.life} and {b.loss!r} in {b.life}"
@@ -334,7 +322,7 @@ def _num_ranks(run: RecordedRun, commit: Commit | Validation) -> int:
 
 def _value(commit: Commit | Validation, field: str) -> Any:
     if field == "by" and isinstance(commit, Commit):  # an idle member may or may not be listed
-        return {name: to_ranges(units) for name, units in sorted((commit.by or {}).items()) if units}
+        return {name: to_ranges(indices) for name, indices in sorted((commit.by or {}).items()) if indices}
     return getattr(commit, field)
 
 
@@ -343,7 +331,7 @@ def _describe_mismatch(field: str, a: Commit, b: Commit) -> str:
 
 
 def _check_digests(run: RecordedRun) -> Iterator[Finding]:
-    for step, found in digests_by_step(run).items():
+    for step, found in run.digests.items():
         first_by_lineage: dict[str | None, Digest] = {}
         for d in found:
             # With float accumulation, only groups with the same commit history must have identical weights.
@@ -352,11 +340,13 @@ def _check_digests(run: RecordedRun) -> Iterator[Finding]:
                 continue
             other = first_by_lineage.setdefault(lineage, d)
             if other.sha256 != d.sha256:
-                text = (
-                    f"digest after step {step} is {other.sha256[:16]} in {other.life} and {d.sha256[:16]} in {d.life}"
-                )
-                yield Finding(step, "digests", text)
+                yield Finding(step, "digests", describe_digests(f"step {step}", other, d))
                 break
+
+
+def describe_digests(when: str, a: Digest, b: Digest) -> str:
+    """Describe two different digests of the state after the same step or round."""
+    return f"digest after {when} is {a.sha256[:16]} in {a.life} and {b.sha256[:16]} in {b.life}"
 
 
 def _lineage(run: RecordedRun, digest: Digest) -> str | None:
@@ -364,8 +354,8 @@ def _lineage(run: RecordedRun, digest: Digest) -> str | None:
     return commits[-1].lineage if commits else None
 
 
-def _ranges(units: set[int] | frozenset[int]) -> str:
-    return to_ranges(units) or "none"
+def _ranges(indices: set[int] | frozenset[int]) -> str:
+    return to_ranges(indices) or "none"
 
 
 def _interval(samples: tuple[int, int]) -> str:

@@ -22,10 +22,8 @@ class StepSeries:
     def __init__(self) -> None:
         self.last = 0
         """The highest committed step."""
-        self._columns: dict[str, Column] = {
-            name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()
-        }
-        self._units: dict[int, Column] = {}
+        self._columns = {name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()}
+        self._counts: dict[int, Column] = {}
         """The number of microbatches that each group computed in each step."""
 
     def is_known(self, step: int, attempt: int, t: float) -> bool:
@@ -39,26 +37,26 @@ class StepSeries:
             return True
         return t < times[step] < NO_TIME
 
-    def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], units: Mapping[int, int]) -> None:
+    def put(self, step: int, attempt: int, t: float, metrics: Mapping[str, Any], counts: Mapping[int, int]) -> None:
         """Store a committed step's metrics. Those that are missing, None or out of range are stored as NaN."""
         size = len(self._columns["t"])
         if step >= size:
             extra = max(step + 1, min(2 * size, MAX_STEPS + 1)) - size
             self._columns = {
-                name: np.concatenate([column, np.full(extra, _COLUMNS[name][1], column.dtype)])
+                name: np.pad(column, (0, extra), constant_values=_COLUMNS[name][1])
                 for name, column in self._columns.items()
             }
-            self._units = {
-                group: np.concatenate([column, np.zeros(extra, column.dtype)]) for group, column in self._units.items()
-            }
+            self._counts = {group: np.pad(column, (0, extra)) for group, column in self._counts.items()}
         self._columns["t"][step], self._columns["attempt"][step] = t, attempt
         for name in _METRICS:
             value = metrics.get(name)
             self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
-        for group, count in units.items():
-            if group not in self._units:
-                self._units[group] = np.zeros(len(self._columns["t"]), np.uint16)
-            self._units[group][step] = min(count, 0xFFFF)
+        for column in self._counts.values():
+            column[step] = 0  # an earlier attempt at this step may have had other groups
+        for group, count in counts.items():
+            if group not in self._counts:
+                self._counts[group] = np.zeros(len(self._columns["t"]), np.uint16)
+            self._counts[group][step] = min(count, 0xFFFF)
         self.last = max(self.last, step)
 
     def between(self, first: int, last: int) -> Column:
@@ -101,15 +99,11 @@ class StepSeries:
         times = self.times(steps)
         first = np.searchsorted(times, edges[:-1])
         last = np.minimum(np.maximum(np.searchsorted(times, edges[1:]), first + 1), len(steps))
-        done = {g: np.append(0, np.cumsum(units[steps], dtype=np.int64)) for g, units in sorted(self._units.items())}
+        done = {g: np.append(0, np.cumsum(n[steps], dtype=np.int64)) for g, n in sorted(self._counts.items())}
         counts = {group: (sums[last] - sums[np.minimum(first, last)]).astype(float) for group, sums in done.items()}
         total = sum(counts.values(), np.zeros(len(first)))
         total[total == 0] = math.nan
         return {group: count / total for group, count in counts.items()}
-
-
-def _edges(count: int, num_buckets: int) -> Column:
-    return np.unique(np.linspace(0, count, min(num_buckets, count), endpoint=False).astype(np.int64))
 
 
 def downsample(steps: Column, values: Column, max_points: int, weights: Column | None = None) -> list[list[float]]:
@@ -128,7 +122,7 @@ def downsample(steps: Column, values: Column, max_points: int, weights: Column |
     steps, values = steps[finite], values[finite].astype(np.float64)
     if not len(steps):
         return [[], [], [], []]
-    edges = _edges(len(steps), max_points)
+    edges = np.unique(np.linspace(0, len(steps), min(max_points, len(steps)), endpoint=False).astype(np.int64))
     weights = np.ones(len(steps)) if weights is None else np.maximum(np.nan_to_num(weights[finite]), 1e-9)
     means = np.add.reduceat(values * weights, edges) / np.add.reduceat(weights, edges)
     middles = (edges + np.append(edges[1:], len(steps)) - 1) // 2
