@@ -200,10 +200,8 @@ def _toml_args(file: str | Path | None, cls: type) -> list[str]:
     for key, value in _leaves(tables, sections, file):
         if key not in known:
             raise ConfigError(f"config file {file}: unknown key {key}{_suggestion(key, list(known))}")
-        # alerts.to may hold secrets.
-        found = f"config file {file}: {key}" + (
-            "" if key == "alerts.to" else f" = {value!r:.200}"
-        )  # It may hold secrets.
+        shown = "" if key == "alerts.to" else f" = {value!r:.200}"  # alerts.to may hold secrets
+        found = f"config file {file}: {key}{shown}"
         if not _matches_type(value, known[key]):
             raise ConfigError(f"{found} has the wrong type or value; expected {_describe_type(known[key])}")
         if isinstance(value, list) and not all(isinstance(v, str) for v in value):
@@ -259,9 +257,8 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
             if value not in ("true", "false"):
                 raise ConfigError(f"--{name}={value}: expected true or false")
             on = (value == "true") == (positive == name)
-            section, _, leaf = positive.rpartition(".")
-            dotted = f"{section}." if section else ""
-            out.append(f"--{dotted}{'' if on else 'no-'}{leaf}")
+            section, dot, leaf = positive.rpartition(".")
+            out.append(f"--{section}{dot}{'' if on else 'no-'}{leaf}")
             continue
         if name not in known:
             message = f"unknown setting --{name}{_suggestion(name, list(known), '--')}"
@@ -274,8 +271,8 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
             raise ConfigError(f"--{name}={value}: expected {_describe_type(known[name])}")
         if typing.get_origin(known[name]) is tuple:
             out += [f"--{name}", *_parse_list(value)]
-            continue
-        out.append(f"--{name}={value}")
+        else:
+            out.append(f"--{name}={value}")
     return out
 
 

@@ -404,12 +404,17 @@ _BUILTIN_FIELDS = {
 }
 
 
-def leaf_values(c: Config) -> Iterator[tuple[str, Any]]:
-    """Yield the `section.key` name and the value of every setting."""
+def _leaves(c: Config) -> Iterator[tuple[str, dataclasses.Field[Any], Any]]:
+    """Yield the `section.key` name, the field and the value of every setting."""
     for section in dataclasses.fields(c):
         part = getattr(c, section.name)
         for f in dataclasses.fields(part) if dataclasses.is_dataclass(part) else ():
-            yield f"{section.name}.{f.name}", getattr(part, f.name)
+            yield f"{section.name}.{f.name}", f, getattr(part, f.name)
+
+
+def leaf_values(c: Config) -> Iterator[tuple[str, Any]]:
+    """Yield the `section.key` name and the value of every setting."""
+    return ((name, value) for name, _, value in _leaves(c))
 
 
 def with_values(c: C, values: Mapping[str, Any]) -> C:
@@ -427,22 +432,15 @@ def trajectory_fields(c: Config) -> dict[str, Any]:
     Fields of custom sections are assumed to do so unless their metadata has `trajectory: False`.
     """
     out: dict[str, Any] = {}
-    for section in dataclasses.fields(c):
-        part = getattr(c, section.name)
-        for f in dataclasses.fields(part) if dataclasses.is_dataclass(part) else ():
-            name = f"{section.name}.{f.name}"
-            if f.metadata.get("semi_sync") and not c.fault_tolerance.semi_sync_method:
-                continue
-            if f.metadata.get("sparseloco") and not c.fault_tolerance.is_sparse:
-                continue
-            if f.metadata.get("lora") and not c.adapter.rank:
-                continue
-            if f.metadata.get("if_changed") and getattr(part, f.name) == f.default:
-                continue
-            if f.metadata.get("trajectory", name not in _BUILTIN_FIELDS):
-                value = getattr(part, f.name)
-                # matches the value after a JSON round trip
-                out[name] = list(value) if isinstance(value, tuple) else value
+    for name, f, value in _leaves(c):
+        is_unused = (
+            (f.metadata.get("semi_sync") and not c.fault_tolerance.semi_sync_method)
+            or (f.metadata.get("sparseloco") and not c.fault_tolerance.is_sparse)
+            or (f.metadata.get("lora") and not c.adapter.rank)
+            or (f.metadata.get("if_changed") and value == f.default)
+        )
+        if not is_unused and f.metadata.get("trajectory", name not in _BUILTIN_FIELDS):
+            out[name] = list(value) if isinstance(value, tuple) else value  # as after a JSON round trip
     return out
 
 

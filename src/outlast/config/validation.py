@@ -4,7 +4,9 @@ import dataclasses
 import difflib
 import importlib.util
 import math
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from outlast.config.default_lr import starts_from_weights
 from outlast.config.fault_tolerance import METHODS, OuterOptimizer
@@ -12,6 +14,39 @@ from outlast.config.sections import Checkpoint, Config, LoRA, Model, is_fixed, l
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError, UserError
+
+MAX_UNITS = 10_000
+"""Maximum microbatches per step. The lighthouse's 4 MiB messages and the accumulator's headroom are sized for it."""
+MAX_LEASED = 1_000_000
+"""Maximum microbatches per semi-synchronous round, over all groups. Each quorum assigns them to the groups."""
+
+_LIMITS = {"training.threads": 4096, "training.min_unit_ms": 86_400_000, "training.seed": 2**63}
+_POSITIVE = {
+    "training": ["steps", "seq_len", "local_batch_size", "global_batch_size", "max_skipped_steps"],
+    "optimizer": ["lr", "eps", "muon_lr_factor"],
+    "checkpoint": ["interval"],
+    "validation": ["interval", "samples", "prompt_tokens"],
+    "fault_tolerance": ["group_size", "min_replica_size", "sync_steps", "num_fragments"],
+    "metrics": ["log_freq"],
+    "profiling": ["first_step", "steps"],
+    "alerts": ["no_step_s"],
+}
+_NON_NEGATIVE = {
+    "training": ["max_norm", "threads", "min_unit_ms", "seed"],
+    "parallelism": ["keep_gathered_mb"],
+    "optimizer": ["weight_decay"],
+    "lr_scheduler": ["warmup_steps"],
+    "checkpoint": ["keep_latest_k", "keep_every", "max_unsaved_steps", "stop_grace_s"],
+    "fault_tolerance": ["replica_id", "max_rollback_s", "sync_seconds", "fragment_sync_delay"],
+    "metrics": ["digest_every", "peak_tflops", "evaluate_every"],
+    "profiling": ["group", "rank"],
+}
+_BELOW_ONE = {
+    "optimizer": ["beta1", "beta2", "momentum"],
+    "outer_optimizer": ["momentum"],
+    "fault_tolerance": ["fragment_update_alpha"],
+}
+_UP_TO_ONE = {"lr_scheduler": ["decay_ratio", "min_lr_factor"], "fault_tolerance": ["recheck", "error_decay"]}
 
 
 def check_config(c: Config, ranks: int = 1) -> None:
@@ -33,72 +68,11 @@ def check_config(c: Config, ranks: int = 1) -> None:
             raise ConfigError(f"{name} = {value}: expected less than {limit}")
         if isinstance(value, str) and any(0xD800 <= ord(c) <= 0xDFFF for c in value):
             raise ConfigError(f"{name} = {value!r}: expected UTF-8 text")
-    for name, value in [
-        ("training.steps", t.steps),
-        ("training.seq_len", t.seq_len),
-        ("training.local_batch_size", t.local_batch_size),
-        ("training.global_batch_size", t.global_batch_size),
-        ("training.max_skipped_steps", t.max_skipped_steps),
-        ("optimizer.lr", c.optimizer.lr),
-        ("optimizer.eps", c.optimizer.eps),
-        ("optimizer.muon_lr_factor", c.optimizer.muon_lr_factor),
-        ("checkpoint.interval", c.checkpoint.interval),
-        ("validation.interval", c.validation.interval),
-        ("validation.samples", c.validation.samples),
-        ("validation.prompt_tokens", c.validation.prompt_tokens),
-        ("fault_tolerance.group_size", f.group_size),
-        ("fault_tolerance.min_replica_size", f.min_replica_size),
-        ("fault_tolerance.sync_steps", f.sync_steps),
-        ("fault_tolerance.num_fragments", f.num_fragments),
-        ("metrics.log_freq", c.metrics.log_freq),
-        ("profiling.first_step", c.profiling.first_step),
-        ("profiling.steps", c.profiling.steps),
-        ("alerts.no_step_s", c.alerts.no_step_s),
-    ]:
-        if not value > 0:
-            raise ConfigError(f"{name} = {value}: expected more than 0")
+    _check_bounds(c, _POSITIVE, lambda value: value > 0, "more than 0")
     check_load_step(c.checkpoint)
-    for name, value in [
-        ("training.max_norm", t.max_norm),
-        ("training.threads", t.threads),
-        ("training.min_unit_ms", t.min_unit_ms),
-        ("training.seed", t.seed),
-        ("parallelism.keep_gathered_mb", c.parallelism.keep_gathered_mb),
-        ("optimizer.weight_decay", c.optimizer.weight_decay),
-        ("lr_scheduler.warmup_steps", c.lr_scheduler.warmup_steps),
-        ("checkpoint.keep_latest_k", c.checkpoint.keep_latest_k),
-        ("checkpoint.keep_every", c.checkpoint.keep_every),
-        ("checkpoint.max_unsaved_steps", c.checkpoint.max_unsaved_steps),
-        ("checkpoint.stop_grace_s", c.checkpoint.stop_grace_s),
-        ("fault_tolerance.replica_id", f.replica_id),
-        ("fault_tolerance.max_rollback_s", f.max_rollback_s),
-        ("fault_tolerance.sync_seconds", f.sync_seconds),
-        ("fault_tolerance.fragment_sync_delay", f.fragment_sync_delay),
-        ("metrics.digest_every", c.metrics.digest_every),
-        ("metrics.peak_tflops", c.metrics.peak_tflops),
-        ("profiling.group", c.profiling.group),
-        ("profiling.rank", c.profiling.rank),
-        ("metrics.evaluate_every", c.metrics.evaluate_every),
-    ]:
-        if not value >= 0:
-            raise ConfigError(f"{name} = {value}: expected 0 or more")
-    for name, value in [
-        ("optimizer.beta1", c.optimizer.beta1),
-        ("optimizer.beta2", c.optimizer.beta2),
-        ("optimizer.momentum", c.optimizer.momentum),
-        ("outer_optimizer.momentum", c.outer_optimizer.momentum),
-        ("fault_tolerance.fragment_update_alpha", f.fragment_update_alpha),
-    ]:
-        if not 0 <= value < 1:
-            raise ConfigError(f"{name} = {value}: expected at least 0 and less than 1")
-    for name, value in [
-        ("lr_scheduler.decay_ratio", c.lr_scheduler.decay_ratio),
-        ("lr_scheduler.min_lr_factor", c.lr_scheduler.min_lr_factor),
-        ("fault_tolerance.recheck", f.recheck),
-        ("fault_tolerance.error_decay", f.error_decay),
-    ]:
-        if not 0 <= value <= 1:
-            raise ConfigError(f"{name} = {value}: expected 0 to 1")
+    _check_bounds(c, _NON_NEGATIVE, lambda value: value >= 0, "0 or more")
+    _check_bounds(c, _BELOW_ONE, lambda value: 0 <= value < 1, "at least 0 and less than 1")
+    _check_bounds(c, _UP_TO_ONE, lambda value: 0 <= value <= 1, "0 to 1")
     _check_checkpoint(c)
     degree = c.parallelism.data_parallel_shard_degree
     if degree not in (-1, ranks):
@@ -157,9 +131,22 @@ def check_config(c: Config, ranks: int = 1) -> None:
     check_store("fault_tolerance.bucket", f.bucket)
 
 
+def _check_bounds(c: Config, keys: dict[str, list[str]], is_valid: Callable[[float], bool], expected: str) -> None:
+    """Reject the first invalid value among some settings, given as section -> keys."""
+    for section, names in keys.items():
+        for name in names:
+            if not is_valid(value := getattr(getattr(c, section), name)):
+                raise ConfigError(f"{section}.{name} = {value}: expected {expected}")
+
+
 def _is_installed(module: str) -> bool:
     found = importlib.util.find_spec(module)
     return found is not None and found.origin is not None  # a plain directory of that name has no origin
+
+
+def _changed_fields(section: Any) -> list[tuple[dataclasses.Field[Any], Any]]:
+    """Return each field of a section that differs from its default, with its value."""
+    return [(f, value) for f in dataclasses.fields(section) if (value := getattr(section, f.name)) != f.default]
 
 
 def check_model(m: Model) -> None:
@@ -180,8 +167,8 @@ def check_model(m: Model) -> None:
         )
     if not _is_installed("transformers"):
         raise ConfigError('model.name = "hf" needs transformers, which isn\'t installed: pip install transformers')
-    for f in dataclasses.fields(m):
-        if f.name not in ("name", "path") and getattr(m, f.name) != f.default:
+    for f, _ in _changed_fields(m):
+        if f.name not in ("name", "path"):
             raise ConfigError(
                 f'model.{f.name} only applies to model.name = "llama3"; other models are configured by config.json'
             )
@@ -196,11 +183,8 @@ def check_lora(lora: LoRA, m: Model) -> None:
     if lora.rank < 0:
         raise ConfigError(f"lora.rank = {lora.rank}: expected a positive rank, or 0 for no adapter")
     if not lora.rank:
-        for f in dataclasses.fields(lora):
-            if getattr(lora, f.name) != f.default:
-                raise ConfigError(
-                    f"lora.{f.name} = {getattr(lora, f.name)!r} needs lora.rank; set it, for example to 8"
-                )
+        for f, value in _changed_fields(lora):
+            raise ConfigError(f"lora.{f.name} = {value!r} needs lora.rank; set it, for example to 8")
         return
     if lora.alpha <= 0:
         raise ConfigError(f"lora.alpha = {lora.alpha}: expected more than 0")
@@ -239,14 +223,6 @@ def check_section(c: Config, name: str) -> None:
     except Exception as e:
         kind = "" if isinstance(e, ValueError) else f"{type(e).__name__}: "
         raise ConfigError(f"[{name}]: {kind}{e}") from None
-
-
-_LIMITS = {"training.threads": 4096, "training.min_unit_ms": 86_400_000, "training.seed": 2**63}
-
-MAX_UNITS = 10_000
-"""Maximum microbatches per step. The lighthouse's 4 MiB messages and the accumulator's headroom are sized for it."""
-MAX_LEASED = 1_000_000
-"""Maximum microbatches per semi-synchronous round, over all groups. Each quorum assigns them to the groups."""
 
 
 def _check_checkpoint(c: Config) -> None:
@@ -300,19 +276,17 @@ def _check_fault_tolerance(c: Config, ranks: int) -> None:
 def _check_semi_sync(c: Config, ranks: int) -> None:
     """Reject semi-synchronous settings that conflict with each other or would be ignored."""
     f, o = c.fault_tolerance, c.outer_optimizer
-    for field in dataclasses.fields(f):
-        if field.metadata.get("sparseloco") and not f.is_sparse and (value := getattr(f, field.name)) != field.default:
+    for field, value in _changed_fields(f):
+        if field.metadata.get("sparseloco") and not f.is_sparse:
             raise ConfigError(
                 f'fault_tolerance.{field.name} = {value} needs fault_tolerance.semi_sync_method = "sparseloco"'
             )
     if not 0 < f.density <= 0.5:
         raise ConfigError(f"fault_tolerance.density = {f.density}: expected a fraction above 0 and at most 0.5")
     if not f.semi_sync_method:
-        for section in (f, o):
-            for field in dataclasses.fields(section):
-                value = getattr(section, field.name)
-                if field.metadata.get("semi_sync") and value != field.default:
-                    name = "outer_optimizer" if section is o else "fault_tolerance"
+        for name, section in (("fault_tolerance", f), ("outer_optimizer", o)):
+            for field, value in _changed_fields(section):
+                if field.metadata.get("semi_sync"):
                     raise ConfigError(f"{name}.{field.name} = {value!r} needs fault_tolerance.semi_sync_method")
         if f.bucket:
             raise ConfigError(
