@@ -148,20 +148,6 @@ class GradientAccumulator:
         self._lent: list[weakref.ref[Tensor]] = []
         """The gradients that `hand_out` has assigned since the last `clear`."""
 
-    @property
-    def dtype(self) -> torch.dtype:
-        """The dtype in which gradients are summed."""
-        return self.buffer.sums.dtype
-
-    @property
-    def piece(self) -> int:
-        """Elements per chunk of the all-reduce."""
-        return self.buffer.chunk_size
-
-    @piece.setter
-    def piece(self, size: int) -> None:
-        self.buffer.chunk_size = size
-
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return one task per microbatch index, because every rank of the group takes part in every microbatch."""
         return [Task(index) for index in indices]

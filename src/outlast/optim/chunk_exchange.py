@@ -70,9 +70,6 @@ class ChunkExchange:
         while self._gathering:
             self._store_oldest()
 
-    def _own_sums(self, chunk: int) -> tuple[Tensor, ...]:
-        return self._buffer.sums[slice(*self._buffer.bounds(chunk))].tensor_split(self._exchange.size)
-
     def _encodings(self, chunk: int) -> Sequence[Encoding]:
         """Return what each group sends of a chunk. A source sends its means, and the others then send nothing."""
         source = self._schedule.sources.get(chunk)
@@ -84,7 +81,7 @@ class ChunkExchange:
         """Return the parts of a chunk's sums, or of its means if it has a source."""
         if chunk in self._schedule.sources:
             return self._buffer.means_of(chunk).tensor_split(self._exchange.size)
-        return self._own_sums(chunk)
+        return self._buffer.sums[slice(*self._buffer.bounds(chunk))].tensor_split(self._exchange.size)
 
     def _scatter(self, chunk: int) -> None:
         rank, parts, encodings = self._exchange.rank, self._parts(chunk), self._encodings(chunk)

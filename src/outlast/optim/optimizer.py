@@ -192,15 +192,11 @@ def _sum_of_squared_rows(grads: Sequence[Tensor], ranks: Ranks, min_dtype: torch
         part = torch.view_as_real(part.resolve_conj()) if part.is_complex() else part
         if part.numel():
             matrix = part.to(torch.promote_types(part.dtype, min_dtype)).contiguous().view(hi - lo, -1)
-            into[lo:hi] = _row_norms(matrix)
+            into[lo:hi] = torch.linalg.vector_norm(matrix, dim=1) if matrix.is_cpu else folded_row_norms(matrix)
     rows = rows.cpu()  # a single device synchronization
     if is_sharded:
         ranks.sum_(rows)
     return _fsum(rows.square_())
-
-
-def _row_norms(matrix: Tensor) -> Tensor:
-    return torch.linalg.vector_norm(matrix, dim=1) if matrix.is_cpu else folded_row_norms(matrix)
 
 
 def folded_row_norms(matrix: Tensor) -> Tensor:

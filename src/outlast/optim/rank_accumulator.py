@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 
 from outlast.errors import ConfigError
-from outlast.numerics.fixed_point_ranges import Exponents, GradientRanges
+from outlast.numerics.fixed_point_ranges import GradientRanges
 from outlast.numerics.flat_gradients import flat_size
 from outlast.numerics.tensor_hash import digest_input
 from outlast.optim.accumulator import GradientAccumulator
@@ -48,6 +48,7 @@ class PerRankAccumulator:
     """
 
     means: list[Tensor]
+    add: Callable[..., tuple[int, int]]
 
     def __init__(
         self, rank_sums: GradientAccumulator, group: GradientAccumulator, ranks: Ranks, on_join: Callable[[], None]
@@ -56,24 +57,12 @@ class PerRankAccumulator:
         self.scale, self.grad = group.scale, group.grad
         self.ranges: GradientRanges = group.ranges
         self.settle, self.reduction, self.folder = group.settle, group.reduction, rank_sums.folder
-        self.mean_losses = group.mean_losses
+        self.mean_losses, self.rescale = group.mean_losses, group.rescale
         self.replay, self.commit, self.side_values = group.replay, group.commit, group.side_values
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return this rank's round-robin share of its group's microbatches, as tasks."""
         return [Task(index) for index in indices[self.ranks.rank :: self.ranks.size]]
-
-    def add(
-        self,
-        unit: int,
-        loss_sum: Tensor,
-        tokens: int,
-        data: int = 0,
-        factor: float = 1.0,
-        values: Mapping[str, Any] | None = None,
-    ) -> tuple[int, int]:
-        """Accumulate one of this rank's microbatches. See `GradientAccumulator.add`."""
-        return self.rank_sums.add(unit, loss_sum, tokens, data, factor, values)
 
     def allow_overlap(self, background: Background | None) -> None:
         """Do nothing, because the ranks' sums are combined only after the last backward pass."""
@@ -112,10 +101,6 @@ class PerRankAccumulator:
         """The per-microbatch losses and token counts of all groups, from the last all-reduce."""
         return self.group.settled
 
-    def rescale(self, limits: Exponents) -> bool:
-        """Change the fixed-point ranges for summing this step's gradients. See `GradientAccumulator.rescale`."""
-        return self.group.rescale(limits)
-
     def drop(self) -> None:
         """Discard the gradients of the current microbatch."""
         self.rank_sums.drop()
@@ -133,23 +118,18 @@ class ReplicatedModelAccumulator(PerRankAccumulator):
         self, make: AccumulatorFactory, params: Sequence[Tensor], ranks: Ranks, on_join: Callable[[], None]
     ) -> None:
         rank_sums = make(params)
-        parts = self._parts(rank_sums.grad, ranks)
+        parts = rank_sums.grad.tensor_split(ranks.size)
         lo = sum(map(len, parts[: ranks.rank]))
         ends = [min(max(end, lo), lo + len(parts[ranks.rank])) for end in accumulate(map(flat_size, params))]
         overlaps = [rank_sums.grad[start:end] for start, end in zip([lo, *ends], ends, strict=False)]
         super().__init__(rank_sums, make(overlaps), ranks, on_join)
-        self.hand_out, self.means = rank_sums.hand_out, rank_sums.means
-
-    @staticmethod
-    def _parts(flat: Tensor, ranks: Ranks) -> list[Tensor]:
-        """Split a flat tensor into one part per rank. The first part is the longest."""
-        return list(flat.tensor_split(ranks.size))
+        self.add, self.hand_out, self.means = rank_sums.add, rank_sums.hand_out, rank_sums.means
 
     def _reduce_ranks(self) -> None:
         """Reduce-scatter the ranks' sums in chunks, to avoid a receive buffer of the model's size."""
-        parts = self._parts(self.rank_sums.begin(), self.ranks)
-        for lo in range(0, len(parts[0]), self.rank_sums.piece):
-            to_send = [part[lo : lo + self.rank_sums.piece] for part in parts]
+        parts, size = self.rank_sums.begin().tensor_split(self.ranks.size), self.rank_sums.buffer.chunk_size
+        for lo in range(0, len(parts[0]), size):  # the first part is the longest
+            to_send = [part[lo : lo + size] for part in parts]
             local_chunk = to_send[self.ranks.rank]
             received = [torch.empty_like(local_chunk) for _ in to_send]
             received[self.ranks.rank] = local_chunk
@@ -159,7 +139,7 @@ class ReplicatedModelAccumulator(PerRankAccumulator):
 
     def spread(self) -> None:
         """All-gather the reduced gradient, of which each rank holds one part."""
-        parts = self._parts(self.rank_sums.grad, self.ranks)
+        parts = self.rank_sums.grad.tensor_split(self.ranks.size)
         parts[self.ranks.rank].copy_(self.grad)
         PairwiseExchange([parts[self.ranks.rank]] * len(parts), parts, _world_group()).wait()
         self.rank_sums.settled = self.group.settled
@@ -286,7 +266,7 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self._accumulate_pending()
         self.folder.end_sharded_microbatch(tokens)
         self.rank_sums.flag(unit, self._is_bad)
-        counted = super().add(unit, loss_sum, tokens, data, factor, values)
+        counted = self.rank_sums.add(unit, loss_sum, tokens, data, factor, values)
         self.drop()
         return counted
 

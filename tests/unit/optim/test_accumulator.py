@@ -54,7 +54,7 @@ def make_microbatches(count: int, seed: int, spread: float = 6.0, peak: float = 
 def new_accumulator(kind: type[GradientAccumulator], units: int, piece: int = PIECE) -> GradientAccumulator:
     """Return an empty accumulator for parameters of `SHAPES`, with small chunks."""
     sums = kind([nn.Parameter(torch.zeros(s)) for s in SHAPES], units, TOKENS)
-    sums.piece = piece
+    sums.buffer.chunk_size = piece
     return sums
 
 

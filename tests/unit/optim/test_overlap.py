@@ -28,7 +28,7 @@ class Group:
         self.layers = nn.ModuleList(nn.Linear(*shape) for shape in [(50, 3), (3, 3), (4, 50), (50, 50)])
         params = dict(self.layers.named_parameters())
         self.sums = kind(list(params.values()), UNITS, 4, None, 0, GradientRanges(params, UNITS, "tracking"), in_place)
-        self.sums.piece, self.scale = 400, scale
+        self.sums.buffer.chunk_size, self.scale = 400, scale
         self.held: list[int] = []
         self.computed = Counter[int]()
         self.twice: int | None = None
