@@ -171,14 +171,13 @@ def _report(run_dir: Path, new: Path, plan: BranchPlan, command: str) -> Iterato
 
 
 def _train_command(new: Path, plan: BranchPlan, config: Config) -> str:
+    new = new.absolute() if str(new).startswith("-") else new
     if config.fault_tolerance.enable:
         return shlex.join(["outlast", "launch", *_launch_options(new, config.fault_tolerance.group_size, plan.ranks)])
-    new = new.absolute() if str(new).startswith("-") else new
     return shlex.join(["outlast", "train", "--config", str(new / CONFIG), f"--job.run_dir={new}"])
 
 
 def _launch_options(new: Path, groups: int, ranks: int) -> list[str]:
-    new = new.absolute() if str(new).startswith("-") else new
     return ["--run-dir", str(new), "--groups", str(groups), *(["--ranks-per-group", str(ranks)] if ranks > 1 else [])]
 
 
@@ -197,8 +196,5 @@ def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> 
     layout = {"groups": process.groups or 1, "ranks": plan.ranks, "flags": flags}
     write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout))
     command = shlex.join([*words, *flags, *(["--", *program.args] if program.args else [])])
-    return (
-        f"cd {shlex.quote(recorded.directory)} && {command}"
-        if recorded.directory not in ("", str(Path.cwd()))
-        else command
-    )
+    is_elsewhere = recorded.directory not in ("", str(Path.cwd()))
+    return f"cd {shlex.quote(recorded.directory)} && {command}" if is_elsewhere else command

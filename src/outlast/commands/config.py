@@ -66,9 +66,8 @@ def _summarize(c: Config, ranks: int) -> list[str]:
     """
     t, s = c.training, c.lr_scheduler
     tokens = t.global_batch_size * t.seq_len
-    microbatch_size = f"{pluralize(t.local_batch_size * ranks, 'sequence')} each" + (
-        f", {ranks} ranks per group" if ranks > 1 else ""
-    )
+    microbatch_size = f"{pluralize(t.local_batch_size * ranks, 'sequence')} each"
+    microbatch_size += f", {ranks} ranks per group" if ranks > 1 else ""
     lines = [
         f"{pluralize(t.steps, 'step')} of {tokens:,} tokens, {t.steps * tokens:,} in total",
         f"{pluralize(c.units(ranks), 'microbatch', 'es')} per step, {microbatch_size}",

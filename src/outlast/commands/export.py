@@ -84,7 +84,8 @@ def export(
         DataError: The reloaded model computes different logits.
     """
     out = Path(out).expanduser().absolute()
-    _check_output_path(out)
+    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+        raise _exists_error(out)
     run = RunModel(run_dir, step=step)
     if adapter and not isinstance(run.model, Adapted):
         raise ConfigError(f"{run_dir} trained the full model and has no adapter (lora.rank = 0): remove --adapter")
@@ -117,12 +118,6 @@ def export(
     except OSError as e:
         raise UserError(f"{out} can't be written: {e.strerror or e}; choose another --to") from None
     return Exported(run.step, num_parameters(run.model), len(list(out.glob("*.safetensors"))), *compared)
-
-
-def _check_output_path(out: Path) -> None:
-    """Raise an error if the export's output path exists and is not an empty directory."""
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise _exists_error(out)
 
 
 def _exists_error(out: Path) -> ConfigError:

@@ -5,6 +5,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from outlast.config.default_lr import FINE_TUNING_LR
 from outlast.data.tokenizer.load import load_tokenizer
 from outlast.data.tokenizer.special_tokens import TOKENIZER_CONFIG
 from outlast.errors import ConfigError, DataError, UserError
@@ -14,7 +15,7 @@ from outlast.storage.hf_hub import local_path
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.cli_args import Parser
 
-_SEQ_LEN, _LR = 2048, 2e-5
+_SEQ_LEN = 2048
 
 
 def config_for_pretrained(path: str | Path) -> str:
@@ -48,7 +49,7 @@ def config_for_pretrained(path: str | Path) -> str:
         f"seq_len = {min(args.seq_len, _SEQ_LEN)}  # the model supports up to {args.seq_len}",
         "",
         "[optimizer]",
-        f"lr = {_LR}  # low, because the weights are pretrained",
+        f"lr = {FINE_TUNING_LR}  # low, because the weights are pretrained",
         "",
     ]
     return "\n".join(lines)

@@ -4,6 +4,7 @@ import math
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate, cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeGuard
 
@@ -85,16 +86,11 @@ def plot_data(name: str, run: RecordedRun) -> PlotData:
     last = 0
     for commit in commits:
         steps = list(range(max(last, commit.step - MAX_LEASED) + 1, commit.step + 1))  # a round covers several steps
-        for group in {
-            run.by_name[incarnation].group
-            for incarnation, units in commit.holders.items()
-            if units and incarnation in run.by_name
-        }:
+        holders = (name for name, microbatches in commit.holders.items() if microbatches and name in run.by_name)
+        for group in {run.by_name[name].group for name in holders}:
             members[group] += steps
         last = commit.step
-    validations = sorted(
-        (v for incarnation in run.incarnations for v in incarnation.all(Validation)), key=lambda v: v.t
-    )
+    validations = sorted((v for x in run.incarnations for v in x.all(Validation)), key=lambda v: v.t)
     start = run.reference
     return PlotData(
         name,
@@ -115,9 +111,7 @@ def _is_drawable(value: float | None) -> TypeGuard[float]:
 
 def smooth(values: Sequence[float], width: int) -> list[float]:
     """Return the centered moving average over `width` values. The window shrinks at the ends."""
-    sums = [0.0]
-    for value in values:
-        sums.append(sums[-1] + value)
+    sums = list(accumulate(values, initial=0.0))
     half = width // 2
     spans = ((max(0, i - half), min(len(values), i + half + 1)) for i in range(len(values)))
     return [(sums[hi] - sums[lo]) / (hi - lo) for lo, hi in spans]
@@ -133,7 +127,7 @@ def draw(runs: Sequence[PlotData]) -> "Figure":
     figure = Figure(figsize=(9, sum(heights) + 0.8), dpi=160, layout="constrained")
     losses, *strips, rates = figure.subplots(len(heights), sharex=True, squeeze=False, height_ratios=heights)[:, 0]
     labels: dict[Line2D, str] = {}
-    for run, color in zip(runs, _colors(len(runs)), strict=True):
+    for run, color in zip(runs, cycle(COLORS)):
         labels |= _draw_loss(losses, run, color, is_only_run=len(runs) == 1)
         rates.plot(list(run.lr), list(run.lr.values()), color=color, linewidth=1.4)
     points = [y for run in runs for y in (*run.loss.values(), *run.validation.values())]
@@ -169,10 +163,6 @@ def _set_literal(text: "Text", value: str) -> None:
     value, half = single_line(value), _MAX_NAME_CHARS // 2
     shown = value if len(value) <= _MAX_NAME_CHARS else f"{value[:half]}…{value[-half:]}"
     text.set(text=shown, parse_math=False, usetex=False)
-
-
-def _colors(count: int) -> list[str]:
-    return [COLORS[i % len(COLORS)] for i in range(count)]
 
 
 def _limits(points: Sequence[float]) -> tuple[float, float]:

@@ -185,11 +185,12 @@ def sample_command(args: Sequence[str]) -> int:
             expected = "0 or more" if limit == math.inf else f"0 to {limit:.0f}"
             raise ConfigError(f"--{name.replace('_', '-')} {getattr(options, name)}: expected {expected}")
     run = RunModel(options.run)
+    sampling = options.tokens, options.temperature, options.top_k, options.seed
     with preserve_global_state():
         if sum(p.numel() for p in run.model.parameters()) < _SINGLE_THREAD_PARAMETERS:
             torch.set_num_threads(1)
         if options.chat is not None:
-            print(run.answer(options.chat, options.tokens, options.temperature, options.top_k, options.seed))
+            print(run.answer(options.chat, *sampling))
             return 0
         if run.corpus.manifest.chat_date:
             log_note(
@@ -197,8 +198,5 @@ def sample_command(args: Sequence[str]) -> int:
             )
         if has_redundant_trailing_space(run.corpus, options.prompt):
             log_note("the prompt ends in a space, but this tokenizer's words begin with one: remove the trailing space")
-        print(
-            options.prompt
-            + run.complete(options.prompt, options.tokens, options.temperature, options.top_k, options.seed)
-        )
+        print(options.prompt + run.complete(options.prompt, *sampling))
     return 0
