@@ -209,12 +209,8 @@ def _toml_args(file: str | Path | None, cls: type) -> list[str]:
         if isinstance(value, list):  # passed unchanged, because items may contain commas or outer spaces
             out += [f"--{key}", *value]
         else:
-            out += _normalize_args([f"--{key}={_flag_text(value)}"], known)
+            out += _normalize_args([f"--{key}={value}"], known)
     return out
-
-
-def _flag_text(value: Any) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _leaves(tables: dict[str, Any], sections: set[str], file: str | Path) -> Iterator[tuple[str, Any]]:
@@ -271,6 +267,8 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
             raise ConfigError(f"--{name}={value}: expected {_describe_type(known[name])}")
         if typing.get_origin(known[name]) is tuple:
             out += [f"--{name}", *_parse_list(value)]
+        elif known[name] == bool | None:
+            out.append(f"--{name}={value.capitalize()}")  # tyro accepts only True, False and None
         else:
             out.append(f"--{name}={value}")
     return out

@@ -578,3 +578,24 @@ def test_invalid_alerts_to_is_rejected_without_leaking_its_secret(value: str, tm
     with pytest.raises(ConfigError, match=r"alerts\.to.* expected a list of strings") as raised:
         load_config(file)
     assert "example.com" not in str(raised.value)
+
+
+@dataclass(frozen=True)
+class CustomModel(Model):
+    """A built-in section with an additional, optional setting."""
+
+    bias: bool | None = None
+
+
+@dataclass(frozen=True)
+class CustomModelConfig(Config):
+    """A config that extends a built-in section."""
+
+    model: CustomModel = field(default_factory=CustomModel)
+
+
+@pytest.mark.parametrize("text", ["true", "false"])
+def test_an_optional_boolean_is_read_from_flags_and_from_the_stored_config(tmp_path: Path, text: str) -> None:
+    config = load_config(None, [f"--model.bias={text}"], CustomModelConfig)
+    assert config.model.bias is (text == "true")
+    assert load_config(write_toml(tmp_path, to_toml(config)), cls=CustomModelConfig) == config
