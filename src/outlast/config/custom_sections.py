@@ -101,10 +101,11 @@ def rebuild_config_class(description: dict[str, Any]) -> type[Config]:
     for name, section in description["sections"].items():
         kind = builtin.get(name)
         if section["fields"]:
-            inner = [
-                (key, _decode_type(members), dataclasses.field(metadata={} if t is None else {"trajectory": t}))
-                for key, members, t in section["fields"]
-            ]
+            inner = []
+            for key, members, trajectory in section["fields"]:
+                metadata = {} if trajectory is None else {"trajectory": trajectory}
+                field = dataclasses.field(default=section["default"][key], metadata=metadata)
+                inner.append((key, _decode_type(members), field))
             kind = dataclasses.make_dataclass(section["class"], inner, frozen=True, kw_only=True)
         assert kind is not None
         fields.append((name, kind, dataclasses.field(default=section_from_dict(kind, section["default"]))))

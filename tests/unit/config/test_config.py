@@ -44,6 +44,7 @@ from outlast.config import (
     with_long_names,
     with_run_dir,
 )
+from outlast.config.custom_sections import describe_config_class, rebuild_config_class
 from outlast.config.reference import render_reference
 from outlast.errors import ConfigError
 
@@ -599,3 +600,10 @@ def test_an_optional_boolean_is_read_from_flags_and_from_the_stored_config(tmp_p
     config = load_config(None, [f"--model.bias={text}"], CustomModelConfig)
     assert config.model.bias is (text == "true")
     assert load_config(write_toml(tmp_path, to_toml(config)), cls=CustomModelConfig) == config
+
+
+def test_the_launcher_accepts_a_hugging_face_model_in_an_extended_section() -> None:
+    rebuilt = rebuild_config_class(describe_config_class(CustomModelConfig))
+    args = ["--model.name=hf", "--model.path=some/model"]
+    assert load_config(None, args, rebuilt).model.name == "hf"
+    assert "model.dim only applies" in error_for([*args, "--model.dim=8"], cls=rebuilt)
