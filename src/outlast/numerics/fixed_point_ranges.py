@@ -58,7 +58,7 @@ class GradientRanges:
 
     Args:
         params: The parameters by name.
-        units: Microbatches per step. Their sum must fit in 63 bits, which determines the precision.
+        num_microbatches: Microbatches per step. Their sum must fit in 63 bits, which determines the precision.
         policy: How the limits change.
 
     Attributes:
@@ -66,9 +66,9 @@ class GradientRanges:
         limits: The limits with which the current step is being accumulated.
     """
 
-    def __init__(self, params: Mapping[str, Tensor], units: int, policy: Policy) -> None:
+    def __init__(self, params: Mapping[str, Tensor], num_microbatches: int, policy: Policy) -> None:
         self.names, self._policy = list(params), policy
-        self.precision = 62 - math.ceil(math.log2(units))
+        self.precision = 62 - math.ceil(math.log2(num_microbatches))
         slack = max(self.precision - MIN_BITS, DOUBLE_SLACK)
         doubles = np.array([p.dtype in (torch.float64, torch.complex128) for p in params.values()], bool)
         self._slack = np.where(doubles, DOUBLE_SLACK, slack)

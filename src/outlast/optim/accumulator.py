@@ -41,7 +41,7 @@ from outlast.parallel.parallelize import local
 from outlast.tasks import Task
 
 _SPARSE = "outlast.sparse"
-"""The key under which a microbatch sends the indices of its sparse gradients, along with its `unit.values`."""
+"""The key under which a microbatch sends the indices of its sparse gradients, along with its `microbatch.values`."""
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class GradientAccumulator:
     ) -> None:
         self.params = list(params)
         self.units = units
-        self.all_units = units + validation_units
+        self.num_slots = units + validation_units
         self.ranks = ranks or Ranks()
         self.ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(self.params)}, units, "shared")
         self.scale = 2.0 ** -math.ceil(math.log2(unit_tokens))
@@ -128,14 +128,14 @@ class GradientAccumulator:
         )
         self.means = [shaped_like(part, p) for part, p in zip(self.split(self.grad), self.params, strict=True)]
         """Views of `grad` in the shape of each parameter."""
-        self.ledger = StepCounters.empty(self.all_units, len(self.params))
+        self.ledger = StepCounters.empty(self.num_slots, len(self.params))
         """The losses, token counts and gradient statistics of the microbatches that this group has accumulated."""
         self.settled = self.ledger
         """The losses, token counts and gradient statistics of all groups, from the last all-reduce (`settle`)."""
-        self._device_stats = torch.zeros(2 * self.all_units + len(self.params), dtype=torch.float64, device=self.device)
+        self._device_stats = torch.zeros(2 * self.num_slots + len(self.params), dtype=torch.float64, device=self.device)
         """Losses, non-finite flags and largest gradient magnitudes, kept on the device until `join` to avoid syncs."""
         self._losses, self._flags, self._peaks = self._device_stats.split(
-            [self.all_units, self.all_units, len(self.params)]
+            [self.num_slots, self.num_slots, len(self.params)]
         )
         self.retains = False
         """Whether to keep a copy of each microbatch's gradients, so that `rescale` needs no recomputation."""
@@ -165,7 +165,7 @@ class GradientAccumulator:
 
         All ranks of the group call this together, after adding their microbatches.
         """
-        n, ledger, status = self.all_units, self.ledger, self.reduction.status
+        n, ledger, status = self.num_slots, self.ledger, self.reduction.status
         on_host = torch.from_numpy(np.concatenate((ledger.layouts, status))).double()
         rows = torch.zeros(self.ranks.size, len(self._device_stats) + len(on_host), dtype=torch.float64)
         rows[self.ranks.rank] = torch.cat((self._device_stats.cpu(), on_host))
@@ -195,7 +195,7 @@ class GradientAccumulator:
     @torch.no_grad()
     def add(
         self,
-        unit: int,
+        microbatch: int,
         loss_sum: Tensor,
         tokens: int,
         data: int = 0,
@@ -208,7 +208,7 @@ class GradientAccumulator:
         skipped. The flag depends only on the microbatch, so any group would set it.
 
         Args:
-            unit: The microbatch number, from 0 to M-1.
+            microbatch: The microbatch number, from 0 to M-1.
             loss_sum: The summed loss of this rank's targets.
             tokens: The number of this rank's targets that contributed to the loss.
             data: The sum of the hashes of this rank's samples, each below 2**`HASH_BITS`.
@@ -224,7 +224,7 @@ class GradientAccumulator:
         encoded = side_values.encode({**(values or {}), **({_SPARSE: sparse} if sparse and not self._shared else {})})
         for index in self.folder.end_microbatch(factor, tokens):
             layouts[self.buffer.buckets[index]] = [DENSE] * len(layouts[self.buffer.buckets[index]])
-        self.flag(unit, self._add_rest(grads))
+        self.flag(microbatch, self._add_rest(grads))
         if self.retains:
             self._retained.append((self._copies, factor))
         self.folder.release_all()
@@ -233,9 +233,9 @@ class GradientAccumulator:
             layouts = [DENSE if layout else ABSENT for layout in layouts]
         np.maximum(self.ledger.layouts, np.array(layouts, np.int16), out=self.ledger.layouts)
         if encoded:
-            self.ledger.values[unit] = encoded
-            self.ledger.slots[unit, LENGTH] = len(encoded)
-        return self._count(unit, loss_sum, tokens, data)
+            self.ledger.values[microbatch] = encoded
+            self.ledger.slots[microbatch, LENGTH] = len(encoded)
+        return self._count(microbatch, loss_sum, tokens, data)
 
     @property
     def _shared(self) -> bool:
@@ -268,37 +268,37 @@ class GradientAccumulator:
         torch.maximum(self._peaks, peaks, out=self._peaks)
         return ~peaks.isfinite().all()
 
-    def flag(self, unit: int, is_bad: Tensor) -> None:
+    def flag(self, microbatch: int, is_bad: Tensor) -> None:
         """Mark a microbatch's gradient as non-finite if the device bool `is_bad` is true."""
-        self._flags[unit] += is_bad
+        self._flags[microbatch] += is_bad
 
-    def add_validation(self, unit: int, loss_sum: Tensor, tokens: int) -> None:
+    def add_validation(self, microbatch: int, loss_sum: Tensor, tokens: int) -> None:
         """Record the summed loss and target count of a validation microbatch, numbered after the training ones."""
-        self._count(unit, loss_sum, tokens, 0)
+        self._count(microbatch, loss_sum, tokens, 0)
 
-    def _count(self, unit: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
+    def _count(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
         """Record a microbatch's loss, target count and data hash. Return the last two, summed over the ranks."""
-        self._losses[unit] += loss_sum.detach().to(self.device, torch.float64).reshape(())
+        self._losses[microbatch] += loss_sum.detach().to(self.device, torch.float64).reshape(())
         if self.ranks.size > 1:
             counts = torch.tensor([tokens, data % 2**HASH_BITS])
             self.ranks.sum_(counts)
             tokens, data = counts.tolist()
         data %= 2**HASH_BITS
-        self.ledger.slots[unit, [COUNT, TOKENS, DATA]] += (1, int(tokens), data)
+        self.ledger.slots[microbatch, [COUNT, TOKENS, DATA]] += (1, int(tokens), data)
         return tokens, data
 
     def clear(self) -> None:
         """Discard all accumulated microbatches, and undo any change of the fixed-point ranges during this step."""
-        self.clear_units()
+        self.clear_microbatches()
         self.ranges.limits = self.ranges.committed
 
-    def clear_units(self) -> None:
+    def clear_microbatches(self) -> None:
         """Discard all accumulated microbatches, but keep the fixed-point ranges that the current step uses."""
         self.drop()
         self._reclaim()
         self.reduction.clear()
         self.buffer.clear()
-        self.ledger = StepCounters.empty(self.all_units, len(self.params))
+        self.ledger = StepCounters.empty(self.num_slots, len(self.params))
         self._device_stats.zero_()
         self._retained.clear()
 
@@ -327,7 +327,7 @@ class GradientAccumulator:
             return False
         self.ranges.limits = limits
         if is_invalid or not self.retains:
-            self.clear_units()
+            self.clear_microbatches()
             return True
         self.reduction.clear_chunks()
         self.buffer.clear()
@@ -378,7 +378,7 @@ class GradientAccumulator:
                 "limits": limits.tolist(),
                 "peaks": ledger.peaks.tolist(),
                 "layouts": ledger.layouts.tolist(),
-                "values": {str(unit): base64.b64encode(data).decode() for unit, data in ledger.values.items()},
+                "values": {str(slot): base64.b64encode(data).decode() for slot, data in ledger.values.items()},
             },
         )
 
@@ -387,9 +387,9 @@ class GradientAccumulator:
         if not totals.bad_units:
             self.grad.copy_(totals.grad)
         details = totals.details
-        self.settled = StepCounters.empty(self.all_units, len(self.params))
+        self.settled = StepCounters.empty(self.num_slots, len(self.params))
         self.settled.layouts[:] = details["layouts"]
-        self.settled.values = {int(unit): base64.b64decode(text) for unit, text in details["values"].items()}
+        self.settled.values = {int(slot): base64.b64decode(text) for slot, text in details["values"].items()}
         return replace(totals, grad=self.grad, loss=float(details["loss"]), tokens=details["tokens"])
 
     def commit(self, totals: Totals) -> None:
@@ -399,15 +399,15 @@ class GradientAccumulator:
             self.ranges.commit(*(np.array(totals.details[key], np.int16) for key in ("limits", "peaks")))
 
     def side_values(self) -> list[dict[str, Any]]:
-        """Return the `unit.values` that the script attached to each microbatch of the last all-reduced step."""
-        decoded = [side_values.decode(self.settled.values.get(unit, b"")) for unit in range(self.units)]
+        """Return the `microbatch.values` that the script attached to each microbatch of the last all-reduced step."""
+        decoded = [side_values.decode(self.settled.values.get(microbatch, b"")) for microbatch in range(self.units)]
         for values in decoded:
             values.pop(_SPARSE, None)
         return decoded
 
     def mean_losses(self) -> list[float]:
         """Return the mean loss of each microbatch of the step that this group last reduced."""
-        return [self.settled.mean_loss(slice(unit, unit + 1)) for unit in range(self.units)]
+        return [self.settled.mean_loss(slice(microbatch, microbatch + 1)) for microbatch in range(self.units)]
 
     def hand_out(self, reuses_memory: bool = False) -> None:
         """Set each `p.grad` to its part of the all-reduced mean gradient, with the dtype and layout of autograd.

@@ -45,23 +45,23 @@ class StepCounters:
     values: dict[int, bytes] = field(default_factory=dict)
 
     @classmethod
-    def empty(cls, units: int, params: int) -> "StepCounters":
+    def empty(cls, num_slots: int, params: int) -> "StepCounters":
         """Return counters in which no microbatch is recorded."""
-        return cls(np.zeros((units, 6), np.int64), np.zeros(params, np.int16), np.full(params, NO_PEAK, np.int16))
+        return cls(np.zeros((num_slots, 6), np.int64), np.zeros(params, np.int16), np.full(params, NO_PEAK, np.int16))
 
     @property
     def losses(self) -> np.ndarray[Any, np.dtype[np.float64]]:
         """A writable view of each microbatch's summed loss."""
         return self.slots.view(np.float64)[:, LOSS]
 
-    def mean_loss(self, units: slice) -> float:
+    def mean_loss(self, rows: slice) -> float:
         """Return the mean loss over the targets of some microbatches; 0 without targets."""
         with np.errstate(all="ignore"):
-            return float(self.losses[units].sum()) / max(int(self.slots[units, TOKENS].sum()), 1)
+            return float(self.losses[rows].sum()) / max(int(self.slots[rows, TOKENS].sum()), 1)
 
-    def loss_hashes(self, units: int) -> str:
-        """Return four hex digits for the loss of each of the first `units` microbatches, to locate a wrong one."""
-        words = self.slots[:units].view(np.uint16)[:, 4 * LOSS : 4 * LOSS + 4]
+    def loss_hashes(self, num_microbatches: int) -> str:
+        """Return four hex digits for the loss of each training microbatch, to locate a wrong one."""
+        words = self.slots[:num_microbatches].view(np.uint16)[:, 4 * LOSS : 4 * LOSS + 4]
         return np.bitwise_xor.reduce(words, axis=1).tobytes().hex()
 
     def merge(self, other: "StepCounters") -> None:
@@ -102,14 +102,14 @@ class StepCounters:
         return StepCounters(slots, layouts.max(0), peaks.max(0)), list(used[rows[:, 3 * params] > 0]), int(message[0])
 
     def gather_values(self, add: Add, local_values: dict[int, bytes]) -> None:
-        """All-gather each microbatch's serialized `unit.values` into `values`. Nothing is sent if there are none."""
+        """All-gather each microbatch's serialized side values into `values`. Nothing is sent if there are none."""
         lengths = self.slots[:, LENGTH].tolist()
         if not any(lengths):
             return
         starts = np.cumsum([0, *lengths]).tolist()
         message = np.zeros(-(-starts[-1] // 8), np.int64)
         data = message.view(np.uint8)
-        for unit, encoded in local_values.items():
-            data[starts[unit] : starts[unit + 1]] = np.frombuffer(encoded, np.uint8)
+        for slot, encoded in local_values.items():
+            data[starts[slot] : starts[slot + 1]] = np.frombuffer(encoded, np.uint8)
         add(torch.from_numpy(message))
-        self.values = {unit: data[starts[unit] : starts[unit + 1]].tobytes() for unit, n in enumerate(lengths) if n}
+        self.values = {slot: data[starts[slot] : starts[slot + 1]].tobytes() for slot, n in enumerate(lengths) if n}

@@ -88,7 +88,7 @@ class PerRankAccumulator:
         if ledger.slots[:, COUNT].any():
             self._reduce_ranks()
             self.group.ledger.merge(ledger)
-        self.rank_sums.clear_units()
+        self.rank_sums.clear_microbatches()
 
     def _reduce_ranks(self) -> None:
         """Reduce the ranks' gradient sums into the group's sums."""
@@ -255,7 +255,7 @@ class ShardedModelAccumulator(PerRankAccumulator):
 
     def add(
         self,
-        unit: int,
+        microbatch: int,
         loss_sum: Tensor,
         tokens: int,
         data: int = 0,
@@ -265,8 +265,8 @@ class ShardedModelAccumulator(PerRankAccumulator):
         """Accumulate this rank's shards of all ranks' gradients, and record this rank's microbatch."""
         self._accumulate_pending()
         self.folder.end_sharded_microbatch(tokens)
-        self.rank_sums.flag(unit, self._is_bad)
-        counted = self.rank_sums.add(unit, loss_sum, tokens, data, factor, values)
+        self.rank_sums.flag(microbatch, self._is_bad)
+        counted = self.rank_sums.add(microbatch, loss_sum, tokens, data, factor, values)
         self.drop()
         return counted
 

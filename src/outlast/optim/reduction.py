@@ -56,7 +56,7 @@ class Reduction:
     Args:
         buffer: This rank's sums.
         ranges: Their fixed-point ranges.
-        units: The number of training microbatches per step.
+        num_microbatches: The number of training microbatches per step.
         scale: The factor by which losses were multiplied.
 
     Attributes:
@@ -67,8 +67,8 @@ class Reduction:
         overlap: The background exchange that is running, if any.
     """
 
-    def __init__(self, buffer: SumBuffer, ranges: GradientRanges, units: int, scale: float) -> None:
-        self._buffer, self._ranges, self._units, self._scale = buffer, ranges, units, scale
+    def __init__(self, buffer: SumBuffer, ranges: GradientRanges, num_microbatches: int, scale: float) -> None:
+        self._buffer, self._ranges, self._num_microbatches, self._scale = buffer, ranges, num_microbatches, scale
         self.arrivals: Sequence[int] = range(len(buffer.buckets))[::-1]
         self.overlap: Overlap | None = None
         self.attempt = AttemptInfo()
@@ -135,7 +135,7 @@ class Reduction:
             overlap.future, self.overlap = future, overlap
 
     def finish(
-        self, exchange: Exchange | None, counters: StepCounters, seal: int, units: int
+        self, exchange: Exchange | None, counters: StepCounters, seal: int, num_microbatches: int
     ) -> tuple[Gathered, Exponents]:
         """Complete the all-reduce. The buffer then has the means, unless the seal is wrong or a gradient not finite.
 
@@ -143,7 +143,7 @@ class Reduction:
             exchange: The collectives between all participants. None if this group holds every microbatch.
             counters: This group's complete counters.
             seal: A number that identifies this attempt.
-            units: The number of microbatches in this step, including validation ones.
+            num_microbatches: The number of microbatches in this step, including validation ones.
 
         Returns:
             The counters of all groups, and the fixed-point ranges that they used.
@@ -155,10 +155,10 @@ class Reduction:
         buffer, rank = self._buffer, exchange.rank if exchange else 0
         buffer.zero_unwritten()
         gathered, was_sent = self._close(exchange, counters, seal)
-        _check_counts(gathered.counters.slots[:, COUNT], units)
+        _check_counts(gathered.counters.slots[:, COUNT], num_microbatches)
         if any(report.is_invalid for report in gathered.reports):  # their peaks are wrong too
             self._recompute(rank in recompute_after_overlap(gathered.reports), self._ranges.limits)
-        if gathered.counters.slots[: self._units, BAD].any():
+        if gathered.counters.slots[: self._num_microbatches, BAD].any():
             return gathered, self._ranges.committed
         limits = self._ranges.agree(gathered.counters.peaks, gathered.limits)
         if was_sent:
@@ -188,7 +188,7 @@ class Reduction:
 
     def _send_early(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> bool:
         """Exchange the chunks after an incomplete opening. Return False if that shows that they would be useless."""
-        _check_counts(opening.counters.slots[: self._units, COUNT], self._units)
+        _check_counts(opening.counters.slots[: self._num_microbatches, COUNT], self._num_microbatches)
         limits = opening.limits[0]
         plan = plan_chunks(opening.reports, self._basis(opening, limits))
         if plan.recompute or any(not np.array_equal(limits, other) for other in opening.limits):
@@ -201,7 +201,7 @@ class Reduction:
         raise OutOfRangeError(limits)
 
     def _tokens(self, gathered: Gathered) -> int:
-        return int(gathered.counters.slots[: self._units, TOKENS].sum())
+        return int(gathered.counters.slots[: self._num_microbatches, TOKENS].sum())
 
     def _basis(self, gathered: Gathered, limits: Exponents) -> int:
         """Return a positive number, exact in float64, that identifies how sums are converted to means."""
@@ -250,8 +250,8 @@ def _report(row: Words) -> ChunkReport:
     return ChunkReport(final, basis, bool(is_invalid), bool(has_unfolded), bool(is_speculative))
 
 
-def _check_counts(counts: Words, units: int) -> None:
-    if wrong := (counts != (np.arange(len(counts)) < units)).nonzero()[0][:5].tolist():
+def _check_counts(counts: Words, num_microbatches: int) -> None:
+    if wrong := (counts != (np.arange(len(counts)) < num_microbatches)).nonzero()[0][:5].tolist():
         raise IncompleteStepError(
             f"the all-reduce is incomplete: microbatches {wrong} aren't in the sum exactly once (step counters)"
         )
