@@ -62,7 +62,7 @@ def make_sums(device: str, dtype: torch.dtype, units: int, folds: bool) -> Exact
     """Return an empty accumulator whose memory holds garbage, as it does after a step."""
     params = [torch.zeros(size, dtype=dtype, device=device, requires_grad=True) for size in SIZES]
     sums = ExactAccumulator(params, units, TOKENS, in_place=folds)
-    sums.piece = CHUNK
+    sums.buffer.chunk_size = CHUNK
     sums.buffer.sums.fill_(-12345)
     return sums
 
