@@ -44,6 +44,7 @@ from outlast.config import (
     with_long_names,
     with_run_dir,
 )
+from outlast.config.custom_sections import describe_config_class, rebuild_config_class
 from outlast.config.reference import render_reference
 from outlast.errors import ConfigError
 
@@ -578,3 +579,31 @@ def test_invalid_alerts_to_is_rejected_without_leaking_its_secret(value: str, tm
     with pytest.raises(ConfigError, match=r"alerts\.to.* expected a list of strings") as raised:
         load_config(file)
     assert "example.com" not in str(raised.value)
+
+
+@dataclass(frozen=True)
+class CustomModel(Model):
+    """A built-in section with an additional, optional setting."""
+
+    bias: bool | None = None
+
+
+@dataclass(frozen=True)
+class CustomModelConfig(Config):
+    """A config that extends a built-in section."""
+
+    model: CustomModel = field(default_factory=CustomModel)
+
+
+@pytest.mark.parametrize("text", ["true", "false"])
+def test_an_optional_boolean_is_read_from_flags_and_from_the_stored_config(tmp_path: Path, text: str) -> None:
+    config = load_config(None, [f"--model.bias={text}"], CustomModelConfig)
+    assert config.model.bias is (text == "true")
+    assert load_config(write_toml(tmp_path, to_toml(config)), cls=CustomModelConfig) == config
+
+
+def test_the_launcher_accepts_a_hugging_face_model_in_an_extended_section() -> None:
+    rebuilt = rebuild_config_class(describe_config_class(CustomModelConfig))
+    args = ["--model.name=hf", "--model.path=some/model"]
+    assert load_config(None, args, rebuilt).model.name == "hf"
+    assert "model.dim only applies" in error_for([*args, "--model.dim=8"], cls=rebuilt)
