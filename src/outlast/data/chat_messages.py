@@ -40,6 +40,12 @@ def is_chat(value: Any) -> bool:
     )
 
 
+def is_answer(message: Message) -> bool:
+    """Return whether a message, normalized or not, is the assistant's."""
+    role = str(message.get("role") or message.get("from")).strip().lower()
+    return _ROLE_ALIASES.get(role, role) in ("assistant", "function_call")
+
+
 def normalize_messages(value: Sequence[Message], where: str) -> list[Message]:
     """Convert a chat to the format that chat templates expect.
 
@@ -66,11 +72,9 @@ def _normalize_message(raw: Message, where: str) -> Message:
     content = message.pop("content", None)
     content = message.pop("value", None) if content is None else content
     if role_key == "function_call":
-        return {
-            "role": "assistant",
-            "content": "",
-            "tool_calls": _normalize_tool_calls(_parse_json(content, where), where),
-        }
+        calls = _normalize_tool_calls(_parse_json(content, where), where)
+        is_excluded = any(message.get(name) == 0 for name in ("weight", *_TRAIN_FLAGS))
+        return {"role": "assistant", "content": "", "tool_calls": calls} | ({"weight": 0} if is_excluded else {})
     if "function_call" in message:  # OpenAI's legacy format
         message["tool_calls"] = [message.pop("function_call")]
     if "tool_calls" in message:

@@ -231,3 +231,18 @@ def test_null_struct_fields_are_removed_from_messages(tmp_path: Path):
     ((row, where),) = table_rows(tmp_path / "a.parquet", "")
     assert where.endswith("a.parquet, row 1")
     assert chat(row) == [{"role": "user", "content": "Tea? Now?"}, {"role": "user", "content": "", "name": "Ann"}]
+
+
+@pytest.mark.parametrize("answer", [{"from": "gpt", "value": "Yes."}, {"role": "model", "content": "Yes."}])
+def test_answer_with_another_role_name_keeps_its_prompt(answer: Row):
+    assert chat({"prompt": "Tea?", "completion": [answer]}) == CHAT
+    assert chat({"question": "Tea?", "chosen": [answer]}) == CHAT
+    row = {"prompt": [QUESTION, answer, QUESTION], "chosen": [ANSWER]}
+    assert chat(row) == [QUESTION, ANSWER | {"weight": 0}, *CHAT]
+
+
+@pytest.mark.parametrize("flag", [{"weight": 0}, {"train": False}])
+def test_function_call_can_be_excluded_from_training(flag: Row):
+    call = {"from": "function_call", "value": json.dumps(CALL)}
+    assert "weight" not in chat({"conversations": [QUESTION, call, ANSWER]})[1]
+    assert chat({"conversations": [QUESTION, call | flag, ANSWER]})[1].get("weight") == 0

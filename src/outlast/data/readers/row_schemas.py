@@ -259,11 +259,8 @@ def _parse_example(fields: Row, where: str) -> Example | None:
 def _separate_prompt(fields: Row, answer_key: str, where: str) -> str | None:
     """Return the text of a row's prompt column if its chat starts with the assistant's answer, else None."""
     prompt_key = next((name for name in PROMPT_COLUMNS if name in fields), None)
-    if (
-        prompt_key is None
-        or not chat_messages.is_chat(fields[answer_key])
-        or fields[answer_key][0].get("role") != "assistant"
-    ):
+    answer = fields[answer_key]
+    if prompt_key is None or not chat_messages.is_chat(answer) or not chat_messages.is_answer(answer[0]):
         return None
     _check_subject(fields, where, prompt_key, answer_key)
     return "\n".join(
@@ -283,11 +280,10 @@ def _prompt_answer_example(fields: Row, prompt: Any, name: str, where: str) -> E
         _message_list(part, part_name, where) for part, part_name in ((answer, name), (prompt_messages, "prompt"))
     )
     # The answer column holds the entire chat, including the prompt.
-    if not answer or answer[0].get("role") != "assistant":
+    if not answer or not chat_messages.is_answer(answer[0]):
         return _chat_example(fields, answer, where)
-    return _chat_example(
-        fields, [*(m | {"weight": 0} if m.get("role") == "assistant" else m for m in prompt_messages), *answer], where
-    )
+    context = [m | {"weight": 0} if chat_messages.is_answer(m) else m for m in prompt_messages]
+    return _chat_example(fields, [*context, *answer], where)
 
 
 def _message_list(value: Any, name: str, where: str) -> list[Row]:
