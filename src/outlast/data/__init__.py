@@ -1,4 +1,4 @@
-"""Data pipeline: tokenizing text into a corpus, splitting it into sequences, and ordering these as samples.
+"""Training data: users' loaders and streams, and the built-in trainer's pipeline from text to ordered samples.
 
-The corpus pipeline doesn't import torch.
+The two don't import each other, and the corpus pipeline doesn't import torch.
 """

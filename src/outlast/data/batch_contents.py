@@ -46,11 +46,8 @@ def _tensor_bytes(t: Tensor) -> Any:
     if t.layout != torch.strided:
         t = t.to_sparse_coo().coalesce().values()
     t = t.detach().cpu().resolve_conj().resolve_neg()
-    flat = (
-        t.reshape(-1)
-        if t.is_contiguous() and t.numel() > 1
-        else torch.empty(t.numel(), dtype=t.dtype).copy_(t.flatten())
-    )
+    is_viewable = t.is_contiguous() and t.numel() > 1
+    flat = t.reshape(-1) if is_viewable else torch.empty(t.numel(), dtype=t.dtype).copy_(t.flatten())
     return flat.view(torch.uint8).numpy() if flat.numel() else b""
 
 

@@ -11,7 +11,6 @@ import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import partial
 from pickle import PicklingError
 from queue import SimpleQueue
@@ -51,9 +50,8 @@ class BatchRequest(NamedTuple):
 def load_batch(dataset: Any, collate_fn: Callable[[Any], Any], request: BatchRequest) -> Any:
     """Seed the global RNGs from a batch request, then load it with `DataLoader`'s fetcher, which may be patched."""
     seed_all(request.seed, CPU)
-    return _DatasetKind.create_fetcher(_DatasetKind.Map, dataset, request.is_batch, collate_fn, False).fetch(
-        request.indices
-    )
+    fetcher = _DatasetKind.create_fetcher(_DatasetKind.Map, dataset, request.is_batch, collate_fn, False)
+    return fetcher.fetch(request.indices)
 
 
 class BatchLoader(Dataset[Any]):
@@ -77,7 +75,6 @@ class BatchLoader(Dataset[Any]):
             queue.put((seeds, None, None))
             queue.put(None)
             reader = _Reader(loader, self, 0, loader.num_workers + 1, queue)
-            reader.start()
             try:
                 self._generators.user_seeds = seeds.result()
             finally:
@@ -196,11 +193,9 @@ class PrefetchPool:
         self._prefetched = dict[int, Future[Any]]()
         self._prefetch_queue, self._urgent_queue = SimpleQueue[Any](), SimpleQueue[Any]()
         queues = [self._prefetch_queue] * loader.num_workers + [self._urgent_queue]
-        self._readers = [_Reader(loader, batches, i, len(queues), queue) for i, queue in enumerate(queues)]
         self._stop = weakref.finalize(self, _stop_readers, queues)
         self._stop.atexit = False  # at exit, the workers die with this process
-        for reader in self._readers:
-            reader.start()
+        self._readers = [_Reader(loader, batches, i, len(queues), queue) for i, queue in enumerate(queues)]
 
     def discard(self) -> None:
         """Drop the prefetched batches."""
@@ -245,6 +240,8 @@ def _stop_readers(queues: list[SimpleQueue[Any]]) -> None:
 class _Reader:
     """A thread that takes batch requests from a queue, and loads them in its own `DataLoader` worker process.
 
+    The constructor waits until the worker has started, so that the caller holds no lock during the fork.
+
     Args:
         loader: Provides the worker options.
         batches: What the worker loads from.
@@ -256,8 +253,6 @@ class _Reader:
     def __init__(
         self, loader: "DataLoader[Any]", batches: BatchLoader, number: int, count: int, queue: SimpleQueue[Any]
     ) -> None:
-        context = loader.multiprocessing_context or multiprocessing.get_context("fork")  # scripts have no main guard
-        parent = 0 if context.get_start_method() == "forkserver" else os.getpid()
         self._queue, self._requests, self._is_closed = queue, list[BatchRequest](), False
         self._options: dict[str, Any] = {
             "dataset": batches,
@@ -265,25 +260,12 @@ class _Reader:
             "num_workers": 1,
             "persistent_workers": True,
             "timeout": loader.timeout,
-            "worker_init_fn": _WorkerInit(number, count, parent, loader.worker_init_fn),
-            "multiprocessing_context": context,
+            **process_options(loader.multiprocessing_context, loader.worker_init_fn, id=number, num_workers=count),
         }
-
-    def start(self) -> None:
-        """Start the reader thread, and wait until it has started its worker process.
-
-        Waiting ensures that the caller holds no lock during the fork.
-        """
         started = Future[None]()
         self._thread = Thread(target=self._run, args=(started,), name="read-ahead", daemon=True)
         self._thread.start()
-        try:
-            started.result()
-        except (TypeError, AttributeError, PicklingError) as e:
-            raise DataError(
-                f"the dataset can't be sent to a worker process ({e}): make it picklable, or pass "
-                'multiprocessing_context="fork"'
-            ) from None
+        started.result()
 
     def join(self) -> None:
         """Wait for the reader thread to exit after a stop request. Kill its worker process if that is stuck."""
@@ -328,10 +310,7 @@ class _Reader:
         shield_loader_workers(sentinel)
         self._requests.clear()
         self._worker = DataLoader[Any](**self._options, sampler=self._requests, generator=torch.Generator())
-        # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
-        is_forked = self._options["multiprocessing_context"].get_start_method() == "fork"
-        with block_stop_signals() if is_forked else nullcontext():
-            self._iterator: Any = iter(self._worker)
+        self._iterator = start_workers(self._worker)
 
     def _read(self, request: BatchRequest, device: int | None) -> Any:
         try:
@@ -353,26 +332,40 @@ class _Reader:
         return batch
 
 
-@dataclass
-class _WorkerInit:
-    """A `worker_init_fn` that makes a single-worker loader's process look like one worker of the user's loader.
+def process_options(context: Any, user_init_fn: Callable[[int], None] | None, **worker_info: int) -> dict[str, Any]:
+    """Return the `DataLoader` arguments for workers that die with this process and look like the user's own.
 
-    Attributes:
-        number: The worker id.
-        count: The total number of workers.
-        parent: The pid that the worker is forked from, or 0 for a fork server that exits with the training process.
-        user_init_fn: The loader's `worker_init_fn`.
+    The loader's dataset must keep the user's in its attribute `dataset`.
+
+    Args:
+        context: The `multiprocessing_context` of the user's loader.
+        user_init_fn: The `worker_init_fn` of the user's loader.
+        worker_info: The fields of `get_worker_info()` to override, besides `dataset`.
     """
+    context = context or multiprocessing.get_context("fork")  # scripts have no main guard
+    parent = 0 if context.get_start_method() == "forkserver" else os.getpid()  # a fork server exits with this process
+    init_fn = partial(_init_worker, parent, worker_info, user_init_fn)
+    return {"multiprocessing_context": context, "worker_init_fn": init_fn}
 
-    number: int
-    count: int
-    parent: int
-    user_init_fn: Callable[[int], None] | None
 
-    def __call__(self, _: int) -> None:
-        die_with_parent(self.parent or os.getppid())
-        info: Any = get_worker_info()
-        for name, value in (("id", self.number), ("num_workers", self.count), ("dataset", info.dataset.dataset)):
-            object.__setattr__(info, name, value)  # WorkerInfo is frozen, and describes a loader with one worker
-        if self.user_init_fn:
-            self.user_init_fn(self.number)
+def _init_worker(parent: int, worker_info: dict[str, int], user_init_fn: Callable[[int], None] | None, _: int) -> None:
+    die_with_parent(parent or os.getppid())
+    info: Any = get_worker_info()
+    for name, value in {**worker_info, "dataset": info.dataset.dataset}.items():
+        object.__setattr__(info, name, value)  # WorkerInfo is frozen
+    if user_init_fn:
+        user_init_fn(info.id)
+
+
+def start_workers(loader: Any) -> Any:
+    """Return an iterator over a loader that has `process_options`. Raise `DataError` if its dataset can't be sent."""
+    # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
+    is_forked = loader.multiprocessing_context.get_start_method() == "fork"
+    try:
+        with block_stop_signals() if is_forked else nullcontext():
+            return iter(loader)
+    except (TypeError, AttributeError, PicklingError) as e:
+        raise DataError(
+            f"the dataset can't be sent to a worker process ({e}): make it picklable, or pass "
+            'multiprocessing_context="fork"'
+        ) from None

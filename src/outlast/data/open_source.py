@@ -47,11 +47,8 @@ def open_source(
     is_loader = isinstance(data, DataLoader)
     dataset = data.dataset if is_loader else data
     is_map_style = is_loader and not isinstance(dataset, IterableDataset) and _length(data) is not None
-    if (
-        is_map_style
-        and (bypasses_iter or not overrides(data, ["__iter__"]))
-        and (was_indexed or not needs_own_iterator(data))
-    ):
+    may_index = is_map_style and (bypasses_iter or not overrides(data, ["__iter__"]))
+    if may_index and (was_indexed or not needs_own_iterator(data)):
         batches = Batches(data, seed, ranks)
         if was_indexed or not batches.bypasses_iter:
             batches.warn_of_bypass("start a new run, on one device in Lightning, to use its iterator")

@@ -83,15 +83,8 @@ class StreamPosition:
     def from_state_dict(cls, state: Mapping[str, Any]) -> "StreamPosition":
         """Rebuild a position. Its tensors are copied, because they may be receive buffers."""
         snapshots, carried = tuple(t.clone() for t in state["snapshots"]), tuple(map(tuple, state["carried"]))
-        return cls(
-            state["epoch"],
-            state["index"],
-            state["hash"],
-            snapshots,
-            carried,
-            state["requests"],
-            state.get("first_hash", 0),
-        )
+        counters = {name: state[name] for name in ("epoch", "index", "hash", "requests")}
+        return cls(**counters, snapshots=snapshots, carried=carried, first_hash=state.get("first_hash", 0))
 
 
 def extend_hash(chain: int, batch_hash: int) -> int:

@@ -1,18 +1,14 @@
 """Passes over a stream, in this process or in a loader's workers, isolated from the script's random numbers."""
 
-import multiprocessing
-import os
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import closing, nullcontext, suppress
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from copy import deepcopy
-from dataclasses import dataclass
-from pickle import PicklingError
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from outlast.data.loader_workers import CPU, identity, isolated_rng
+from outlast.data.loader_workers import CPU, identity, isolated_rng, process_options, start_workers
 from outlast.data.sample_orders import derive_seed
 from outlast.data.streams.hidden_state import generator_states, global_generators, load_generator_states, reachable
 from outlast.data.streams.worker import (
@@ -24,11 +20,9 @@ from outlast.data.streams.worker import (
     is_stateful,
     read_pass,
 )
-from outlast.errors import DataError
 from outlast.log import logger
 from outlast.numerics.rng import seed_all
-from outlast.utils.parent_death import die_with_parent
-from outlast.utils.signals import block_stop_signals, shield_loader_workers
+from outlast.utils.signals import shield_loader_workers
 
 
 class StreamReader:
@@ -148,16 +142,7 @@ class StreamReader:
             self._loader = self._new_loader(seed, start)
         loader: Any = self._loader
         loader.dataset.seed[0] = seed >> 1
-        # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
-        is_forked = loader.multiprocessing_context.get_start_method() == "fork"
-        try:
-            with block_stop_signals() if is_forked else nullcontext():
-                self._outputs = iter(loader)
-        except (TypeError, AttributeError, PicklingError) as e:
-            raise DataError(
-                f"the dataset can't be sent to a worker process ({e}): make it picklable, or pass "
-                'multiprocessing_context="fork"'
-            ) from None
+        self._outputs = start_workers(loader)
         try:
             yield from self._outputs
         finally:
@@ -165,23 +150,20 @@ class StreamReader:
                 self.close()
 
     def _new_loader(self, seed: int, start: list[WorkerState]) -> "DataLoader[Any]":
-        context = self._options["multiprocessing_context"] or multiprocessing.get_context("fork")  # no main guard
-        parent = 0 if context.get_start_method() == "forkserver" else os.getpid()
         dataset = _WorkerDataset(self._stream, start, self._is_persistent)
         shield_loader_workers(dataset)
-        options = self._options | {
-            "multiprocessing_context": context,
-            "worker_init_fn": _WorkerInit(parent, self._options["worker_init_fn"]),
-            "generator": torch.Generator().manual_seed(self._seed if self._is_persistent else seed),
-        }
-        return DataLoader(dataset, batch_size=None, collate_fn=identity, **options)
+        context, init_fn = self._options["multiprocessing_context"], self._options["worker_init_fn"]
+        options = self._options | process_options(context, init_fn)
+        generator = torch.Generator().manual_seed(self._seed if self._is_persistent else seed)
+        return DataLoader(dataset, batch_size=None, collate_fn=identity, generator=generator, **options)
 
 
 class _WorkerDataset(IterableDataset[WorkerOutput]):
     """The dataset of a worker process: iterating over it makes one pass over the user's dataset."""
 
     def __init__(self, stream: Stream, start: list[WorkerState], is_persistent: bool) -> None:
-        self.stream, self._start, self._is_persistent = stream, start, is_persistent
+        self._stream, self._start, self._is_persistent = stream, start, is_persistent
+        self.dataset = stream.dataset
         self.seed = torch.zeros(1, dtype=torch.int64, device=CPU).share_memory_()
 
     def __iter__(self) -> Iterator[WorkerOutput]:
@@ -189,19 +171,4 @@ class _WorkerDataset(IterableDataset[WorkerOutput]):
         start, self._start[info.id] = self._start[info.id], WorkerState()
         if self._is_persistent:  # otherwise DataLoader has just seeded this process
             seed_all(int(self.seed) + info.id, CPU)
-        return read_pass(self.stream, info.id, start)
-
-
-@dataclass
-class _WorkerInit:
-    """A `worker_init_fn` that hides `_WorkerDataset` from the user's code, and ties the worker to its parent."""
-
-    parent: int
-    user_init_fn: Callable[[int], None] | None
-
-    def __call__(self, worker: int) -> None:
-        die_with_parent(self.parent or os.getppid())
-        info: Any = get_worker_info()
-        object.__setattr__(info, "dataset", info.dataset.stream.dataset)  # WorkerInfo is frozen
-        if self.user_init_fn:
-            self.user_init_fn(worker)
+        return read_pass(self._stream, info.id, start)

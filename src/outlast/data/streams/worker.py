@@ -98,12 +98,8 @@ def read_pass(stream: Stream, worker: int, start: WorkerState) -> Generator[Work
         dataset = private_copy(dataset)
     try:
         samples = iter(dataset) if start.encoded is None else _resume(stream, dataset, decode_state(start.encoded))
-        saves, interval, generators, has_changed = (
-            is_stateful(dataset) or is_stateful(samples),
-            STATE_INTERVAL,
-            {},
-            True,
-        )
+        saves, interval = is_stateful(dataset) or is_stateful(samples), STATE_INTERVAL
+        generators, has_changed = {}, True
         for count, (batch, is_full) in enumerate(_batches(stream, samples), start.num_batches + 1):
             if count == start.num_batches + 1:  # some generators are created on first use
                 generators, has_changed = stream.generators(), _has_changed(stream, before)
