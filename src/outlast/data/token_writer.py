@@ -43,22 +43,18 @@ def write_tokens(directory: Path, reader: Sources, vocabulary: Vocabulary, encod
     num_documents = num_bytes = 0
     batches = _batches(reader.pieces())
     first = next(batches, [])
-    dtype = (
-        token_store.MARKED_DTYPE
-        if first and isinstance(first[0], Example)
-        else token_store.dtype_for(vocabulary.vocab_size)
-    )
+    has_examples = bool(first) and isinstance(first[0], Example)
+    dtype = token_store.MARKED_DTYPE if has_examples else token_store.dtype_for(vocabulary.vocab_size)
     at_doc_start = True
     with token_store.TokenWriter(directory, dtype) as writer, _progress(reader) as show_progress:
         for batch in itertools.chain([first] * bool(first), batches):
-            ids = iter(
-                encode_documents(vocabulary, [piece for piece in batch if not isinstance(piece, Example)], at_doc_start)
-            )
+            texts = [piece for piece in batch if not isinstance(piece, Example)]
+            ids = iter(encode_documents(vocabulary, texts, at_doc_start))
             at_doc_start = batch[-1] is None
             parts = (encoder.encode(piece) if isinstance(piece, Example) else next(ids) for piece in batch)
             written = np.concatenate(list(parts))
             writer.write(written)
-            examples = int(is_last(written.astype(np.int64)).sum()) if dtype == token_store.MARKED_DTYPE else 0
+            examples = int(is_last(written.astype(np.int64)).sum()) if has_examples else 0
             num_documents += examples or sum(piece is None for piece in batch)
             num_bytes += sum(len(text.encode()) for piece in batch for text in piece_texts(piece))
             show_progress(writer.num_tokens)

@@ -302,3 +302,7 @@ def test_symlinked_directory_is_read_once(tmp_path: Path, capsys: pytest.Capture
     (far / "back").symlink_to(directory)
     assert documents(directory) == ["b", "c", "d"]
     assert f"outlast: {directory}/gone, {directory}/lost: skipped: broken symlink\n" in capsys.readouterr().err
+
+
+def test_unnamed_csv_columns_are_ignored(tmp_path: Path):
+    assert documents(write(tmp_path / "a.csv", ",text,\n0,one,\n")) == ["one"]

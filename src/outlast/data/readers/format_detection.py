@@ -17,12 +17,9 @@ def is_json_document(file: Path, stream: TextIO) -> bool:
     parsed = json_rows(file, stream, "")
     try:
         first = next(parsed, None)
-        return (
-            first is not None
-            and ", row " not in first[1][-20:]
-            and not has_known_schema(first[0], "")
-            and not next(parsed, None)
-        )
+        if first is None or ", row " in first[1][-20:]:  # The file is empty, or the row is an item of an array.
+            return False
+        return not has_known_schema(first[0], "") and not next(parsed, None)
     except DataError:
         return False  # The error is reported when the rows are read.
 

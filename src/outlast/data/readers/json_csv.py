@@ -4,6 +4,7 @@ import csv
 import itertools
 import json
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
@@ -54,11 +55,9 @@ def read_rows(file: Path, text: TextIO, column: str, literal_quotes: bool = Fals
     Raises:
         DataError: The file is malformed, or a row is too long.
     """
-    return (
-        csv_rows(file, text, column, literal_quotes)
-        if format_extension(file) in CSV_EXTENSIONS
-        else json_rows(file, text, column)
-    )
+    if format_extension(file) in CSV_EXTENSIONS:
+        return csv_rows(file, text, column, literal_quotes)
+    return json_rows(file, text, column)
 
 
 def _too_long_error(where: str) -> DataError:
@@ -67,9 +66,12 @@ def _too_long_error(where: str) -> DataError:
     )
 
 
-def _check_num_values(count: int, where: str) -> None:
+def _check_size(num_chars: int, num_values: int, where: str) -> None:
+    """Raise `DataError` if a row, or the start of one, exceeds a limit."""
+    if num_chars > MAX_ROW_CHARS:
+        raise _too_long_error(where)
     try:
-        bounded_json.check_values(count, bounded_json.MAX_VALUES)
+        bounded_json.check_values(num_values, bounded_json.MAX_VALUES)
     except bounded_json.LimitError as e:
         raise _limit_error(where, e) from None
 
@@ -151,7 +153,7 @@ class _JsonStream:
         if is_kept:
             self._kept_chars += len(text)
             self._kept_values += bounded_json.count_values(text)
-            self._check_size(self._kept_chars, self._kept_values)
+            _check_size(self._kept_chars, self._kept_values, self.where)
         self._advance(self._pos + len(text))
         return value
 
@@ -187,12 +189,7 @@ class _JsonStream:
     def _check_text(self, text: str) -> None:
         """Raise `DataError` if a value, or the start of one, is larger than a row may be."""
         if len(text) > min(MAX_ROW_CHARS, bounded_json.MAX_VALUES):
-            self._check_size(len(text), bounded_json.count_values(text))
-
-    def _check_size(self, num_chars: int, num_values: int) -> None:
-        if num_chars > MAX_ROW_CHARS:
-            raise _too_long_error(self.where)
-        _check_num_values(num_values, self.where)
+            _check_size(len(text), bounded_json.count_values(text), self.where)
 
     def _skip_whitespace(self, position: int) -> int:
         found = _WHITESPACE.match(self._text, position)
@@ -236,10 +233,8 @@ class _JsonStream:
         start_line = self.object_line or self.line
         later = f" in line {line}, in the row that starts in line {start_line}" if line > start_line else ""
         hint = "each row must be an object"
-        before, after = (
-            self._text[max(0, position - 100) : position].rstrip(),
-            self._text[position : position + 100].lstrip(),
-        )
+        before = self._text[max(0, position - 100) : position].rstrip()
+        after = self._text[position : position + 100].lstrip()
         if after.startswith(("//", "/*", "#")):
             hint = "JSON doesn't allow comments: remove them"
         elif re.match(r",\s*[]}]", before[-1:] + after) or re.match(r",\s*[]}]", after):
@@ -409,18 +404,15 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
     first = list(itertools.islice(lines, 10))
     skipped, separator = find_header(first, column)
     csv.field_size_limit(MAX_ROW_CHARS)
-    spaced = any(
-        separator in line and not re.search(f"[{separator}][^ ]", line) for line in first[skipped : skipped + 1]
-    )
+    header = first[skipped] if first else ""
+    spaced = separator in header and not re.search(f"[{separator}][^ ]", header)
     row_chars = row_values = 0
 
     def within_limits(line: str) -> str:
         """Count a line toward the current row, which quoted values may extend over any number of lines."""
         nonlocal row_chars, row_values
         row_chars, row_values = row_chars + len(line), row_values + line.count(separator)
-        if row_chars > MAX_ROW_CHARS:
-            raise _too_long_error(where)
-        _check_num_values(row_values, where)
+        _check_size(row_chars, row_values, where)
         if "\0" * 8 in line:  # a single one may be part of scraped text
             raise DataError(f"{where}: found a run of NUL bytes, expected text; the file is damaged, so copy it again")
         return line
@@ -450,24 +442,7 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
             continue
         if not names:
             names = [name.strip() for name in values]
-            if not has_known_schema(names, column):
-                header_line = next(
-                    (i for i, line in enumerate(first) if has_known_schema(line.split(separator), column)), 0
-                )
-                hint = f"; if line {header_line + 1} is the header, remove the lines above it" if header_line else ""
-                raise DataError(
-                    f"{where}: found columns {', '.join(names[:12]):.500}; expected {column or EXPECTED_COLUMNS}{hint}"
-                )
-            duplicate = next(
-                (
-                    n
-                    for n in wanted_columns(names, column)
-                    if [normalize_column(m) for m in names].count(normalize_column(n)) > 1
-                ),
-                "",
-            )
-            if duplicate:
-                raise DataError(f"{where}: two columns are named {duplicate}; rename one")
+            _check_header(names, column, (line.split(separator) for line in first), where)
             continue
         if len(values) < len(names) or any(values[len(names) :]):
             raise DataError(
@@ -479,6 +454,20 @@ def csv_rows(file: Path, stream: TextIO, column: str, literal_quotes: bool = Fal
         yield dict(zip(names, values, strict=False)), where
 
 
+def _check_header(names: list[str], column: str, first_rows: Iterable[list[str]], where: str) -> None:
+    """Raise `DataError` if a CSV header lacks the columns to read, or has one of them twice."""
+    if not has_known_schema(names, column):
+        header_line = next((i for i, values in enumerate(first_rows) if has_known_schema(values, column)), 0)
+        hint = f"; if line {header_line + 1} is the header, remove the lines above it" if header_line else ""
+        raise DataError(
+            f"{where}: found columns {', '.join(names[:12]):.500}; expected {column or EXPECTED_COLUMNS}{hint}"
+        )
+    counts = Counter(map(normalize_column, names))
+    duplicate = next((name for name in wanted_columns(names, column) if counts[normalize_column(name)] > 1), "")
+    if duplicate:  # Several columns may be unnamed.
+        raise DataError(f"{where}: two columns are named {duplicate}; rename one")
+
+
 def csv_lines(file: Path, stream: TextIO) -> Iterator[str]:
     """Yield the lines of a CSV file.
 
@@ -488,8 +477,6 @@ def csv_lines(file: Path, stream: TextIO) -> Iterator[str]:
     number = 0
     while line := stream.readline(MAX_ROW_CHARS + 1):
         number += 1
-        if len(line) > MAX_ROW_CHARS:
-            raise _too_long_error(f"source {file}, line {number}")
-        if len(line) > bounded_json.MAX_VALUES:
-            _check_num_values(max(map(line.count, SEPARATORS)), f"source {file}, line {number}")
+        if len(line) > min(MAX_ROW_CHARS, bounded_json.MAX_VALUES):
+            _check_size(len(line), max(map(line.count, SEPARATORS)), f"source {file}, line {number}")
         yield line

@@ -169,11 +169,9 @@ def _parse_fields(row: Row, where: str, column: str) -> str | Example:
         return _parse_example(fields, where) or _raise_unknown_schema(row, where)
     if name not in map(normalize_column, row):
         _raise_unknown_schema(row, where, column)
-    return (
-        _chat_example(fields, fields[name], where)
-        if chat_messages.is_chat(fields.get(name))
-        else _require_text(fields, name, where)
-    )
+    if chat_messages.is_chat(fields.get(name)):
+        return _chat_example(fields, fields[name], where)
+    return _require_text(fields, name, where)
 
 
 def _check_row_oriented(fields: Row, where: str) -> None:
@@ -276,9 +274,7 @@ def _prompt_answer_example(fields: Row, prompt: Any, name: str, where: str) -> E
         return Example(where, _require_text(fields, "prompt", where), _require_text(fields, name, where))
     answer = [{"role": "assistant", "content": fields[name]}] if isinstance(fields[name], str) else fields[name]
     prompt_messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt or []
-    answer, prompt_messages = (
-        _message_list(part, part_name, where) for part, part_name in ((answer, name), (prompt_messages, "prompt"))
-    )
+    answer, prompt_messages = _message_list(answer, name, where), _message_list(prompt_messages, "prompt", where)
     # The answer column holds the entire chat, including the prompt.
     if not answer or not chat_messages.is_answer(answer[0]):
         return _chat_example(fields, answer, where)
@@ -325,11 +321,8 @@ def _find_column_pair(fields: Row, where: str) -> tuple[str, str] | None:
 
 def _instruction_example(fields: Row, where: str, prompt_key: str, answer_key: str) -> Example:
     """Build an example from an Alpaca-style instruction, its optional input, and its answer."""
-    task, answer, system = (
-        _require_text(fields, prompt_key, where),
-        _require_text(fields, answer_key, where),
-        _first_text(fields, SYSTEM_COLUMNS, where),
-    )
+    task, answer = _require_text(fields, prompt_key, where), _require_text(fields, answer_key, where)
+    system = _first_text(fields, SYSTEM_COLUMNS, where)
     context = _context_text(fields, where, prompt_key, answer_key)
     history = _history_messages(fields.get("history"), where)
     question = f"{task}\n{context}" if context else task

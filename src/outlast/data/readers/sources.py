@@ -97,10 +97,8 @@ class Sources:
                     unassigned += found.unassigned
                 for file in found.held_out if found else ():
                     self._note(_HELD_OUT_NOTE, file)
-        if unassigned:
-            self.notes["not read: not part of any dataset split; to include such a file, list it explicitly"] = (
-                unassigned
-            )
+        for file in unassigned:
+            self._note("not read: not part of any dataset split; to include such a file, list it explicitly", file)
         if split != "train" and not self._datasets:
             raise DataError(
                 f"split {split}: not found in any source; expected a dataset directory with files such as "
@@ -182,12 +180,9 @@ class Sources:
 
     def _is_table(self, file: Path, root: Path | None) -> bool:
         """Return whether a file is read as rows rather than plain text. `root` is its source directory, if any."""
-        if (
-            format_extension(file) not in ROW_EXTENSIONS
-            or format_extension(file) in JSONL_EXTENSIONS
-            or root in self._datasets
-        ):
-            return format_extension(file) in ROW_EXTENSIONS
+        extension = format_extension(file)
+        if extension not in ROW_EXTENSIONS or extension in JSONL_EXTENSIONS or root in self._datasets:
+            return extension in ROW_EXTENSIONS
         if root is not None and self._is_code(root):
             if self._has_known_rows(file):
                 self._note(

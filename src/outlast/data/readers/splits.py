@@ -65,6 +65,10 @@ def find_split(
     Raises:
         DataError: The split doesn't exist, a data file belongs to no split, or the dataset can't be read.
     """
+
+    def is_trainable(file: Path) -> bool:
+        return format_extension(file) in ARROW_EXTENSIONS or has_known_rows(file)
+
     if (directory / "dataset_dict.json").is_file() or (directory / "state.json").is_file():
         return Split(_select_split(directory, _saved_splits(directory, split), split))
     candidates = [file for file in files() if not _is_metadata(file)]
@@ -75,8 +79,7 @@ def find_split(
     texts = [
         file for file in others if format_extension(file) in _TEXT_EXTENSIONS or CODE_EXTENSION.fullmatch(file.suffix)
     ]
-    named_held_out = [file for file in tables if _HELD_OUT_NAME.fullmatch(file.name)]
-    held_out = [file for file in named_held_out if format_extension(file) in ARROW_EXTENSIONS or has_known_rows(file)]
+    held_out = [file for file in tables if _HELD_OUT_NAME.fullmatch(file.name) and is_trainable(file)]
     if split == "train" and len(texts) > len(tables) and _size(texts) > _size(tables):
         return Split((), held_out=held_out)
     card_lists_files = _card_lists_files(directory)
@@ -87,11 +90,7 @@ def find_split(
     read = {file for part in splits.values() for file in part}
     unread = [file for file in [*texts, *tables] if file not in read]
     # `datasets` selects files by name, so it would silently drop a part1.jsonl next to a train.jsonl.
-    lost = [
-        file
-        for file in unread
-        if file in tables and (format_extension(file) in ARROW_EXTENSIONS or has_known_rows(file))
-    ]
+    lost = [file for file in tables if file not in read and is_trainable(file)]
     if lost and not card_lists_files:
         raise DataError(
             f"source {directory}: {lost[0].name} belongs to none of the splits {', '.join(splits)} by its name, and "
