@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from outlast.config import Config, Data
-from outlast.data.corpus import Corpus, open_corpus
+from outlast.data.corpus import Corpus, corpus_tokenizer, is_same_tokenizer, open_corpus
 from outlast.data.sampler import Samples
 from outlast.data.sequences import (
     PackedDocuments,
@@ -16,7 +16,6 @@ from outlast.data.sequences import (
     apportion,
     evenly_spaced,
 )
-from outlast.data.tokenizer.hf_format import corpus_tokenizer, is_same_tokenizer
 from outlast.errors import DataError
 
 _USUAL_EPOCHS, _TOO_MANY_EPOCHS = 4, 20

@@ -23,7 +23,9 @@ _ROLE_ALIASES = {
 }
 """Role names used by ShareGPT, LLaMA-Factory, Gemini and older OpenAI data, mapped to the standard ones."""
 _KNOWN_ROLES = {"system", "developer", "user", "assistant", "tool", *_ROLE_ALIASES, "function_call"}
-_NON_TEXT_FIELDS = "tool_calls", "reasoning_content", "reasoning", "thinking"
+REASONING_FIELDS = "reasoning_content", "reasoning", "thinking"
+"""Fields that hold a message's reasoning when it isn't part of the content."""
+_NON_TEXT_FIELDS = "tool_calls", *REASONING_FIELDS
 """Fields that a message may have instead of text content."""
 _TRAIN_FLAGS = "train", "training", "loss"
 """Fields in which Axolotl and Swift datasets mark whether to train on an answer. As with OpenAI's "weight", 0 is no."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from outlast.data.chat_messages import REASONING_FIELDS, Message
 from outlast.data.tokenizer.special_tokens import CHAT_TEMPLATE_FILE, TOKENIZER_CONFIG, read_json_object
 from outlast.errors import DataError
 
@@ -26,11 +27,8 @@ NO_TEMPLATE_MESSAGE = (
 _STRFTIME_DIRECTIVES = "aAbBcdDeFgGHIjklmMpPrRSTuUVwWxXyYzZ"
 _ANCHOR_CHARS = 16
 """Length of a substring that is unlikely to occur twice in an answer."""
-
-_REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking")
-"""Fields that hold a message's reasoning when it isn't part of the content."""
-
-Message = dict[str, Any]
+PROBE_CHAT = ({"role": "user", "content": "a"}, {"role": "assistant", "content": "said"})
+"""A minimal chat, rendered to find the text that a template puts around an answer."""
 
 
 @dataclass(frozen=True)
@@ -184,8 +182,7 @@ class ChatTemplate:
 
     def answer_suffix(self) -> str:
         """Return the text that the template appends to an assistant's message."""
-        text = self.render([{"role": "user", "content": "a"}, {"role": "assistant", "content": "said"}])
-        return text.rpartition("said")[2]
+        return self.render(PROBE_CHAT).rpartition("said")[2]
 
     def render_prompt(self, messages: Sequence[Message]) -> str:
         """Render a chat up to the point where the model's answer begins."""
@@ -199,14 +196,13 @@ class ChatTemplate:
 
     def stop_text(self) -> str:
         """Return the text that ends an answer: the answer suffix, or else the header of the next user message."""
-        chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "said"}]
-        longer = self.render([*chat, {"role": "user", "content": "asked"}])
+        longer = self.render([*PROBE_CHAT, {"role": "user", "content": "asked"}])
         return self.answer_suffix().strip() or longer.rpartition("said")[2].rpartition("asked")[0].rstrip()
 
     def _render_generation_prompt(self, messages: Sequence[Message], tools: Sequence[Message]) -> str:
         if messages:
             return self.render(messages, tools, add_generation_prompt=True)
-        question: list[Message] = [{"role": "user", "content": "a"}]
+        question = PROBE_CHAT[:1]
         return self.render(question, add_generation_prompt=True).removeprefix(self.render(question))
 
 
@@ -270,7 +266,7 @@ def _surviving_suffix(answer: str, later: str) -> str:
 
 def _loses_content(message: Message, answer: str, kept: str) -> bool:
     """Return whether shortening a rendered `answer` to its suffix `kept` cuts the message's content or reasoning."""
-    written = [message.get(name) for name in ("content", *_REASONING_FIELDS)]
+    written = [message.get(name) for name in ("content", *REASONING_FIELDS)]
     texts = ["".join(text.split()) for text in written if isinstance(text, str)]
     in_answer, in_kept = "".join(answer.split()), "".join(kept.split())
     return any(text in in_answer and text not in in_kept for text in texts)
@@ -289,7 +285,7 @@ def _content_with_reasoning(message: Message, opening: str) -> str:
     `opening` is the end of the generation prompt, such as `<think>`.
     """
     content = str(message.get("content") or "")
-    reasoning = next((message[name] for name in _REASONING_FIELDS if isinstance(message.get(name), str)), "")
+    reasoning = next((message[name] for name in REASONING_FIELDS if isinstance(message.get(name), str)), "")
     tag = re.fullmatch(r"\s*<(\w+)>\s*", opening)
     if not (tag and reasoning) or content.lstrip().startswith(opening.strip()):
         return content

@@ -18,11 +18,10 @@ from outlast.data.remote_cache import cache_dir, local_corpus_dir, prepare_remot
 from outlast.data.sft import ExampleEncoder
 from outlast.data.token_store import Manifest
 from outlast.data.token_writer import log_note, write_tokens
-from outlast.data.tokenizer.hf_format import is_same_tokenizer
 from outlast.data.tokenizer.load import TokenizerFile, load_tokenizer
 from outlast.data.tokenizer.special_tokens import CHAT_FILES
 from outlast.data.tokenizer.train import train_on_sources
-from outlast.data.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, Vocabulary, read_tokenizer
+from outlast.data.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, Vocabulary, byte_tokenizer, read_tokenizer
 from outlast.errors import ConfigError, DataError
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import staging_dir
@@ -173,6 +172,24 @@ class Corpus:
                 f"corpus {self.path}: {token_store.TOKENIZER} was altered: sha256 {found[:12]}, expected "
                 f"{self.tokenizer_hash[:12]}; restore the file or prepare the corpus again"
             )
+
+
+def corpus_tokenizer(corpus: Corpus) -> TokenizerFile:
+    """Load the tokenizer with which a corpus was prepared."""
+    if corpus.tokenizer_hash == ByteVocabulary.sha256:
+        return TokenizerFile(byte_tokenizer(), corpus.path, None)
+    return load_tokenizer(corpus.path)
+
+
+def is_same_tokenizer(corpus: Corpus, tokenizer: TokenizerFile) -> bool:
+    """Return whether a tokenizer produces the same ids as a corpus's tokenizer, regardless of serialization.
+
+    Raises:
+        DataError: A tokenizer can't be read.
+    """
+    if corpus.tokenizer_hash in tokenizer.hashes():
+        return True  # Avoids parsing megabytes of vocabulary.
+    return corpus_tokenizer(corpus).vocabulary().encoding_rules() == tokenizer.vocabulary().encoding_rules()
 
 
 def open_corpus(data: Data) -> Corpus:

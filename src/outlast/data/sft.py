@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from outlast.data.chat_template import DEFAULT_DATE, NO_TEMPLATE_MESSAGE, ChatTemplate, has_template
+from outlast.data.chat_template import DEFAULT_DATE, NO_TEMPLATE_MESSAGE, PROBE_CHAT, ChatTemplate, has_template
 from outlast.data.marks import LAST
 from outlast.data.readers.row_schemas import Example
 from outlast.data.tokenizer.special_tokens import END_OF_TEXT_NAMES, TOKENIZER_CONFIG
@@ -63,8 +63,7 @@ class ExampleEncoder:
 
         Trailing whitespace is ignored.
         """
-        chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "said"}]
-        ids = self._encode_chat(Example("a question", messages=chat))[-1]
+        ids = self._encode_chat(Example("a question", messages=PROBE_CHAT))[-1]
         targets = (self._vocabulary.decode([i]) for i in reversed(ids[ids >= 0].tolist()))
         return next((text for text in targets if not text.isspace()), "said") == ""
 

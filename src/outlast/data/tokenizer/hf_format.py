@@ -1,17 +1,16 @@
 """Export of a corpus's tokenizer in `AutoTokenizer` format, and tokenizer compatibility checks. Imports no torch."""
 
-import functools
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from outlast import config
 from outlast.config.hub_ids import is_hub_id
+from outlast.data.corpus import Corpus, is_same_tokenizer
 from outlast.data.token_store import TOKENIZER
-from outlast.data.tokenizer.load import TRAINED_WITH, TokenizerFile, load_tokenizer
+from outlast.data.tokenizer.load import TRAINED_WITH, load_tokenizer
 from outlast.data.tokenizer.special_tokens import (
     CHAT_TEMPLATE_FILE,
-    END_OF_TEXT_NAMES,
     SPECIAL_TOKENS_MAP,
     TOKENIZER_CONFIG,
     make_tokenizer_config,
@@ -19,7 +18,7 @@ from outlast.data.tokenizer.special_tokens import (
     read_json_object,
     token_name,
 )
-from outlast.data.tokenizer.vocabulary import ByteVocabulary, read_tokenizer
+from outlast.data.tokenizer.vocabulary import ByteVocabulary, byte_tokenizer, read_tokenizer
 from outlast.errors import DataError
 from outlast.storage.hf_hub import local_path
 
@@ -27,58 +26,7 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 
-class TokenizerInfo(Protocol):
-    """The properties of a `Corpus` that describe its tokenizer."""
-
-    @property
-    def path(self) -> Path:
-        """The directory that contains the tokenizer files."""
-        ...
-
-    @property
-    def tokenizer_hash(self) -> str:
-        """Hex SHA-256 of the vocabulary."""
-        ...
-
-    @property
-    def start_of_text(self) -> list[int]:
-        """The BOS ids that precede each document."""
-        ...
-
-    @property
-    def end_of_text(self) -> int | None:
-        """The EOS id that follows each document, if any."""
-        ...
-
-
-@functools.cache
-def byte_tokenizer() -> bytes:
-    """Return a Hugging Face tokenizers JSON that produces exactly the ids of `ByteVocabulary`.
-
-    It is a byte-level BPE without merges. Its vocabulary represents each byte as a printable character: the Latin-1
-    character if that is printable, otherwise the next free one from U+0100 (Radford et al. 2019, "Language Models are
-    Unsupervised Multitask Learners").
-    """
-    printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-    others = [b for b in range(256) if b not in printable]
-    letters = {b: chr(b) for b in printable} | {b: chr(0x100 + i) for i, b in enumerate(others)}
-    level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": False}
-    end = {"id": ByteVocabulary.end_of_text, "content": END_OF_TEXT_NAMES[0], "special": True, "normalized": False}
-    tokenizer = {
-        "version": "1.0",
-        "truncation": None,
-        "padding": None,
-        "added_tokens": [end | {"single_word": False, "lstrip": False, "rstrip": False}],
-        "normalizer": None,
-        "pre_tokenizer": level,
-        "post_processor": None,
-        "decoder": level,
-        "model": {"type": "BPE", "vocab": {letters[b]: b for b in range(256)}, "merges": []},
-    }
-    return json.dumps(tokenizer, indent=1).encode()
-
-
-def tokenizer_files(corpus: TokenizerInfo, positions: int) -> dict[str, bytes]:
+def tokenizer_files(corpus: Corpus, positions: int) -> dict[str, bytes]:
     """Return the contents, by file name, of `tokenizer.json` and the config files that reproduce a corpus's ids.
 
     Args:
@@ -93,12 +41,8 @@ def tokenizer_files(corpus: TokenizerInfo, positions: int) -> dict[str, bytes]:
     vocabulary = Tokenizer.from_buffer(content)
     vocabulary.no_padding()
     exported = _match_post_processor(corpus, content, vocabulary)
-    stored_config = read_json_object(corpus.path / SPECIAL_TOKENS_MAP) | read_json_object(
-        corpus.path / TOKENIZER_CONFIG
-    )
-    kept = {
-        key: _strip_token_flags(value) for key, value in stored_config.items() if key not in _TOKENIZATION_OVERRIDES
-    }
+    stored = read_json_object(corpus.path / SPECIAL_TOKENS_MAP) | read_json_object(corpus.path / TOKENIZER_CONFIG)
+    kept = {key: _strip_token_flags(value) for key, value in stored.items() if key not in _TOKENIZATION_OVERRIDES}
     settings = make_tokenizer_config(
         vocabulary, corpus.start_of_text, corpus.end_of_text, {"model_max_length": positions, **kept}
     )
@@ -133,7 +77,7 @@ def _strip_token_flags(value: Any) -> Any:
     return token_name(value) if isinstance(value, dict) and "content" in value else value
 
 
-def _match_post_processor(corpus: TokenizerInfo, content: bytes, vocabulary: "Tokenizer") -> bytes:
+def _match_post_processor(corpus: Corpus, content: bytes, vocabulary: "Tokenizer") -> bytes:
     """Return a tokenizers JSON whose post-processor adds only the BOS and EOS ids that the corpus uses."""
     start, end = corpus.start_of_text, [] if corpus.end_of_text is None else [corpus.end_of_text]
     before, after = post_processor_ids(vocabulary)
@@ -168,25 +112,7 @@ def tokenizer_hashes(file: Path) -> set[str]:
     return tokenizer.hashes() | ({ByteVocabulary.sha256} if tokenizer.content == byte_tokenizer() else set())
 
 
-def corpus_tokenizer(corpus: TokenizerInfo) -> TokenizerFile:
-    """Load the tokenizer with which a corpus was prepared."""
-    if corpus.tokenizer_hash == ByteVocabulary.sha256:
-        return TokenizerFile(byte_tokenizer(), corpus.path, None)
-    return load_tokenizer(corpus.path)
-
-
-def is_same_tokenizer(corpus: TokenizerInfo, tokenizer: TokenizerFile) -> bool:
-    """Return whether a tokenizer produces the same ids as a corpus's tokenizer, regardless of serialization.
-
-    Raises:
-        DataError: A tokenizer can't be read.
-    """
-    if corpus.tokenizer_hash in tokenizer.hashes():
-        return True  # Avoids parsing megabytes of vocabulary.
-    return corpus_tokenizer(corpus).vocabulary().encoding_rules() == tokenizer.vocabulary().encoding_rules()
-
-
-def check_tokenizer(folder: str | Path, tokenizer: TokenizerInfo | str) -> None:
+def check_tokenizer(folder: str | Path, tokenizer: Corpus | str) -> None:
     """Check that a corpus was prepared with the tokenizer that accompanies pretrained weights, if there is one.
 
     Args:
@@ -211,7 +137,7 @@ def check_tokenizer(folder: str | Path, tokenizer: TokenizerInfo | str) -> None:
         )
 
 
-def check_pretrained_tokenizer(model: config.Model, corpus: TokenizerInfo) -> None:
+def check_pretrained_tokenizer(model: config.Model, corpus: Corpus) -> None:
     """Check that a corpus uses the tokenizer of a config's pretrained weights, if any, without downloading them.
 
     Raises:

@@ -12,7 +12,6 @@ from outlast.data.tokenizer.special_tokens import (
     CHAT_FILES,
     SPECIAL_TOKENS_MAP,
     TOKENIZER_CONFIG,
-    TokenizerSettings,
     read_json_object,
     read_settings,
     token_name,
@@ -53,9 +52,7 @@ class TokenizerFile:
         Raises:
             DataError: The content isn't a tokenizers JSON, or the settings name a token that it lacks.
         """
-        return HFVocabulary(
-            self.content, self.file, read_settings(self.directory) if self.directory else TokenizerSettings()
-        )
+        return HFVocabulary(self.content, self.file, read_settings(self.directory) if self.directory else None)
 
     def hashes(self) -> set[str]:
         """Return the SHA-256 of this tokenizer and of the equivalent files that it was completed or exported from."""

@@ -5,7 +5,7 @@ The post-processor in `tokenizer.json` adds special tokens, but doesn't identify
 """
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -99,17 +99,13 @@ def read_settings(directory: Path) -> TokenizerSettings:
         DataError: A tokenizer config file can't be read.
     """
     config = read_json_object(directory / TOKENIZER_CONFIG)
-    tokens = read_json_object(directory / SPECIAL_TOKENS_MAP) | {
-        key: value for key, value in config.items() if value is not None
-    }
-    ids = next(
-        (found for name in ("generation_config.json", "config.json") if (found := _eos_ids(directory / name))), ()
-    )
+    configured = {key: value for key, value in config.items() if value is not None}
+    tokens = read_json_object(directory / SPECIAL_TOKENS_MAP) | configured
     return TokenizerSettings(
         bos_token=token_name(tokens.get("bos_token")),
         eos_token=token_name(tokens.get("eos_token")),
         add_bos_token=config.get("add_bos_token") is True,
-        eos_ids=ids,
+        eos_ids=_eos_ids(directory / "generation_config.json") or _eos_ids(directory / "config.json"),
     )
 
 
@@ -169,7 +165,8 @@ def resolve_special_tokens(tokenizer: "Tokenizer", settings: TokenizerSettings, 
         ),
         None,
     )
-    return SpecialTokenIds(tuple(before), end, tuple(_deduplicate([*([] if end is None else [end]), *configured_eos])))
+    stops = configured_eos if end is None else [end, *configured_eos]
+    return SpecialTokenIds(tuple(before), end, tuple(dict.fromkeys(stops)))
 
 
 def make_tokenizer_config(
@@ -202,7 +199,3 @@ def post_processor_ids(tokenizer: "Tokenizer") -> tuple[list[int], list[int]]:
             if with_special[first : first + len(ids)] == ids:
                 return with_special[:first], with_special[first + len(ids) :]
     return [], []
-
-
-def _deduplicate(ids: Iterable[int]) -> list[int]:
-    return list(dict.fromkeys(ids))

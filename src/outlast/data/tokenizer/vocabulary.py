@@ -3,13 +3,14 @@
 `tokenizers` is imported only when such a file is used.
 """
 
+import functools
 import hashlib
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
@@ -33,52 +34,6 @@ _SPLIT_PATTERN = (
 _TRAINING_SPLIT_PATTERN = _SPLIT_PATTERN.replace("+", "{1,1000}").replace("*", "{0,1000}")
 """The pattern used during training. It splits long runs of letters or symbols (as in DNA), because training time is
 quadratic in the word length."""
-
-
-class Vocabulary(Protocol):
-    """The tokenizer interface that a corpus uses."""
-
-    @property
-    def name(self) -> str:
-        """The display name."""
-        ...
-
-    @property
-    def sha256(self) -> str:
-        """A hex digest that identifies the vocabulary."""
-        ...
-
-    @property
-    def vocab_size(self) -> int:
-        """The highest token id plus one."""
-        ...
-
-    @property
-    def start_of_text(self) -> tuple[int, ...]:
-        """The BOS ids that precede each document and each prompt."""
-        ...
-
-    @property
-    def end_of_text(self) -> int | None:
-        """The EOS id that follows each document."""
-        ...
-
-    @property
-    def stops(self) -> tuple[int, ...]:
-        """Token ids that stop generation, `end_of_text` first."""
-        ...
-
-    def encode(self, texts: Sequence[str]) -> list[np.ndarray]:
-        """Return the ids of each text, `[tokens]` uint32 or narrower, without adding special tokens."""
-        ...
-
-    def encode_spans(self, text: str, spans: Sequence[tuple[int, int]]) -> np.ndarray:
-        """Tokenize a text into int32 ids, with `~id` (no loss) for tokens outside the (start, stop) character spans."""
-        ...
-
-    def decode(self, ids: Iterable[int]) -> str:
-        """Convert token ids to text, skipping special tokens and ids outside the vocabulary."""
-        ...
 
 
 class ByteVocabulary:
@@ -106,6 +61,33 @@ class ByteVocabulary:
     def decode(self, ids: Iterable[int]) -> str:
         """Convert byte ids to text, skipping other ids and replacing invalid UTF-8 with U+FFFD."""
         return bytes(i for i in ids if 0 <= i < 256).decode("utf-8", "replace")
+
+
+@functools.cache
+def byte_tokenizer() -> bytes:
+    """Return a Hugging Face tokenizers JSON that produces exactly the ids of `ByteVocabulary`.
+
+    It is a byte-level BPE without merges. Its vocabulary represents each byte as a printable character: the Latin-1
+    character if that is printable, otherwise the next free one from U+0100 (Radford et al. 2019, "Language Models are
+    Unsupervised Multitask Learners").
+    """
+    printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
+    others = [b for b in range(256) if b not in printable]
+    letters = {b: chr(b) for b in printable} | {b: chr(0x100 + i) for i, b in enumerate(others)}
+    level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": False}
+    end = {"id": ByteVocabulary.end_of_text, "content": END_OF_TEXT_NAMES[0], "special": True, "normalized": False}
+    tokenizer = {
+        "version": "1.0",
+        "truncation": None,
+        "padding": None,
+        "added_tokens": [end | {"single_word": False, "lstrip": False, "rstrip": False}],
+        "normalizer": None,
+        "pre_tokenizer": level,
+        "post_processor": None,
+        "decoder": level,
+        "model": {"type": "BPE", "vocab": {letters[b]: b for b in range(256)}, "merges": []},
+    }
+    return json.dumps(tokenizer, indent=1).encode()
 
 
 class HFVocabulary:
@@ -190,6 +172,18 @@ class HFVocabulary:
     def decode(self, ids: Iterable[int]) -> str:
         """Convert token ids to text, skipping special tokens and ids outside the vocabulary."""
         return self._tokenizer.decode([int(i) for i in ids if 0 <= i < self.vocab_size], skip_special_tokens=True)
+
+
+Vocabulary = ByteVocabulary | HFVocabulary
+"""The tokenizer of a corpus. Both kinds have the same encoding and decoding methods, and these attributes:
+
+- `name`: The display name.
+- `sha256`: A hex digest that identifies the vocabulary.
+- `vocab_size`: The highest token id plus one.
+- `start_of_text`: The BOS ids that precede each document and each prompt.
+- `end_of_text`: The EOS id that follows each document, or None.
+- `stops`: Token ids that stop generation, `end_of_text` first.
+"""
 
 
 def read_tokenizer(file: Path) -> bytes:
