@@ -23,7 +23,9 @@ _ROLE_ALIASES = {
 }
 """Role names used by ShareGPT, LLaMA-Factory, Gemini and older OpenAI data, mapped to the standard ones."""
 _KNOWN_ROLES = {"system", "developer", "user", "assistant", "tool", *_ROLE_ALIASES, "function_call"}
-_NON_TEXT_FIELDS = "tool_calls", "reasoning_content", "reasoning", "thinking"
+REASONING_FIELDS = "reasoning_content", "reasoning", "thinking"
+"""Fields that hold a message's reasoning when it isn't part of the content."""
+_NON_TEXT_FIELDS = "tool_calls", *REASONING_FIELDS
 """Fields that a message may have instead of text content."""
 _TRAIN_FLAGS = "train", "training", "loss"
 """Fields in which Axolotl and Swift datasets mark whether to train on an answer. As with OpenAI's "weight", 0 is no."""
@@ -38,6 +40,12 @@ def is_chat(value: Any) -> bool:
         and bool(value)
         and all(isinstance(m, dict) and bool(m.get("role") or m.get("from")) for m in value)
     )
+
+
+def is_answer(message: Message) -> bool:
+    """Return whether a message, normalized or not, is the assistant's."""
+    role = str(message.get("role") or message.get("from")).strip().lower()
+    return _ROLE_ALIASES.get(role, role) in ("assistant", "function_call")
 
 
 def normalize_messages(value: Sequence[Message], where: str) -> list[Message]:
@@ -66,11 +74,9 @@ def _normalize_message(raw: Message, where: str) -> Message:
     content = message.pop("content", None)
     content = message.pop("value", None) if content is None else content
     if role_key == "function_call":
-        return {
-            "role": "assistant",
-            "content": "",
-            "tool_calls": _normalize_tool_calls(_parse_json(content, where), where),
-        }
+        calls = _normalize_tool_calls(_parse_json(content, where), where)
+        is_excluded = any(message.get(name) == 0 for name in ("weight", *_TRAIN_FLAGS))
+        return {"role": "assistant", "content": "", "tool_calls": calls} | ({"weight": 0} if is_excluded else {})
     if "function_call" in message:  # OpenAI's legacy format
         message["tool_calls"] = [message.pop("function_call")]
     if "tool_calls" in message:
