@@ -355,7 +355,7 @@ ALIASES = {
     "outlast.groups.members:protocol_of_the_others": "outlast.protocol.member_info:conflicting_protocol_version",
     "outlast.groups.members:read_member": "outlast.protocol.member_info:parse_member",
     "outlast.groups.plan": "outlast.protocol.assignment",
-    "outlast.groups.plan:Work": "outlast.protocol.assignment:StepWork",
+    "outlast.groups.plan:Work": "outlast.protocol.leases:LeaseTable",
     "outlast.groups.plan:idle": "outlast.protocol.assignment:pace_after_idle_step",
     "outlast.groups.plan:rested": "outlast.protocol.assignment:pace_after_idle_round",
     "outlast.groups.plan:share": "outlast.protocol.assignment:assign_units",

@@ -45,7 +45,8 @@ LAYERS = (
 COMPATIBILITY_MODULES = ("_compat", "_aliases")
 """They redirect old import paths to every layer."""
 LAZY_PUBLIC_IMPORTS = {
-    ("outlast", f"outlast.{name}") for name in ("api.run", "data.indexed_loader", "data.streams.fixed_shards")
+    ("outlast", f"outlast.{name}")
+    for name in ("api.run", "api.step", "api.epochs", "data.indexed_loader", "data.streams.fixed_shards")
 }
 """The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""
 ENTRY_POINT_IMPORTS = {("outlast.titan.train", "outlast.script")}

@@ -1,8 +1,7 @@
 """Overrides of what a script's own gradient accumulation asks of FSDP2 and of pipeline stages."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from itertools import product
 from typing import Any
 
 from torch.distributed.fsdp import FSDPModule
@@ -14,14 +13,15 @@ _DEFERRALS = ("set_requires_gradient_sync", "set_requires_all_reduce", "set_is_l
 
 
 @contextmanager
-def always_reducing(modules: Iterable[FSDPModule]) -> Iterator[None]:
+def always_reducing() -> Iterator[None]:
     """Context manager in which FSDP2 reduces the gradients of every backward pass, whatever the script sets.
 
-    A deferred gradient would stay inside FSDP2, and count towards whichever microbatch this group computes next.
+    A deferred gradient would stay inside FSDP2, and count towards whichever microbatch this group computes next. It
+    patches the class, because the script may call an enclosing module that it didn't pass to `outlast.run`.
     """
     with ExitStack() as stack:
-        for module, name in product(modules, _DEFERRALS):
-            stack.enter_context(replaced(module, name, lambda *_, **__: None))
+        for name in _DEFERRALS:
+            stack.enter_context(replaced(FSDPModule, name, lambda *_, **__: None))
         yield
 
 

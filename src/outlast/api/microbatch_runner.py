@@ -73,7 +73,7 @@ class MicrobatchRunner:
         """Return a context manager for a script's run, in which each microbatch yields its complete gradient."""
         if (layout := self._engine.ranks.layout) and layout.size("pp") > 1:  # the schedule defers within a microbatch
             return checking_pipeline_scale(lambda: self._scalings[self.phase].was_read)
-        return always_reducing(self._loop.objects.fsdp_modules)
+        return always_reducing()
 
     def check_first(self, slot: int, number: int) -> Generator[Microbatch, None, dict[str, int] | None]:
         """If this is the process's first microbatch of its phase, compute it twice and compare the results.

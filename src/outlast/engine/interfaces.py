@@ -10,7 +10,7 @@ from torch import Tensor
 
 from outlast.engine.step_plan import StepPlan
 from outlast.optim.accumulator import Exchange, Totals
-from outlast.protocol.assignment import StepWork
+from outlast.protocol.leases import LeaseTable
 
 T = TypeVar("T")
 
@@ -123,7 +123,7 @@ class SyncStrategy:
     """Whether all groups hold the same weights after every step."""
     shares_steps = False
     """Whether several groups may compute the microbatches of one step, which then must not depend on each other."""
-    work: StepWork | None = None
+    work: LeaseTable | None = None
     """The table of microbatches still to be assigned to groups. None if each step has a fixed set of them."""
     step_shape: tuple[int, int]
     """The number of microbatches in a step and of samples in a microbatch, as events count them."""

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.errors import UserError
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
@@ -51,7 +51,7 @@ class MicrobatchRunner:
     side_effects: SideEffects
     loss = 0.0
     """Sum of the steps' losses since the last log line; the trainer's loop has it in a local variable."""
-    microbatch: Unit | None = None
+    microbatch: Microbatch | None = None
     """The microbatch that is being computed."""
     is_padding = False
     """Whether the last dummy batch had no real batch behind it, because the epoch's last step has fewer batches."""
@@ -77,7 +77,7 @@ class MicrobatchRunner:
     def begin_step(self, step: Step, count: int) -> list[Placeholder]:
         """Start a step, and return the `count` dummy batches that the `Trainer` loop iterates over for it."""
         self._step, self._microbatches, self._size = step, iter(step), len(self._steps.locate(step)[1])
-        self._next: Unit | None = None
+        self._next: Microbatch | None = None
         self._rng: RngState | None = None
         self._applied, self._has_computed = 0, False
         self._counted: tuple[int, Any] | None = None
@@ -125,7 +125,7 @@ class MicrobatchRunner:
         if callable(train := getattr(self._trainer.optimizer, "train", None)):
             train()
 
-    def _next_microbatch(self) -> Unit | None:
+    def _next_microbatch(self) -> Microbatch | None:
         """Return the next microbatch, with the RNG state that the run has seeded for it."""
         microbatch, self._next = self._next, None
         if self._rng:
@@ -167,7 +167,7 @@ class MicrobatchRunner:
         if has_means or is_semi_sync():
             self._add_loss(self._step.loss)
 
-    def _compute(self, model: Any, microbatch: Unit) -> None:
+    def _compute(self, model: Any, microbatch: Microbatch) -> None:
         """Run forward and backward of one microbatch."""
         t, (step, slot) = self._trainer, self._position(microbatch)
         size = len(self._steps.locate(step)[1])
@@ -206,7 +206,7 @@ class MicrobatchRunner:
         own = int(self._items_of([batch]))
         return own, 1.0 if self._ignores_count or not own else float(items) / size / own
 
-    def _position(self, microbatch: Unit) -> tuple[int, int]:
+    def _position(self, microbatch: Microbatch) -> tuple[int, int]:
         """Return the step whose data a microbatch has, and the microbatch's index in that step."""
         steps_before, slot = divmod(microbatch.number, self._steps.num_microbatches)
         return steps_before + 1, slot
@@ -300,7 +300,7 @@ class MicrobatchRunner:
         return self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)[1]
 
     @contextmanager
-    def _computing(self, microbatch: Unit, size: int) -> Iterator[None]:
+    def _computing(self, microbatch: Microbatch, size: int) -> Iterator[None]:
         """Context manager that sets the trainer's gradient accumulation state for computing one microbatch."""
         t = self._trainer
         synchronizes = t.accelerator.sync_gradients

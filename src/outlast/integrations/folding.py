@@ -12,7 +12,7 @@ from torch import nn
 
 from outlast.api import gradients
 from outlast.api.run import Run
-from outlast.api.step import Unit
+from outlast.api.step import Microbatch
 from outlast.errors import ConfigError
 from outlast.log import logger
 from outlast.optim.rank_accumulator import is_sharded
@@ -53,7 +53,7 @@ class FoldingPolicy:
         self._run, run._loop.gradients.warns_of_fallback = run, self._is_forced
         self._is_safe()
 
-    def backward_pass(self, microbatch: Unit, weight: int, scale: float) -> AbstractContextManager[None]:
+    def backward_pass(self, microbatch: Microbatch, weight: int, scale: float) -> AbstractContextManager[None]:
         """Return the context manager for a microbatch's last backward pass. Pass the same numbers to `count`."""
         if not (self.is_enabled and weight and self._is_safe()):
             return nullcontext()

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.data.batch_contents import copy_batch
 from outlast.integrations.folding import FoldingPolicy
 from outlast.lightning.attributes import UserAttributes, batch_changes, describe
@@ -280,7 +280,9 @@ class Window:
 
     # Computing a batch out of turn -------------------------------------------------------------------
 
-    def _serve(self, microbatch: Unit, record: bool = False, position: int | None = None, folds: bool = True) -> None:
+    def _serve(
+        self, microbatch: Microbatch, record: bool = False, position: int | None = None, folds: bool = True
+    ) -> None:
         """Compute a microbatch's gradient and report its loss to the run, undoing its other side effects."""
         i = microbatch.number % self._trainer.accumulate_grad_batches if position is None else position
         if i >= self._available:
@@ -297,7 +299,7 @@ class Window:
     def _record(self, values: dict[str, Any], loss: Tensor | None, recordings: Mapping[str, Recording]) -> None:
         values.update({"loss": loss_repr(loss), **{name: r.side_values() for name, r in recordings.items()}})
 
-    def _count(self, microbatch: Unit, loss: Tensor | None) -> None:
+    def _count(self, microbatch: Microbatch, loss: Tensor | None) -> None:
         """Report a batch's loss to the run, scaled so that the step's gradient is the sum over its batches."""
         undivided = 0.0 if loss is None else float(loss) * self._trainer.accumulate_grad_batches
         microbatch.count(undivided, 1, scale=self._loss_scale)
@@ -306,14 +308,14 @@ class Window:
     def _loss_scale(self) -> float:
         return 1 / (self._trainer.accumulate_grad_batches if self.span.leased else self._shared)
 
-    def _folding(self, microbatch: Unit | None) -> AbstractContextManager[None]:
+    def _folding(self, microbatch: Microbatch | None) -> AbstractContextManager[None]:
         """Return a context manager in which a batch that is computed out of order may be folded into `microbatch`."""
         make_backward = self._optimization._make_backward_fn
         if microbatch is None or not self._context.folding.is_enabled:
             return nullcontext()
         return replaced(self._optimization, "_make_backward_fn", lambda o: self._folded(make_backward(o), microbatch))
 
-    def _folded(self, backward_fn: Any, microbatch: Unit) -> Any:
+    def _folded(self, backward_fn: Any, microbatch: Microbatch) -> Any:
         def backward(loss: Tensor) -> None:
             with self._context.folding.backward_pass(microbatch, 1, self._loss_scale):
                 backward_fn(loss)
@@ -432,7 +434,7 @@ class LocalWindow(Window):
         self._context.buffers.apply(written)
         return result
 
-    def _next_microbatch(self, i: int) -> Unit:
+    def _next_microbatch(self, i: int) -> Microbatch:
         for microbatch in self._microbatches:
             if microbatch.is_repeat:
                 self._serve(microbatch)

@@ -15,7 +15,7 @@ import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
 
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.errors import UserError
 from outlast.lightning.accumulation_window import Gradients, Span, WindowContext, add_gradients
 from outlast.lightning.attributes import describe
@@ -34,7 +34,7 @@ class _DeviceStep:
     def __init__(self, step: Step, strategy: Any) -> None:
         self._step, self._strategy, self._devices = step, strategy, strategy.world_size
 
-    def __iter__(self) -> Iterator[Unit]:
+    def __iter__(self) -> Iterator[Microbatch]:
         for microbatch in self._step:
             microbatch.number, device = divmod(microbatch.number, self._devices)
             with self._strategy.as_device(device):

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.lightning.accumulation_window import (
@@ -107,7 +107,7 @@ class ReplicatedWindow(Window):
         assign_gradients(self._gradients)
         return result
 
-    def _serve_leased(self, microbatch: Unit, batch: Any) -> None:
+    def _serve_leased(self, microbatch: Microbatch, batch: Any) -> None:
         """Compute a batch assigned to this group in semi-synchronous training, as if it were the step's first."""
         self.span = replace(self.span, first_number=microbatch.number)
         if batch is not None:

@@ -4,11 +4,6 @@ import heapq
 from collections.abc import Collection, Mapping
 from statistics import fmean, median_high
 
-from outlast.protocol.leases import LeaseTable
-
-StepWork = LeaseTable
-"""The microbatches of the next step, when their number varies, as in semi-synchronous training."""
-
 
 def accept_held(claims: Mapping[str, frozenset[int]]) -> dict[str, frozenset[int]]:
     """Choose which groups keep the gradients that they computed in an earlier attempt at this step.

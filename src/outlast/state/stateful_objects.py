@@ -106,7 +106,7 @@ class StatefulObjects:
         for module in self.named_modules.values():
             _without_ddp(module)
         self._check_objects()
-        self.fsdp_modules = [m for m in submodules(self.named_modules).values() if isinstance(m, FSDPModule)]
+        self._fsdp_modules = [m for m in submodules(self.named_modules).values() if isinstance(m, FSDPModule)]
         self._standalone: dict[str, Tensor] = {}
         self._initial_parameters = self._resharded_inventory().parameters
         in_modules = ParameterInventory.of(self.named_modules, {}, {}).parameters
@@ -213,7 +213,7 @@ class StatefulObjects:
 
     def _resharded_inventory(self) -> ParameterInventory:
         """Reshard FSDP2 modules, which after a forward pass hold other parameter objects than their optimizer."""
-        for module in self.fsdp_modules:
+        for module in self._fsdp_modules:
             module.reshard()
         return self.inventory()
 

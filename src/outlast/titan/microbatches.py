@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from outlast.api.step import Step, Unit
+from outlast.api.step import Microbatch, Step
 from outlast.integrations.semi_sync import is_semi_sync
 from outlast.parallel.parallelize import local
 from outlast.state.tracking.side_effects import SideEffects
@@ -59,7 +59,7 @@ class MicrobatchLoop:
         self.statistics.put([record["statistics"] for record in records], 1 / (records[0]["scale"] * step.weight))
         return sum(record["loss"] for record in records) / max(1, sum(record["targets"] for record in records))
 
-    def _compute(self, microbatch: Unit) -> None:
+    def _compute(self, microbatch: Microbatch) -> None:
         scale = microbatch.scale
         if (batches := self._read(microbatch)) is None:
             microbatch.count(0.0, 0)
@@ -78,7 +78,7 @@ class MicrobatchLoop:
         record = {"loss": total, "targets": targets, "scale": scale}
         microbatch.values[KEY] = record | {"statistics": self.statistics.take()}
 
-    def _read(self, microbatch: Unit) -> list[Any] | None:
+    def _read(self, microbatch: Microbatch) -> list[Any] | None:
         """Return a microbatch's batches, and add them to torchtitan's throughput and loading time."""
         processor, started_at = self._trainer.metrics_processor, time.perf_counter()
         if (batches := self._data.read(microbatch.number)) is None:
