@@ -25,11 +25,11 @@ def train(flavor: str, dtype: str, threads: int, num_bytes: int) -> str:
     """Train with exact accumulation, and return a hash of every step's gradient and of the final state."""
     import torch
 
-    from outlast.checkpoint.state_dict import digest, named_state
     from outlast.config import Model, Optimizer
+    from outlast.gradients.accumulator import make_accumulator
+    from outlast.gradients.optimizer import build_optimizer, clip_, init_optimizer_state, sum_of_squares
     from outlast.models import build, token_loss
-    from outlast.optim.accumulator import make_accumulator
-    from outlast.optim.optimizer import build_optimizer, clip_, init_optimizer_state, sum_of_squares
+    from outlast.state.checkpoint.state_dict import digest, named_state
 
     torch.set_num_threads(threads)
     padding = [torch.empty(num_bytes + 64 * i, dtype=torch.uint8) for i in range(100)]

@@ -18,10 +18,10 @@ from typing import Any
 import numpy as np
 
 from outlast.config import Config, Data, Training
-from outlast.data.build import open_data
 from outlast.data.corpus import prepare
-from outlast.data.prefetch import Prefetcher
-from outlast.data.sampler import stack_samples
+from outlast.data.corpus.build import open_data
+from outlast.data.corpus.prefetch import Prefetcher
+from outlast.data.corpus.sampler import stack_samples
 
 NUM_SAMPLES, MICROBATCH_SIZE, WORK_S = 2000, 4, 0.005
 

@@ -20,11 +20,11 @@ from timeit import timeit
 import torch
 from step import make_corpus
 
-from outlast.commands import demo
 from outlast.config import load_config
 from outlast.config.bundled_files import config_name, resolve_config_file
 from outlast.errors import UserError
 from outlast.events import NullEventLog
+from outlast.tools import demo
 from outlast.trainer import Trainer
 from outlast.utils.memory import retain_freed_memory
 

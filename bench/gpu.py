@@ -26,7 +26,7 @@ from proof import PART_TIMEOUT_S, Harness
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
-from outlast.numerics import fixed_point, tensor_hash
+from outlast.gradients.numerics import fixed_point, tensor_hash
 from outlast.utils.gpus import has_driver
 from outlast.utils.memory import available_memory
 

@@ -12,12 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.numerics import sum_codec
-from outlast.numerics.sum_codec import Encoding
-from outlast.optim.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
-from outlast.optim.exchange import AttemptInfo
-from outlast.optim.folding import Expected
-from outlast.optim.overlap import Background
+from outlast.gradients.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
+from outlast.gradients.exchange import AttemptInfo
+from outlast.gradients.folding import Expected
+from outlast.gradients.numerics import sum_codec
+from outlast.gradients.numerics.sum_codec import Encoding
+from outlast.gradients.overlap import Background
 from outlast.parallel.devices import on_stream, side_stream
 
 SIZES, CHUNK = (30_001, 3, 12_289, 5000), 8209

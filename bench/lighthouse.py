@@ -29,9 +29,9 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from outlast.lighthouse import messages
-from outlast.lighthouse.client import job_key
-from outlast.lighthouse.http2_frames import (
+from outlast.replication.lighthouse import messages
+from outlast.replication.lighthouse.client import job_key
+from outlast.replication.lighthouse.http2_frames import (
     DATA,
     END_HEADERS,
     END_STREAM,

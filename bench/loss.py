@@ -25,8 +25,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from outlast.config import Config, load_config
-from outlast.data.build import open_data
-from outlast.data.sampler import stack_samples
+from outlast.data.corpus.build import open_data
+from outlast.data.corpus.sampler import stack_samples
 from outlast.events import read_events
 from outlast.models import model_args
 

@@ -20,7 +20,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from semisync import SMALL, Arm, arm_settings, cached_result, compare
 
-from outlast.commands.plot import COLORS, GREY
+from outlast.tools.plot import COLORS, GREY
 
 STEPS, H = 1500, 30
 MODEL = SMALL | {"training.seq_len": 32, "optimizer.lr": 2.5e-3, "validation.samples": 1024}

@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 import torch
 
 from outlast.audit import audit
-from outlast.commands.demo import CONFIG, Check
 from outlast.events import read_events
+from outlast.tools.demo import CONFIG, Check
 
 T = TypeVar("T")
 PART_TIMEOUT_S = 240.0

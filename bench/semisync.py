@@ -34,10 +34,10 @@ from torch import Tensor
 
 from outlast.config import Config, load_config
 from outlast.events import EventLog, read_events
-from outlast.optim import muon
+from outlast.gradients import muon
 from outlast.semisync.outer_schedule import automatic_schedule
-from outlast.testing.semisync import InProcessGroups
 from outlast.trainer import Trainer
+from outlast.trainer.testing import InProcessGroups
 
 SETTINGS = {
     "model.n_layers": 2,

@@ -37,10 +37,10 @@ from torch.utils._pytree import tree_leaves
 
 from outlast.config import load_config
 from outlast.events import NullEventLog
-from outlast.optim.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait, make_accumulator
-from outlast.optim.chunk_exchange import ChunkExchange
-from outlast.optim.optimizer import build_optimizer
-from outlast.optim.overlap import Background
+from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait, make_accumulator
+from outlast.gradients.chunk_exchange import ChunkExchange
+from outlast.gradients.optimizer import build_optimizer
+from outlast.gradients.overlap import Background
 from outlast.parallel import Ranks
 from outlast.trainer import Trainer
 

@@ -18,7 +18,7 @@ from typing import Any
 
 from outlast.data.corpus import prepare
 from outlast.events import read_events
-from outlast.optim.accumulator import Totals
+from outlast.gradients.accumulator import Totals
 from outlast.trainer import Trainer
 from outlast.utils.sockets import TrafficCounter
 

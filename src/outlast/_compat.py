@@ -1,29 +1,40 @@
-"""Keeps the module paths and top-level names of earlier releases importable. The table is in `_aliases.py`.
+"""Keeps the module paths and top-level names of earlier releases importable. The tables are in `_aliases.py`.
 
 An old path yields the very module that replaced it, so identity checks, monkeypatching and pickles keep working.
 Importing this module registers the aliases; their targets are imported only on demand.
 """
 
-import importlib
+import importlib.util
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
-from outlast._aliases import ALIASES
+from outlast._aliases import ALIASES, MOVED
 
-_MODULES = {old: new for old, new in ALIASES.items() if ":" not in old}
 _HAS_OLD_NAMES = {old.partition(":")[0] for old in ALIASES if ":" in old}
 
 
+def _new_path(old_path: str) -> str | None:
+    """Return the module that replaced one, "" for a package that was dissolved, or None if it hasn't moved."""
+    if old_path in ALIASES:
+        return ALIASES[old_path]
+    prefix = old_path
+    while prefix and prefix not in MOVED:
+        prefix = prefix.rpartition(".")[0]
+    return MOVED[prefix] + old_path.removeprefix(prefix) if prefix else None
+
+
 def _serve_old_names(module: ModuleType, old_path: str) -> None:
-    """Give a module a `__getattr__` for the names that it had under `old_path`."""
+    """Give a module a `__getattr__` for the names and submodules that it had under `old_path`."""
     fallback = vars(module).get("__getattr__")
 
     def __getattr__(name: str) -> object:
         if target := ALIASES.get(f"{old_path}:{name}"):
             path, _, new_name = target.partition(":")
             return getattr(importlib.import_module(path), new_name)
+        if f"{old_path}.{name}" in ALIASES:
+            return importlib.import_module(f"{old_path}.{name}")
         if fallback:
             return fallback(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
@@ -39,10 +50,9 @@ class _AliasLoader:
 
     def exec_module(self, placeholder: ModuleType) -> None:
         old_path = placeholder.__name__
-        if new_path := _MODULES[old_path]:
+        if new_path := _new_path(old_path):
             sys.modules[old_path] = module = importlib.import_module(new_path)
-            if old_path in _HAS_OLD_NAMES:
-                _serve_old_names(module, old_path)
+            _serve_old_names(module, old_path)
 
 
 class _RenamedNamesLoader(SourceFileLoader):
@@ -55,8 +65,10 @@ class _RenamedNamesLoader(SourceFileLoader):
 
 class _Finder:
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name in _MODULES:
-            return ModuleSpec(name, _AliasLoader(), is_package=not _MODULES[name])  # pyright: ignore[reportArgumentType]
+        if (new_path := _new_path(name)) is not None:
+            if new_path and not importlib.util.find_spec(new_path):
+                return None
+            return ModuleSpec(name, _AliasLoader(), is_package=not new_path)  # pyright: ignore[reportArgumentType]
         if name not in _HAS_OLD_NAMES:
             return None
         spec = PathFinder.find_spec(name, path, target)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from outlast.config import Metrics
 from outlast.config.class_loader import load_class
-from outlast.log import STDERR, logger
+from outlast.utils.log import STDERR, logger
 
 
 class Backend:

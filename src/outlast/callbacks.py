@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from outlast.config.class_loader import load_class
-from outlast.log import STDERR, logger
+from outlast.utils.log import STDERR, logger
 
 T = TypeVar("T")
 

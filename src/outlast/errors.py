@@ -9,7 +9,7 @@ import re
 import sys
 import time
 
-from outlast.plain_text import escape_controls
+from outlast.utils.plain_text import escape_controls
 
 EXIT_OK = 0
 EXIT_FAILED = 1

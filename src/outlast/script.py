@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.api.run import Run
 from outlast.config import Config, load_config, with_long_names
 from outlast.config.script_options import ScriptOptions, take_script_options
@@ -35,7 +36,6 @@ from outlast.errors import (
     UserError,
     report_exit,
 )
-from outlast.integrations.resume_check import stored_fingerprint
 from outlast.launch.rank_setup import (
     configure_network,
     is_collective_error,
@@ -43,14 +43,14 @@ from outlast.launch.rank_setup import (
     start_heartbeat,
     uses_nccl,
 )
-from outlast.log import logger
+from outlast.launch.unmodified.after_training import AfterTraining
+from outlast.launch.unmodified.supervision import prepare_script
 from outlast.parallel import first_line
 from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
-from outlast.storage import checkpoint_files
-from outlast.storage.script_start import fix_options
-from outlast.unmodified.after_training import AfterTraining
-from outlast.unmodified.supervision import prepare_script
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.script_start import fix_options
 from outlast.utils.import_hooks import when_imported
+from outlast.utils.log import logger
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.parent_death import die_with_torchrun
 from outlast.utils.rank_env import GROUP_ENV, STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, torchrun_variables

@@ -24,12 +24,12 @@ from outlast.config import (
 )
 from outlast.config.reserved_names import shadowing_warnings
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
-from outlast.log import STDERR, logger
-from outlast.storage import checkpoint_files
-from outlast.storage.hf_hub import with_downloads
-from outlast.storage.run_lock import RunLock, lock_holder_for
-from outlast.trainer_loader import config_class, load_trainer, replaces_hook
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.hf_hub import with_downloads
+from outlast.state.storage.run_lock import RunLock, lock_holder_for
+from outlast.trainer.loader import config_class, load_trainer, replaces_hook
 from outlast.utils.entry_point import run_command
+from outlast.utils.log import STDERR, logger
 from outlast.utils.parent_death import die_with_torchrun
 from outlast.utils.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv, SchedulerTask
 from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
@@ -64,7 +64,7 @@ def train_command(args: Sequence[str]) -> int:
 
         load_callbacks(config.job.callbacks)
     if reads_corpus:
-        from outlast.data.preflight import check_inputs  # imports numpy, which `--help` doesn't need
+        from outlast.data.corpus.preflight import check_inputs  # imports numpy, which `--help` doesn't need
 
         check_inputs(config)
     config = with_downloads(config)
@@ -81,7 +81,7 @@ def train_command(args: Sequence[str]) -> int:
             logger.info(f"run directory {config.job.run_dir}")
 
         with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
-            from outlast.worker import new_incarnation_id, run_rank
+            from outlast.launch.worker import new_incarnation_id, run_rank
 
         code = run_rank(config, new_incarnation_id(), lock.start_heartbeat if lock else lambda: None)
         ignore_stop_signals()

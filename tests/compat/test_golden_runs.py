@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from paths import SUPPORT
 
-from tests.unit.checkpoint.test_numerics_version import ANY_CPU
+from tests.unit.state.checkpoint.test_numerics_version import ANY_CPU
 
 GOLDEN = json.loads(Path(__file__).with_name("golden_runs.json").read_text())
 

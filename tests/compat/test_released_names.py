@@ -1,6 +1,6 @@
 """The module paths, top-level names and `Trainer` members of earlier releases keep working."""
 
-import importlib
+import importlib.util
 import pickle
 import pkgutil
 import subprocess
@@ -11,7 +11,7 @@ import pytest
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 import outlast
-from outlast._aliases import ALIASES
+from outlast._aliases import ALIASES, MOVED
 from outlast.config.reserved_names import ATTRIBUTES, METHODS
 from outlast.trainer import Trainer
 
@@ -37,7 +37,7 @@ def test_an_old_path_is_the_module_that_replaced_it():
     from outlast.ranks import Ranks, devices
 
     from outlast import parallel
-    from outlast.optim import accumulator
+    from outlast.gradients import accumulator
 
     assert sums is accumulator and Sums is accumulator.GradientAccumulator
     assert Ranks is parallel.Ranks and devices is importlib.import_module("outlast.parallel.devices")
@@ -46,9 +46,23 @@ def test_an_old_path_is_the_module_that_replaced_it():
         _ = sums.Misspelled
 
 
+def test_a_moved_package_keeps_the_modules_of_every_release():
+    from outlast.state.storage import checkpoint_files
+
+    storage = importlib.import_module("outlast.storage")
+    assert importlib.import_module("outlast.storage.checkpoint_files") is checkpoint_files
+    assert storage is sys.modules["outlast.state.storage"] and storage.saves is checkpoint_files
+    with pytest.raises(ModuleNotFoundError, match=r"outlast\.storage\.misspelled"):
+        importlib.import_module("outlast.storage.misspelled")
+
+
+def test_every_moved_path_leads_to_a_module():
+    assert not [path for path in MOVED if not importlib.util.find_spec(path)]
+
+
 def test_no_old_path_is_reused():
     current = {module.name for module in pkgutil.walk_packages(outlast.__path__, "outlast.")}
-    assert "outlast.engine.core" in current and not current & ALIASES.keys()
+    assert "outlast.engine.core" in current and not current & (ALIASES.keys() | MOVED.keys())
 
 
 def test_aliases_import_nothing_eagerly():

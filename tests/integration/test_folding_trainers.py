@@ -10,7 +10,7 @@ import pytest
 from paths import SUPPORT
 
 from outlast.errors import EXIT_OK
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 pytestmark = pytest.mark.full
 MODULES = {"transformers": ["outlast.hf"], "lightning": ["outlast.lightning", "lightning"]}

@@ -46,7 +46,9 @@ def record(program: Program, folder: Path, recorder: Recorder | None = None) -> 
     """Train a program under outlast, until it finishes or is stopped."""
     recorder = recorder or Recorder()
     try:
-        with mock.patch("outlast.checkpoint.manager.LAST_TRIES_S", ()):  # don't wait to retry a checkpoint that fails
+        with mock.patch(
+            "outlast.state.checkpoint.manager.LAST_TRIES_S", ()
+        ):  # don't wait to retry a checkpoint that fails
             frontend_of(program).train(program, recorder, folder)
     except SystemExit as e:
         assert e.code == EXIT_STOPPED, f"outlast exited with code {e.code}: {e.__context__}"

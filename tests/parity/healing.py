@@ -14,14 +14,14 @@ from typing import Any
 from unittest import mock
 
 from outlast.config import Config
-from outlast.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.protocol import effects
-from outlast.protocol.member_info import ProtocolRules
-from outlast.protocol.quorum import Heal, Replay
-from outlast.protocol.replica import EffectGenerator, Replica
-from outlast.protocol.state_machine import StepStateMachine
+from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.replication.protocol.quorum import Heal, Replay
+from outlast.replication.protocol.replica import EffectGenerator, Replica
+from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.server import PayloadServer
 
@@ -141,7 +141,7 @@ class InProcessHeal:
             return self.groups[-1]
 
         with ExitStack() as stack:
-            stack.enter_context(mock.patch("outlast.engine_factory.LocalCoordinator", build))
+            stack.enter_context(mock.patch("outlast.engine.factory.LocalCoordinator", build))
             if "outlast.lightning.session" in sys.modules:  # it exchanges the batches' effects only when launched
                 stack.enter_context(mock.patch("outlast.lightning.session.Run", launched=(Config(), "life")))
             yield

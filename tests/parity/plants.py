@@ -9,7 +9,7 @@ import torch
 from outlast.api.gradients import GradientManager
 from outlast.api.step import Unit
 from outlast.engine.core import Engine
-from outlast.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
 from outlast.state.forward_buffers import BufferRecorder
 
 

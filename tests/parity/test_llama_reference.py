@@ -15,8 +15,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from outlast import config
 from outlast.data.corpus import open_corpus
-from outlast.data.sampler import Samples, stack_samples
-from outlast.data.sequences import TokenWindows
+from outlast.data.corpus.sampler import Samples, stack_samples
+from outlast.data.corpus.sequences import TokenWindows
 from outlast.events import read_events
 from outlast.models import Llama, LlamaArgs, build
 

@@ -11,7 +11,7 @@ from paths import ROOT
 
 from outlast import errors
 from outlast.cli import COMMANDS, main
-from outlast.protocol.member_info import PROTOCOL_VERSION
+from outlast.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.utils.signals import STOP_SIGNALS
 
 

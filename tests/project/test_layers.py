@@ -13,35 +13,37 @@ import outlast
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
-    ("plain_text",),
-    ("errors", "log", "tasks", "rollback_log"),
-    ("utils", "suspect_steps"),
+    ("utils.plain_text",),
+    ("errors",),
+    ("utils", "engine.tasks"),
     ("events",),
     ("__init__",),
     ("config",),
-    ("event_checks", "storage", "parallel", "callbacks", "backends"),
-    ("numerics",),
+    ("events.checks", "state.storage", "parallel", "callbacks", "backends"),
+    ("gradients.numerics",),
     ("data",),
-    ("models", "checkpoint"),
-    ("optim", "state"),
-    ("fingerprint", "protocol", "lighthouse"),
-    ("transport",),
+    ("data.corpus", "state.checkpoint"),
+    ("models", "gradients", "state"),
+    ("state.fingerprint", "replication.protocol", "replication.lighthouse"),
+    ("replication.transport",),
     ("engine",),
-    ("semisync", "training"),
+    ("semisync",),
     ("replication",),
-    ("engine_factory",),
+    ("engine.factory",),
     ("trainer", "api"),
-    ("trainer_loader", "integrations", "testing"),
+    ("api.integrations",),
     ("launch", "hf", "lightning", "titan"),
-    ("worker", "unmodified"),
-    ("script", "torchrun", "train", "sim", "audit", "alerts"),
-    ("replay",),
-    ("commands",),
-    ("dashboard", "healthcheck"),
+    ("launch.worker", "launch.unmodified"),
+    ("script", "torchrun", "train", "sim", "audit"),
+    ("tools",),
     ("cli",),
     ("ft",),
 )
-"""Top-level packages and modules, lowest layer first. Each may import only itself and strictly lower layers."""
+"""Packages and modules, lowest layer first. Each may import only itself and strictly lower layers.
+
+A part of a package is listed where it belongs to another layer than the rest.
+"""
+LEVELS = {name: i for i, layer in enumerate(LAYERS) for name in layer}
 COMPATIBILITY_MODULES = ("_compat", "_aliases")
 """They redirect old import paths to every layer."""
 LAZY_PUBLIC_IMPORTS = {
@@ -51,7 +53,7 @@ LAZY_PUBLIC_IMPORTS = {
 """The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""
 ENTRY_POINT_IMPORTS = {("outlast.titan.train", "outlast.script")}
 """The drop-in for `torchtitan.train`, which nothing imports, is named after it and so lives in a lower package."""
-DISTRIBUTED = ("protocol", "transport", "replication", "semisync")
+DISTRIBUTED = ("replication.protocol", "replication.transport", "replication", "semisync")
 """The packages that coordinate replica groups."""
 
 
@@ -65,8 +67,9 @@ def sources() -> dict[Path, ast.Module]:
 
 
 def component(file: Path) -> str:
-    """Return the top-level package or module that a file belongs to."""
-    return file.relative_to(SOURCE).parts[0].removesuffix(".py")
+    """Return the entry of `LAYERS` that a file belongs to, or else its top-level package or module."""
+    parts = file.relative_to(SOURCE).with_suffix("").parts
+    return name if (name := ".".join(parts[:2])) in LEVELS else parts[0]
 
 
 def imported_names(tree: ast.Module) -> Iterator[str]:
@@ -124,13 +127,12 @@ def test_every_component_has_exactly_one_layer() -> None:
 
 
 def test_imports_only_point_to_lower_layers() -> None:
-    level = {name: i for i, layer in enumerate(LAYERS) for name in layer}
     owner = {module: component(file) for module, file in module_files().items()}
     assert not [
         f"{module} imports {target}"
         for module, targets in import_graph().items()
         for target in sorted(targets)
-        if owner[target] != owner[module] and level[owner[target]] >= level[owner[module]]
+        if owner[target] != owner[module] and LEVELS[owner[target]] >= LEVELS[owner[module]]
     ]
 
 
@@ -157,8 +159,9 @@ def code_lines(file: Path) -> Iterator[tuple[int, str]]:
 
 def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     words = re.compile("torchft|fault_tolerance|(?<!num_)replica", re.IGNORECASE)  # num_replicas is torch's
-    others = ("optim/accumulator", "optim/optimizer", "optim/muon", "checkpoint/state_dict", "training/metrics")
-    files = [file for file in sources() if component(file) in ("trainer", "models", "data")]
+    others = ("gradients/accumulator", "gradients/optimizer", "gradients/muon", "state/checkpoint/state_dict")
+    others += ("trainer/__init__", "trainer/metrics")
+    files = [file for file in sources() if component(file) in ("models", "data", "data.corpus")]
     files += [SOURCE / f"{name}.py" for name in others]
     assert not [f"{file}:{number}: {line}" for file in files for number, line in code_lines(file) if words.search(line)]
     assert not [name for file in files for name in imported_names(sources()[file]) if words.search(name)]
@@ -176,7 +179,7 @@ def code_windows(length: int, files: Iterable[Path]) -> set[tuple[str, ...]]:
 def test_distributed_code_does_not_duplicate_single_group_code() -> None:
     """A copy misses every later fix to its original."""
     core = {name for layer in LAYERS[: LAYERS.index(("trainer", "api")) + 1] for name in layer}
-    single_group = core - {*DISTRIBUTED, "lighthouse"}
+    single_group = core - {*DISTRIBUTED, "replication.lighthouse"}
     distributed = code_windows(6, [file for file in sources() if component(file) in DISTRIBUTED])
     assert len(distributed) > 300
     assert not distributed & code_windows(6, [file for file in sources() if component(file) in single_group])

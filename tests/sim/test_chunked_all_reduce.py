@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from outlast.optim.chunk_plan import ChunkPlan
-from outlast.protocol.effects import Failed
-from outlast.protocol.state_machine import StepStateMachine
+from outlast.gradients.chunk_plan import ChunkPlan
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.sim import all_reduce
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.faults import crash, freeze

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from outlast.lighthouse.quorum import QuorumRules, decide
-from outlast.protocol import effects, quorum, replica
-from outlast.protocol.effects import Failed, FetchState, Participant, QuorumResult
-from outlast.protocol.leases import LeaseTable as WorkLedger
-from outlast.protocol.member_info import MemberInfo
-from outlast.protocol.state_machine import Action, StepStateMachine
+from outlast.replication.lighthouse.quorum import QuorumRules, decide
+from outlast.replication.protocol import effects, quorum, replica
+from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
+from outlast.replication.protocol.leases import LeaseTable as WorkLedger
+from outlast.replication.protocol.member_info import MemberInfo
+from outlast.replication.protocol.state_machine import Action, StepStateMachine
 from outlast.sim.custom_loop import CustomLoopReplica
 from outlast.sim.faults import crash, cut, freeze, inject_fault
 from outlast.sim.lighthouse import SimLighthouse, Waiter

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from scripted import OddTrainer
 
-from outlast.optim.accumulator import IncompleteStepError, Wait
+from outlast.gradients.accumulator import IncompleteStepError, Wait
 from outlast.semisync import average
 from outlast.semisync.fragment_sync import FragmentExchanger
 from outlast.semisync.strategy import RoundTotals, SemiSync

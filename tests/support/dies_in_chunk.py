@@ -15,8 +15,8 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import outlast
-from outlast.optim import sum_buffer
-from outlast.optim.chunk_exchange import ChunkExchange
+from outlast.gradients import sum_buffer
+from outlast.gradients.chunk_exchange import ChunkExchange
 from outlast.trainer import Trainer
 
 STEPS = 12

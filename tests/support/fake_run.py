@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.events import to_ranges
-from outlast.protocol.leases import LeaseTable
+from outlast.replication.protocol.leases import LeaseTable
 
 Event = dict[str, Any]
 

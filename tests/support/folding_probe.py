@@ -8,7 +8,7 @@ from typing import Any
 from struck import inject_fault
 from torch import Tensor, nn
 
-from outlast.optim.reduction import Reduction
+from outlast.gradients.reduction import Reduction
 
 freed: list[bool] = []
 """For each backward pass, whether the middle layer's gradient was gone before the first layer's existed."""

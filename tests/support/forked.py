@@ -29,10 +29,10 @@ from paths import ROOT, SUPPORT
 from outlast.utils.user_program import note_start
 
 PRELOAD = (
-    "outlast.worker",
-    "outlast.data.grain_shuffle",
+    "outlast.launch.worker",
+    "outlast.data.corpus.grain_shuffle",
     "outlast.replication.coordinator",
-    "outlast.commands.sample",
+    "outlast.tools.sample",
     "outlast.train",
     "outlast.launch.control",
     "outlast.launch.supervisor",
@@ -49,7 +49,7 @@ PRELOAD = (
 )
 """The modules that commands and ranks import, even lazily. Without preloading, each process would import them."""
 
-_NOT_FORKED = {"outlast.alerts.process"}
+_NOT_FORKED = {"outlast.tools.alerts.process"}
 """Modules that don't import torch and get a real interpreter. A fork would inherit more than the pipe to its parent."""
 
 _context = multiprocessing.get_context("forkserver")

@@ -21,7 +21,7 @@ from outlast.config import Config
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import distribute_like
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.utils.rank_env import RankEnv
 

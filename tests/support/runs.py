@@ -26,7 +26,7 @@ from forked import Forked
 from outlast.audit import Audit, audit, compare
 from outlast.data.corpus import prepare
 from outlast.events import EventTail, from_ranges, read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.utils.parent_death import die_with_parent
 
 STEPS = 50

@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 from fake_run import Event, FakeRun, killed_rounds, killed_run, pick, plain_run, write_run
 
-from outlast.alerts.process import as_json
-from outlast.alerts.rules import AlertRules
-from outlast.dashboard.chart_data import StepRange, build_charts
-from outlast.dashboard.event_reader import EventChunkReader
-from outlast.dashboard.incidents import incidents_between
-from outlast.dashboard.run_model import RunState
-from outlast.dashboard.server import STATIC
-from outlast.dashboard.status import run_status
 from outlast.errors import error_line
-from outlast.event_checks import EventChecker
+from outlast.events.checks import EventChecker
 from outlast.launch import console
 from outlast.launch.event_loop import EventLoop
-from outlast.log import logger
-from outlast.plain_text import escape_controls
+from outlast.tools.alerts.process import as_json
+from outlast.tools.alerts.rules import AlertRules
+from outlast.tools.dashboard.chart_data import StepRange, build_charts
+from outlast.tools.dashboard.event_reader import EventChunkReader
+from outlast.tools.dashboard.incidents import incidents_between
+from outlast.tools.dashboard.run_model import RunState
+from outlast.tools.dashboard.server import STATIC
+from outlast.tools.dashboard.status import run_status
+from outlast.utils.log import logger
+from outlast.utils.plain_text import escape_controls
 
 MISSING = object()
 WRONG_VALUES = (

@@ -16,9 +16,9 @@ from outlast.callbacks import Callback, Evaluation, Step
 from outlast.config import Config, load_config, to_toml
 from outlast.errors import ConfigError
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
-from outlast.trainer_loader import config_class, load_trainer
+from outlast.trainer.loader import config_class, load_trainer
 
 FLOW = ["--config", "examples/flow_matching/config.toml", "--metrics.digest_every=10", "--training.steps=20"]
 

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from outlast import rollback_log
-from outlast.rollback_log import Rollback
+from outlast.events import rollback_log
+from outlast.events.rollback_log import Rollback
 
 
 def test_a_partial_line_does_not_hide_the_next_rollback(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from fake_run import FakeRun, write_run
 
-from outlast.alerts.rules import AlertRules
 from outlast.audit import audit, audit_command
-from outlast.suspect_steps import SuspectSteps, SuspectTracker
+from outlast.events.suspect_steps import SuspectSteps, SuspectTracker
+from outlast.tools.alerts.rules import AlertRules
 
 HOST = "node7, group 1"
 

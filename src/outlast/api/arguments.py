@@ -8,8 +8,8 @@ from torch.amp.grad_scaler import GradScaler
 
 from outlast.config import Config, FaultTolerance
 from outlast.errors import ConfigError
-from outlast.log import logger
 from outlast.parallel.mesh import SAMPLE_DIMS, MeshLayout
+from outlast.utils.log import logger
 
 MAX_MICROBATCHES = 1_000_000
 """Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""

@@ -8,8 +8,8 @@ from torch import nn
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.resume_verification import DATA
 from outlast.api.variables import ScriptVariables
-from outlast.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.state.earlier_attributes import earlier_formats
+from outlast.state.fingerprint.entries import FingerprintEntries, has_integration
 from outlast.state.stateful_objects import UserValues
 from outlast.state.structure_changes import STRUCTURE, StructureChanges
 from outlast.state.unapplied_gradients import UnappliedGradients

@@ -25,9 +25,9 @@ from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
 from outlast.events import NullEventLog
-from outlast.numerics.host_description import describe_processor
-from outlast.numerics.microbatch_check import module_hashes
-from outlast.optim import side_values
+from outlast.gradients import side_values
+from outlast.gradients.numerics.host_description import describe_processor
+from outlast.gradients.numerics.microbatch_check import module_hashes
 from outlast.semisync.strategy import SemiSync
 
 _calls = Counter[str]()

@@ -15,8 +15,8 @@ from outlast.api.step_driver import EPOCH, TOP, StepDriver
 from outlast.api.step_sequence import StepSequence
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
-from outlast.checkpoint.state_dict import StoredState
 from outlast.errors import UserError
+from outlast.state.checkpoint.state_dict import StoredState
 
 
 class Epoch(int):

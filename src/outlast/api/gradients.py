@@ -11,19 +11,24 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.distributed.tensor import DTensor
 
-from outlast.checkpoint.serialization import memory_of
 from outlast.engine.core import Engine
 from outlast.errors import UserError
-from outlast.numerics.fixed_point_ranges import GradientRanges
-from outlast.numerics.microbatch_check import combine_hashes, gradient_hash, tensor_hash
-from outlast.optim.accumulator import ExactAccumulator, GradientAccumulator, make_accumulator
-from outlast.optim.folding import DISABLED_MESSAGE, Expected
-from outlast.optim.gradient_hooks import GradientSummary
-from outlast.optim.mesh_gradients import MeshGradients, check_replicas
-from outlast.optim.microbatch_stats import SPARSE
-from outlast.optim.optimizer import norm_by_rows
-from outlast.optim.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator, check_layout, is_sharded
+from outlast.gradients.accumulator import ExactAccumulator, GradientAccumulator, make_accumulator
+from outlast.gradients.folding import DISABLED_MESSAGE, Expected
+from outlast.gradients.gradient_hooks import GradientSummary
+from outlast.gradients.mesh_gradients import MeshGradients, check_replicas
+from outlast.gradients.microbatch_stats import SPARSE
+from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.numerics.microbatch_check import combine_hashes, gradient_hash, tensor_hash
+from outlast.gradients.optimizer import norm_by_rows
+from outlast.gradients.rank_accumulator import (
+    ReplicatedModelAccumulator,
+    ShardedModelAccumulator,
+    check_layout,
+    is_sharded,
+)
 from outlast.parallel import Ranks
+from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.stateful_objects import StatefulObjects
 
 NOMINAL_TARGETS = 4096
@@ -38,7 +43,7 @@ class GradientManager:
     Args:
         engine: The engine, which need not be attached yet.
         objects: The stateful objects.
-        folds: Whether gradients are accumulated during the backward pass; see `outlast.optim.folding`.
+        folds: Whether gradients are accumulated during the backward pass; see `outlast.gradients.folding`.
 
     Raises:
         ConfigError: The model is parallelized in an unsupported way.

@@ -17,25 +17,25 @@ from outlast.api.rank_agreement import describe_split_optimizer
 from outlast.api.reopen import reopen
 from outlast.api.resume_verification import ResumeVerifier
 from outlast.api.unseeded_resume import UnseededResume
-from outlast.checkpoint.manager import StateSnapshot
-from outlast.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import UserError
-from outlast.fingerprint.allowed_changes import apply_changes
-from outlast.fingerprint.custom_loop import script_fingerprint, stage_prefix
-from outlast.fingerprint.entries import omitted_settings
-from outlast.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix, differing_tensor
-from outlast.optim.mesh_gradients import check_replicas
-from outlast.optim.rank_accumulator import is_sharded
+from outlast.gradients.mesh_gradients import check_replicas
+from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix, differing_tensor
+from outlast.gradients.rank_accumulator import is_sharded
 from outlast.parallel.parallelize import local
+from outlast.state.checkpoint.manager import StateSnapshot
+from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.state.export_restore import export_state, restore_flags, restore_state
+from outlast.state.fingerprint.allowed_changes import apply_changes
+from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_prefix
+from outlast.state.fingerprint.entries import omitted_settings
 from outlast.state.migration import migrate, read_outer
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
+from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.state.tracking.stored import KEY
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
-from outlast.storage.run_identity import INITIAL_STATE
 from outlast.utils.startup_notices import OMITTED_SETTINGS
 
 

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from outlast.api.workload import CustomLoop
-from outlast.optim.rank_accumulator import ShardedModelAccumulator
+from outlast.gradients.rank_accumulator import ShardedModelAccumulator
 from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.patching import replaced
 

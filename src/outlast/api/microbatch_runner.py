@@ -17,18 +17,18 @@ from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.plain_backward import BackwardWatcher, hook_name
 from outlast.api.step import BATCH, Microbatch, Scaling
 from outlast.api.workload import CustomLoop
+from outlast.engine.tasks import Task
 from outlast.errors import UserError
-from outlast.numerics.microbatch_check import (
+from outlast.gradients.folding import PADDING, Expected
+from outlast.gradients.numerics.microbatch_check import (
     check_unchanged,
     differ_by_rounding,
     gradient_sample,
     impure_error,
     module_hashes,
 )
-from outlast.optim.folding import PADDING, Expected
-from outlast.optim.rank_accumulator import ShardedModelAccumulator
+from outlast.gradients.rank_accumulator import ShardedModelAccumulator
 from outlast.state.tracking.ownership import summarize
-from outlast.tasks import Task
 from outlast.utils.batch_multiplier import batch_multiplier
 
 FIRST_MICROBATCH_WAIT_S = 1.0

@@ -11,9 +11,9 @@ from itertools import count
 from outlast.api.step import Microbatch
 from outlast.api.workload import CustomLoop
 from outlast.engine.rescaling import rescale
-from outlast.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.optim.accumulator import Exchange, Totals
-from outlast.tasks import Task
+from outlast.engine.tasks import Task
+from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 
 ComputeTask = Callable[[Task], Generator[Microbatch, None, None]]
 """Yields the microbatch in slot `task.index` to the script, and adds the result to the accumulator."""

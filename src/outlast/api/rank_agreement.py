@@ -15,13 +15,13 @@ from torch.optim import Optimizer
 from outlast.data.batch_contents import hash_batch
 from outlast.data.indexed_loader import Batches
 from outlast.errors import ConfigError
-from outlast.fingerprint.entries import FingerprintEntries
-from outlast.fingerprint.initial_state import leaves
-from outlast.numerics.tensor_hash import device_hash
+from outlast.gradients.numerics.tensor_hash import device_hash
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
+from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.state.fingerprint.initial_state import leaves
 from outlast.state.stateful_objects import StatefulObjects, display_name
-from outlast.storage.run_identity import BATCH_KEYS
+from outlast.state.storage.run_identity import BATCH_KEYS
 
 _SPLIT_OPTIMIZER = (
     "an optimizer splits its state among the ranks ({}): expected equal tensors or DTensors, because only rank 0's "

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import Config
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.user_program import LAUNCHED_AT

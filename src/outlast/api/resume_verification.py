@@ -14,12 +14,12 @@ from typing import Any
 
 import xxhash
 
-from outlast.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.config import remedies
 from outlast.engine.core import Engine
 from outlast.errors import UserError
-from outlast.numerics.host_description import describe_platform
-from outlast.storage.checkpoint_files import NEXT_LOSSES
+from outlast.gradients.numerics.host_description import describe_platform
+from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
+from outlast.state.storage.checkpoint_files import NEXT_LOSSES
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 

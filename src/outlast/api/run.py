@@ -56,14 +56,14 @@ from outlast.data.open_source import was_read_by_index
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
-from outlast.fingerprint.entries import has_integration
-from outlast.optim.optimizer import norm_by_rows
+from outlast.gradients.optimizer import norm_by_rows
 from outlast.parallel import Ranks
 from outlast.parallel.devices import nondeterminism_message, use_script_device
 from outlast.parallel.mesh import MeshLayout
+from outlast.state.fingerprint.entries import has_integration
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.storage import checkpoint_files
-from outlast.storage.run_lock import RunLock, lock_holder_for
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_lock import RunLock, lock_holder_for
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
 from outlast.utils.cpu_cores import standalone_thread_count
 from outlast.utils.memory import retain_freed_memory

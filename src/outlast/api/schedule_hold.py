@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from outlast.fingerprint.initial_state import leaves
+from outlast.state.fingerprint.initial_state import leaves
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.utils.patching import replaced
 

@@ -9,7 +9,7 @@ import xxhash
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.engine.core import Engine
-from outlast.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.parallel.parallelize import local
 from outlast.semisync.strategy import SemiSync
 from outlast.state.stateful_objects import UserValues, display_name

@@ -13,8 +13,8 @@ from outlast.api import mesh_reports
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
-from outlast.optim.optimizer import norm_by_rows
-from outlast.optim.rank_accumulator import ShardedModelAccumulator
+from outlast.gradients.optimizer import norm_by_rows
+from outlast.gradients.rank_accumulator import ShardedModelAccumulator
 from outlast.parallel import Ranks
 from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of

@@ -19,12 +19,12 @@ from outlast.api.step import BATCH, Microbatch, Step
 from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
+from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import UserError
 from outlast.events import HASH_BITS
-from outlast.numerics.microbatch_check import combine_hashes
-from outlast.optim.accumulator import Totals
+from outlast.gradients.accumulator import Totals
+from outlast.gradients.numerics.microbatch_check import combine_hashes
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
-from outlast.tasks import Task, TaskKind
 
 TOP, TAIL, EVALUATION, END, EPOCH = -2, -1, -3, -4, -5
 """The sections of a script that get an RNG seed of their own, besides its microbatches."""

@@ -1,13 +1,13 @@
-"""Decides whether a single process may resume with other initial weights; see `outlast.fingerprint.random_init`."""
+"""Decides whether a single process may resume with other initial weights; see `fingerprint.random_init`."""
 
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
 from outlast.engine.core import Engine
-from outlast.fingerprint.random_init import RandomInit, first_seed
+from outlast.state.fingerprint.random_init import RandomInit, first_seed
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.storage import checkpoint_files
-from outlast.storage.run_identity import INITIAL_STATE, is_allowed
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_identity import INITIAL_STATE, is_allowed
 
 
 class UnseededResume:

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.checkpoint.serialization import flatten, unflatten
 from outlast.errors import ConfigError, UserError
-from outlast.fingerprint.initial_state import leaves
-from outlast.optim import side_values
+from outlast.gradients import side_values
+from outlast.state.checkpoint.serialization import flatten, unflatten
+from outlast.state.fingerprint.initial_state import leaves
 
 _OTHER_OPERATIONS = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_CONST", "CALL", "BINARY", "UNARY")
 

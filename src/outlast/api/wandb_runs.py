@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.engine.core import Engine
-from outlast.storage.script_start import first_value
+from outlast.state.storage.script_start import first_value
 from outlast.utils.rank_env import RankEnv
 
 opened: list["SharedRun"] = []

@@ -12,12 +12,12 @@ from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
 from outlast.config import Config
 from outlast.engine.core import Engine
+from outlast.engine.factory import make_coordinator, make_strategy
 from outlast.engine.workload import Workload, WorkSpec
-from outlast.engine_factory import make_coordinator, make_strategy
 from outlast.events import EventLog
-from outlast.numerics.rng import seed_all
-from outlast.optim.accumulator import GradientAccumulator, Totals
-from outlast.optim.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
+from outlast.gradients.accumulator import GradientAccumulator, Totals
+from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import SAMPLE_DIMS
 from outlast.state.stateful_objects import StatefulObjects

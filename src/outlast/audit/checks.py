@@ -22,7 +22,7 @@ from outlast.audit.records import (
 )
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.events import to_ranges
-from outlast.storage.run_identity import display_name
+from outlast.state.storage.run_identity import display_name
 
 Invariant = Literal["events", "config", "steps", "units", "samples", "weights", "bits", "digests"]
 

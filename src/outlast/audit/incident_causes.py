@@ -10,7 +10,7 @@ from outlast.audit.records import Bucket, Chaos, Died, Exit, Join, Leave, Lighth
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.audit.timeline import Timeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
-from outlast.event_checks import group_number
+from outlast.events.checks import group_number
 
 Kind = Literal["kill", "stop", "crash", "lost", "lighthouse", "bucket", "join", "leave"]
 

@@ -15,11 +15,11 @@ from functools import cache, lru_cache
 from types import NoneType
 from typing import Any, TypeVar, get_args
 
-from outlast import event_checks
 from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED
-from outlast.event_checks import FIELD_TYPES, Validator, group_number, mapping_of, optional, read_field, string
 from outlast.events import VERSION, from_ranges, parse_ranges
+from outlast.events import checks as event_checks
+from outlast.events.checks import FIELD_TYPES, Validator, group_number, mapping_of, optional, read_field, string
 
 
 def microbatch_ranges(value: Any) -> frozenset[int]:

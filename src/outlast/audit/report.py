@@ -14,9 +14,9 @@ from outlast.audit.event_source import event_files, open_run, stream_events
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
-from outlast.plain_text import single_line
 from outlast.utils.cli_args import Parser
 from outlast.utils.formatting import to_jsonable
+from outlast.utils.plain_text import single_line
 
 MAX_SHOWN = 20
 """The maximum number of findings that are listed. The reported count includes all of them."""

@@ -26,7 +26,7 @@ from outlast.audit.records import (
 )
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.errors import ConfigError
-from outlast.storage.run_identity import NUMERICS_KEY, numerics_version
+from outlast.state.storage.run_identity import NUMERICS_KEY, numerics_version
 
 
 @dataclass(frozen=True)

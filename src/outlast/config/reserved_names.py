@@ -5,7 +5,7 @@ import sys
 from typing import Any
 
 from outlast.errors import ConfigError
-from outlast.log import STDERR, logger
+from outlast.utils.log import STDERR, logger
 
 HOOKS = frozenset(
     {

@@ -9,7 +9,7 @@ from outlast.config.parser import take_config_file
 from outlast.config.script_settings import applies_to_scripts
 from outlast.config.sections import Config, leaf_values
 from outlast.errors import ConfigError
-from outlast.log import logger
+from outlast.utils.log import logger
 from outlast.utils.user_program import Program
 
 TORCHTITAN_TRAIN = "torchtitan.train"

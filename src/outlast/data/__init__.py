@@ -1,4 +1,1 @@
-"""Training data: users' loaders and streams, and the built-in trainer's pipeline from text to ordered samples.
-
-The two don't import each other, and the corpus pipeline doesn't import torch.
-"""
+"""Users' loaders and streams, and in `corpus/` the data of the built-in trainer, which doesn't import torch."""

@@ -17,7 +17,7 @@ from outlast.data.streams.hidden_state import (
     load_generator_states,
 )
 from outlast.errors import DataError
-from outlast.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import seed_all
 from outlast.utils.patching import replaced
 
 PROBED_BATCHES = 4

@@ -13,8 +13,8 @@ from outlast.data.loader_workers import BatchLoader, BatchRequest, PrefetchPool,
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.sample_orders import SampleOrders, derive_seed
 from outlast.errors import DataError, UserError, exit_for_error
-from outlast.log import logger
 from outlast.parallel import Ranks
+from outlast.utils.log import logger
 
 
 class LoaderOptions(TypedDict, total=False):

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, _DatasetKind,
 
 from outlast.data.private_generators import PrivateGenerators
 from outlast.errors import DataError
-from outlast.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import seed_all
 from outlast.parallel import Ranks
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals, shield_loader_workers

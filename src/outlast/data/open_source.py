@@ -22,8 +22,8 @@ from outlast.data.streams.source import StreamedSource
 from outlast.data.streams.worker import Stream, is_hf_stream
 from outlast.errors import DataError
 from outlast.parallel import Ranks
-from outlast.storage.checkpoint_files import checkpoint_steps, read_metadata
-from outlast.storage.checkpoint_store import CheckpointStore
+from outlast.state.storage.checkpoint_files import checkpoint_steps, read_metadata
+from outlast.state.storage.checkpoint_store import CheckpointStore
 
 
 def open_source(

@@ -25,7 +25,7 @@ from outlast.data.loader_workers import CPU, isolated_rng
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import DataError
-from outlast.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import seed_all
 from outlast.parallel import Ranks
 
 _EPOCH = -1

@@ -25,24 +25,24 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.checkpoint import mesh_state
-from outlast.checkpoint.manager import CheckpointManager, StateSnapshot, passes_multiple
-from outlast.checkpoint.numerics_version import ARITHMETIC
-from outlast.checkpoint.state_dict import SavedCheckpoint
 from outlast.config import DEFAULT_TRAINER, Config
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
+from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
-from outlast.log import logger
-from outlast.numerics.host_description import describe_platform
-from outlast.optim.accumulator import Exchange, Totals
+from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.numerics.host_description import describe_platform
 from outlast.parallel import Ranks
-from outlast.storage import checkpoint_files
-from outlast.storage.program_record import record_program
-from outlast.tasks import Task, TaskKind
+from outlast.state.checkpoint import mesh_state
+from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot, passes_multiple
+from outlast.state.checkpoint.numerics_version import ARITHMETIC
+from outlast.state.checkpoint.state_dict import SavedCheckpoint
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.program_record import record_program
+from outlast.utils.log import logger
 from outlast.utils.stop_token import StopToken
 
 

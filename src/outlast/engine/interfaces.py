@@ -9,8 +9,8 @@ from typing import Any, Protocol, TypeVar
 from torch import Tensor
 
 from outlast.engine.step_plan import StepPlan
-from outlast.optim.accumulator import Exchange, Totals
-from outlast.protocol.leases import LeaseTable
+from outlast.gradients.accumulator import Exchange, Totals
+from outlast.replication.protocol.leases import LeaseTable
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
-from outlast.optim.accumulator import Exchange
+from outlast.gradients.accumulator import Exchange
 
 T = TypeVar("T")
 

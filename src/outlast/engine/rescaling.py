@@ -5,10 +5,10 @@ from itertools import count
 
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
+from outlast.engine.tasks import Task
 from outlast.errors import UserError
-from outlast.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.optim.accumulator import Totals
-from outlast.tasks import Task
+from outlast.gradients.accumulator import Totals
+from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 
 MAX_RESCALES = 8
 """How often one step may be recomputed with a new fixed-point range. Deterministic microbatches need at most once."""

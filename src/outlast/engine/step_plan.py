@@ -6,8 +6,8 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.optim.accumulator import Totals
-from outlast.tasks import Task
+from outlast.engine.tasks import Task
+from outlast.gradients.accumulator import Totals
 
 
 @dataclass

@@ -7,8 +7,8 @@ from outlast.engine.core import Engine
 from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
-from outlast.optim.accumulator import Exchange, Totals
-from outlast.tasks import Task
+from outlast.engine.tasks import Task
+from outlast.gradients.accumulator import Exchange, Totals
 
 
 class Synchronous(SyncStrategy):

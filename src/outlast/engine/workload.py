@@ -8,10 +8,10 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from outlast.checkpoint.manager import StateSnapshot
-from outlast.checkpoint.state_dict import StoredState
-from outlast.optim.accumulator import GradientAccumulator, Totals
-from outlast.optim.rank_accumulator import PerRankAccumulator
+from outlast.gradients.accumulator import GradientAccumulator, Totals
+from outlast.gradients.rank_accumulator import PerRankAccumulator
+from outlast.state.checkpoint.manager import StateSnapshot
+from outlast.state.checkpoint.state_dict import StoredState
 
 
 @dataclass(frozen=True)

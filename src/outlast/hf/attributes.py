@@ -5,9 +5,9 @@ from typing import Any
 
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from outlast.fingerprint.hyperparameters import unique_labels
-from outlast.integrations.subclasses import is_tracked_attribute
+from outlast.api.integrations.subclasses import is_tracked_attribute
 from outlast.state.earlier_attributes import EarlierFormat
+from outlast.state.fingerprint.hyperparameters import unique_labels
 from outlast.state.tracking.tracker import StateTracker
 
 

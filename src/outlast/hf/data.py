@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader
 from transformers.trainer_utils import has_length
 
+from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.step import Step
 from outlast.data.open_source import open_source
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.errors import DataError
-from outlast.fingerprint.entries import FingerprintEntries
-from outlast.integrations.epochs import EpochLayout
+from outlast.state.fingerprint.entries import FingerprintEntries
 
 UNSIZED_EPOCH_STEPS = 2**32
 """The nominal steps in an epoch of a loader without a length. Every such epoch is cut short when its data ends."""

@@ -11,10 +11,10 @@ from transformers import TrainerCallback
 from outlast.api.step import Step
 from outlast.config import remedies
 from outlast.errors import DataError
+from outlast.gradients.numerics.rng import seed_all
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
 from outlast.hf.hook_replay import RngState, preserved
-from outlast.numerics.rng import seed_all
 
 
 class EpochPosition:

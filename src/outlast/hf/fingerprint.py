@@ -11,9 +11,9 @@ from torch.utils.data import Subset, TensorDataset
 from transformers import TrainingArguments
 from transformers.trainer_utils import has_length
 
-from outlast.fingerprint.entries import FingerprintEntries
+from outlast.api.integrations.subclasses import user_attributes
 from outlast.hf.data import StepLoader
-from outlast.integrations.subclasses import user_attributes
+from outlast.state.fingerprint.entries import FingerprintEntries
 
 ARGUMENTS = (
     *("per_device_train_batch_size", "dataloader_drop_last", "data_seed", "train_sampling_strategy", "group_by_length"),

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from outlast.api.integrations.folding import is_defined_in
 from outlast.hf import fused_backward
-from outlast.integrations.folding import is_defined_in
 
 _PASSIVE_STEPS = ("transformers.trainer", "trl.trainer")
 """Their `training_step` leaves gradients alone. TRL's only time the inherited one or offload its activations."""

@@ -7,9 +7,9 @@ from typing import Any
 
 from torch.utils.hooks import RemovableHandle
 
+from outlast.api.integrations.callback_setup import RECORDS, SetupHook
 from outlast.api.run import Run
 from outlast.hf.hook_replay import RngState
-from outlast.integrations.callback_setup import RECORDS, SetupHook
 from outlast.state.tracking.objects import holds_resource
 from outlast.utils.patching import replaced
 

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 from transformers import Trainer
 
-from outlast.integrations.subclasses import is_user_class
+from outlast.api.integrations.subclasses import is_user_class
 from outlast.utils.batch_multiplier import batch_multiplier
 
 

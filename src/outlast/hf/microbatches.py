@@ -14,18 +14,18 @@ import torch
 from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
+from outlast.api.integrations.folding import FoldingPolicy
+from outlast.api.integrations.semi_sync import is_semi_sync
+from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
 from outlast.errors import UserError
+from outlast.gradients import side_values
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
 from outlast.hf.hook_replay import RngState
 from outlast.hf.trl import TrlMetrics
-from outlast.integrations.folding import FoldingPolicy
-from outlast.integrations.semi_sync import is_semi_sync
-from outlast.integrations.subclasses import is_user_class
-from outlast.log import logger
-from outlast.optim import side_values
 from outlast.state.tracking.side_effects import SideEffects
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 

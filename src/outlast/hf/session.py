@@ -11,6 +11,8 @@ import torch
 from torch.utils.data import DataLoader
 
 import outlast
+from outlast.api.integrations.folding import OPTION, FoldingPolicy
+from outlast.api.integrations.semi_sync import is_extra, is_semi_sync
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.run import Run
 from outlast.api.step import Step
@@ -26,13 +28,11 @@ from outlast.hf.leader_setup import LeaderSetup
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
-from outlast.integrations.folding import OPTION, FoldingPolicy
-from outlast.integrations.semi_sync import is_extra, is_semi_sync
-from outlast.log import logger
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import reshard
-from outlast.storage.run_identity import INITIAL_STATE
+from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 

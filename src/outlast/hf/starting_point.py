@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from outlast.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
+from outlast.api.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:

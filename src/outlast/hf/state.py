@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
 
-from outlast.fingerprint.hyperparameters import unique_labels
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
+from outlast.state.fingerprint.hyperparameters import unique_labels
 from outlast.state.forward_buffers import running_statistics
 from outlast.state.stateful_objects import SummarizedState
 

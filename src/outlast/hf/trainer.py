@@ -18,6 +18,9 @@ import torch
 from torch import nn
 from transformers import Trainer
 
+from outlast.api.integrations.mixins import mix_in
+from outlast.api.integrations.rejection import exit_on_user_error, reject_unsupported
+from outlast.api.integrations.run_options import with_current_names
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.hf import embedding_trainers, fused_backward, trl
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
@@ -25,9 +28,6 @@ from outlast.hf.microbatches import Placeholder
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
-from outlast.integrations.mixins import mix_in
-from outlast.integrations.rejection import exit_on_user_error, reject_unsupported
-from outlast.integrations.run_options import with_current_names
 from outlast.parallel.parallelize import reshard
 from outlast.utils.batch_multiplier import batch_multiplier
 

@@ -73,7 +73,7 @@ class AlertProcess:
         settings = dict(asdict(self._alerts), run_dir=str(run_dir), began=time.time(), save_every=self._save_every)
         try:
             with (run_dir / "logs" / "alerts.log").open("ab") as log:
-                self._process = start_helper("outlast.alerts.process", stdin=PIPE, stdout=PIPE, stderr=log)
+                self._process = start_helper("outlast.tools.alerts.process", stdin=PIPE, stdout=PIPE, stderr=log)
             assert self._process.stdin and self._process.stdout
             self._process.stdin.write(json.dumps(settings).encode() + b"\n")
             self._process.stdin.flush()

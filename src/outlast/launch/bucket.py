@@ -23,9 +23,15 @@ from outlast.config.store_urls import check_store
 from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
 from outlast.events import last_commit
-from outlast.log import logger
-from outlast.storage.event_sync import upload_events
-from outlast.storage.shared_settings import SCRIPT, SharedSettings, read_settings, settings_to_share, write_settings
+from outlast.state.storage.event_sync import upload_events
+from outlast.state.storage.shared_settings import (
+    SCRIPT,
+    SharedSettings,
+    read_settings,
+    settings_to_share,
+    write_settings,
+)
+from outlast.utils.log import logger
 from outlast.utils.sockets import is_loopback
 
 _INPUTS = ("data.path", "data.tokenizer", "validation.path", "model.path", "model.weights")

@@ -11,11 +11,11 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from outlast.event_checks import group_number
 from outlast.events import OPEN_ENDED_STEPS
-from outlast.plain_text import single_line
-from outlast.suspect_steps import SuspectTracker
+from outlast.events.checks import group_number
+from outlast.events.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
+from outlast.utils.plain_text import single_line
 
 PLAIN_INTERVAL_S = 10.0
 """Interval between status lines when stdout is not a terminal."""

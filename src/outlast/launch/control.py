@@ -14,9 +14,9 @@ from outlast.launch.options import MAX_GROUPS, LaunchOptions, read_join_options,
 from outlast.launch.replica_pool import ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
 from outlast.launch.run_directory import ControlSocket, control_sockets
-from outlast.plain_text import single_line
-from outlast.storage import checkpoint_files
-from outlast.storage.run_lock import LockHolder, find_lock_holders
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_lock import LockHolder, find_lock_holders
+from outlast.utils.plain_text import single_line
 
 RESPONSE_TIMEOUT_S = 30.0
 """Maximum wait for a response. It doesn't apply to `leave`, which waits until the groups have exited."""

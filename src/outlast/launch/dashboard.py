@@ -99,7 +99,7 @@ class DashboardListener:
         try:
             with self._log.open("ab") as log:
                 self._process = start_helper(
-                    "outlast.dashboard.process", *args, stdout=log, stderr=log, pass_fds=[fd], env=env
+                    "outlast.tools.dashboard.process", *args, stdout=log, stderr=log, pass_fds=[fd], env=env
                 )
             self._handle = ProcessHandle(self._process.pid)
             self._loop.watch(self._handle.fileno(), self._on_exit)

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from outlast.event_checks import DamageReporter, EventChecker
 from outlast.events import EventLog, EventTail
+from outlast.events.checks import DamageReporter, EventChecker
 from outlast.launch.console import Progress, Screen
-from outlast.plain_text import escape_controls
+from outlast.utils.plain_text import escape_controls
 from outlast.utils.signals import handle_stop_signals, in_main_thread
 
 READ_INTERVAL_S = 0.1

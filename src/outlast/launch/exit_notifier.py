@@ -47,7 +47,7 @@ class ExitNotifier:
         self._exits.put((member, reason))
 
     def _run(self) -> None:
-        from outlast.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
+        from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 
         client = LighthouseClient(self._address, self._token)
 

@@ -45,8 +45,8 @@ from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.forkserver_client import ENTRY
 from outlast.launch.helper_process import module_command
-from outlast.log import logger
 from outlast.utils.default_env import default_env_vars
+from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import start_time
 from outlast.utils.rank_env import STORE_FD
@@ -59,7 +59,7 @@ def config_from_dict(values: dict[str, Any]) -> Config:
     """Rebuild a config from `dataclasses.asdict` output, using the config class of its trainer."""
     cls, trainer = Config, values["job"]["trainer"]
     if trainer != DEFAULT_TRAINER:
-        from outlast.trainer_loader import config_class, load_trainer  # a script's ranks don't import the trainer
+        from outlast.trainer.loader import config_class, load_trainer  # a script's ranks don't import the trainer
 
         cls = config_class(load_trainer(trainer))
     return custom_sections.config_from_dict(cls, values)

@@ -20,14 +20,14 @@ from outlast.config.reserved_names import shadowing_warnings
 from outlast.errors import ConfigError
 from outlast.launch import ipc
 from outlast.launch.forkserver import config_from_dict
-from outlast.log import STDERR, logger
 from outlast.utils.entry_point import run_command
+from outlast.utils.log import STDERR, logger
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.user_program import Program
 
 
 def _describe_trainer(spec: str) -> dict[str, Any]:
-    from outlast.trainer_loader import config_class, load_trainer, replaces_hook
+    from outlast.trainer.loader import config_class, load_trainer, replaces_hook
 
     trainer = load_trainer(spec)
     config = describe_config_class(config_class(trainer))
@@ -61,7 +61,7 @@ def _handle_request(request: dict[str, Any]) -> dict[str, Any]:
 
 def _print_help(args: list[str]) -> int:
     from outlast.launch.options import LaunchConfig  # slow, and only needed here
-    from outlast.trainer_loader import config_class, load_trainer
+    from outlast.trainer.loader import config_class, load_trainer
 
     cls = with_options(LaunchConfig, config_class(load_trainer(args[0])))
     load_config(None, ["--help"], cls=cls, prog="outlast launch")

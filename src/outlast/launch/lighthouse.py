@@ -65,7 +65,10 @@ def choose_address(configured: str, external: str = "") -> LighthouseAddress:
         is_managed = False
     secure = configured.startswith("https://")
     if is_managed and (secure or not _is_free(host, port)):
-        from outlast.lighthouse.client import LighthouseClient, LighthouseError  # imports gRPC, which is slow
+        from outlast.replication.lighthouse.client import (  # imports gRPC, which is slow
+            LighthouseClient,
+            LighthouseError,
+        )
 
         try:
             LighthouseClient(configured, "launch").check(RESPONSE_TIMEOUT_S)  # a placeholder for the groups' token

@@ -18,7 +18,7 @@ from outlast.utils.parent_death import die_with_parent
 def main(args: list[str]) -> int:
     """Run the lighthouse server until the process is killed."""
     die_with_parent(int(args[0]))
-    from outlast.lighthouse.command import lighthouse_command  # slow, so only after `die_with_parent`
+    from outlast.replication.lighthouse.command import lighthouse_command  # slow, so only after `die_with_parent`
 
     return run_command(lighthouse_command, args[1:]) if os.read(0, 1) else 0
 

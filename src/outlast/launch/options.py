@@ -37,11 +37,11 @@ from outlast.launch.inspect_trainer import TrainerInspector, show_help
 from outlast.launch.multinode.liveness import answers
 from outlast.launch.multinode.roster import Layout
 from outlast.launch.multinode.roster_file import RosterFile
-from outlast.log import logger
-from outlast.storage.run_config import CONFIG, trained_config_file
+from outlast.state.storage.run_config import CONFIG, trained_config_file
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
+from outlast.utils.log import logger
 from outlast.utils.sockets import is_local_host
 
 DEFAULT_GROUPS = 3

@@ -20,7 +20,7 @@ def new_incarnation_id() -> str:
 
 def start_heartbeat(settings: FaultTolerance, rank_env: RankEnv) -> None:
     """Start the process that sends this group's heartbeats, independently of the training process."""
-    from outlast.lighthouse.heartbeat import Heartbeat  # gRPC is slow to import, and a plain run doesn't need it
+    from outlast.replication.lighthouse.heartbeat import Heartbeat  # gRPC is slow to import
 
     Heartbeat.current = Heartbeat(
         lighthouse_address(settings), Timeouts.from_config(settings), is_sender=rank_env.rank == 0

@@ -25,7 +25,7 @@ from outlast.launch.replica_process import ProcessOutput, RankProcess, ReplicaGr
 from outlast.launch.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
 from outlast.launch.traceback_dedup import ExceptionInfo
-from outlast.lighthouse.hang_limits import longest_killed_s
+from outlast.replication.lighthouse.hang_limits import longest_killed_s
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
 from outlast.utils.sockets import listen

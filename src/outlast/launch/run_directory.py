@@ -1,7 +1,7 @@
 """The launcher's files in the run directory.
 
 RUN/config.toml     the config, without the settings that differ between groups
-RUN/users/          the processes that use the directory: see `outlast.storage.run_lock`
+RUN/users/          the processes that use the directory: see `outlast.state.storage.run_lock`
 RUN/job.json        while a launcher runs: its token, lighthouse address and process id. Mode 0600
 RUN/launch.sock     while a launcher runs: the control socket for `outlast join`, `leave` and `kill`
 RUN/numbers.json    this launcher's group numbers, if a standalone lighthouse assigned them
@@ -22,9 +22,9 @@ from typing import Any
 from outlast.config import Config, asked_trainer, kept_toml, load_config, new_run_dir, trajectory_fields
 from outlast.errors import StorageError
 from outlast.events import last_commit
-from outlast.storage import checkpoint_files
-from outlast.storage.run_config import CONFIG, trained_config_file
-from outlast.storage.run_lock import LockHolder, RunLock
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_config import CONFIG, trained_config_file
+from outlast.state.storage.run_lock import LockHolder, RunLock
 from outlast.utils.atomic_fs import sweep, write_atomic
 from outlast.utils.rank_env import SchedulerTask
 

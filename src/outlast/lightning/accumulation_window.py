@@ -21,9 +21,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.api.integrations.folding import FoldingPolicy
 from outlast.api.step import Microbatch, Step
 from outlast.data.batch_contents import copy_batch
-from outlast.integrations.folding import FoldingPolicy
 from outlast.lightning.attributes import UserAttributes, batch_changes, describe
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording

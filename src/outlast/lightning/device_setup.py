@@ -8,14 +8,14 @@ from typing import Any, cast
 import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
+from outlast.api.integrations.mixins import mix_in
+from outlast.api.integrations.rejection import exit_on_user_error
+from outlast.api.integrations.semi_sync import is_semi_sync
 from outlast.api.run import Run
 from outlast.errors import ConfigError
-from outlast.integrations.mixins import mix_in
-from outlast.integrations.rejection import exit_on_user_error
-from outlast.integrations.semi_sync import is_semi_sync
 from outlast.lightning.device_strategy import DeviceStrategy, disable_metric_sync
 from outlast.lightning.hooks import inherits
-from outlast.log import logger
+from outlast.utils.log import logger
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 
 _ALL_DEVICES = ("auto", -1, "-1")

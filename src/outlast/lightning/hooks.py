@@ -7,8 +7,8 @@ from typing import Any
 
 import xxhash
 
-from outlast.integrations.folding import is_defined_in
-from outlast.numerics.rng import seed_all
+from outlast.api.integrations.folding import is_defined_in
+from outlast.gradients.numerics.rng import seed_all
 
 BATCH_HOOKS = (
     *("on_train_batch_start", "on_train_batch_end"),

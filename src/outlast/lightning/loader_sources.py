@@ -11,14 +11,14 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from outlast.api.integrations.starting_point import launched_run_dir, run_dir_in
 from outlast.data.batch_source import BatchSource
 from outlast.data.loader_workers import CPU, isolated_rng
 from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import ConfigError
-from outlast.integrations.starting_point import launched_run_dir, run_dir_in
+from outlast.gradients.numerics.rng import seed_all
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
 from outlast.lightning.hooks import inherits
-from outlast.numerics.rng import seed_all
 from outlast.utils.patching import replaced
 
 

@@ -4,7 +4,7 @@ import functools
 from contextlib import AbstractContextManager
 from typing import Any, cast
 
-from outlast.integrations.mixins import with_mixin
+from outlast.api.integrations.mixins import with_mixin
 from outlast.lightning.internals import Mixin
 from outlast.lightning.multiplied_batches import global_indices
 from outlast.lightning.session import Session

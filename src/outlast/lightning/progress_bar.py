@@ -6,7 +6,7 @@ Metrics logged with `prog_bar=True` are printed as one line after each epoch and
 from typing import Any
 
 from outlast.lightning.internals import import_for
-from outlast.log import logger
+from outlast.utils.log import logger
 
 
 class _MetricsPrinter:

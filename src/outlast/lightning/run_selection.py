@@ -11,21 +11,21 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
+from outlast.api.integrations.rejection import exit_on_user_error
+from outlast.api.integrations.resume_check import Experiment, stored_fingerprint
+from outlast.api.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
 from outlast.api.run import Run
 from outlast.errors import ConfigError
-from outlast.fingerprint.entries import FingerprintEntries
-from outlast.fingerprint.hyperparameters import settings_entries, short_hash
-from outlast.integrations.rejection import exit_on_user_error
-from outlast.integrations.resume_check import Experiment, stored_fingerprint
-from outlast.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin
-from outlast.log import logger
-from outlast.storage import checkpoint_files
-from outlast.storage.run_identity import describe_differences
+from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.state.fingerprint.hyperparameters import settings_entries, short_hash
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_identity import describe_differences
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.log import logger
 
 PROGRAM_FILE = "program.json"
 """The file in a run directory that records the callbacks and the code with which the run was last trained."""

@@ -13,12 +13,12 @@ from functools import partial
 from typing import Any
 
 import outlast
+from outlast.api.integrations.epochs import EpochLayout
+from outlast.api.integrations.folding import OPTION, FoldingPolicy
+from outlast.api.integrations.semi_sync import is_extra, is_semi_sync
 from outlast.api.run import Run
 from outlast.api.step import Step
 from outlast.errors import ConfigError
-from outlast.integrations.epochs import EpochLayout
-from outlast.integrations.folding import OPTION, FoldingPolicy
-from outlast.integrations.semi_sync import is_extra, is_semi_sync
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
 from outlast.lightning.batch_buffers import BatchBuffers
@@ -38,7 +38,7 @@ from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
-from outlast.log import logger
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 

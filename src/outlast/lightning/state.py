@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.checkpoint.encoding_cache import SCALARS
 from outlast.lightning.shared_clock import SharedClock
+from outlast.state.checkpoint.encoding_cache import SCALARS
 
 _PATIENCE = "configured patience"
 _CLOCK = "shared clock"

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from outlast import config
 from outlast.data import marks
 from outlast.data.corpus import Corpus
-from outlast.data.tokenizer.hf_format import check_tokenizer
+from outlast.data.corpus.tokenizer.hf_format import check_tokenizer
 from outlast.errors import ConfigError
 from outlast.models.hf import Transformers, build_transformers
 from outlast.models.hf_weights import CONFIG_FILE, HFWeights, has_weights
@@ -19,7 +19,7 @@ from outlast.models.llama import FLAVORS, IGNORE, Llama, LlamaArgs
 from outlast.models.lora import Adapted
 from outlast.models.memory_check import MAX_DIM, MAX_LAYERS
 from outlast.models.state_dict_adapter import PretrainedWeights
-from outlast.storage.hf_hub import local_path
+from outlast.state.storage.hf_hub import local_path
 
 __all__ = [
     "IGNORE",

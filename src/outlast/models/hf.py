@@ -20,7 +20,7 @@ from outlast.config.validation import check_model
 from outlast.errors import ConfigError
 from outlast.models.hf_weights import CONFIG_FILE, HFWeights, has_weights
 from outlast.models.memory_check import MAX_LAYERS, check_fits
-from outlast.storage.hf_hub import local_path
+from outlast.state.storage.hf_hub import local_path
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel

@@ -13,7 +13,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from outlast.errors import StorageError
 from outlast.events import to_ranges
-from outlast.log import logger
+from outlast.utils.log import logger
 from outlast.utils.rank_env import RENDEZVOUS_ID, SINGLE_PROCESS_HINT, STORE, STORE_FD, rendezvous_address
 from outlast.utils.sockets import serve_store, wait_for_listener
 

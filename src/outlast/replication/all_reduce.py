@@ -12,19 +12,19 @@ import torch
 
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.lighthouse.heartbeat import Heartbeat
-from outlast.lighthouse.membership import MembershipWatcher
-from outlast.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.optim.accumulator import Exchange, IncompleteStepError, Totals, Wait
-from outlast.optim.overlap import Background
+from outlast.gradients.accumulator import Exchange, IncompleteStepError, Totals, Wait
+from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
+from outlast.gradients.overlap import Background
 from outlast.parallel import RankZeroFailedError
 from outlast.parallel.devices import on_stream, side_stream
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
-from outlast.protocol.quorum import Attempt
 from outlast.replication.deadlines import Deadlines
-from outlast.transport.bucket import BucketExchange, BucketTransport
-from outlast.transport.cross_group import CrossGroupTransport, TransportError
+from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.membership import MembershipWatcher
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.quorum import Attempt
+from outlast.replication.transport.bucket import BucketExchange, BucketTransport
+from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
 from outlast.utils.sockets import TrafficCounter
 
 T = TypeVar("T")

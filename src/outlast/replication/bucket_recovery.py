@@ -11,26 +11,26 @@ from typing import Any
 
 import torch
 
-from outlast.checkpoint.host_buffer import allocate_buffer, shard_bytes
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.events import seconds_since
-from outlast.lighthouse.heartbeat import Heartbeat
-from outlast.optim.accumulator import Totals
+from outlast.gradients.accumulator import Totals
 from outlast.parallel.full_tensors import gather
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
 from outlast.replication import round_log
+from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
 from outlast.replication.round_log import Commit
 from outlast.replication.state_loader import StateLoader
 from outlast.replication.transfer.client import FetchedPayload, TransferError, tensors_in
 from outlast.replication.transfer.server import Payload, pack
 from outlast.replication.transfer.snapshot_cache import groups_of
+from outlast.replication.transport.bucket import BucketTransport, directory_of, in_parallel
+from outlast.replication.transport.bucket_store import PART_BYTES, Check, Part, part_in, pause
+from outlast.replication.transport.cross_group import TransportError
 from outlast.semisync.fragment_sync import FragmentMean
 from outlast.semisync.strategy import RoundTotals, SemiSync
-from outlast.transport.bucket import BucketTransport, directory_of, in_parallel
-from outlast.transport.bucket_store import PART_BYTES, Check, Part, part_in, pause
-from outlast.transport.cross_group import TransportError
+from outlast.state.checkpoint.host_buffer import allocate_buffer, shard_bytes
 
 BUCKET = "the bucket"
 """The donor that events name for replayed rounds."""

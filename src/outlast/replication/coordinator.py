@@ -16,36 +16,35 @@ from typing import Any, TypeVar
 import xxhash
 from torch import Tensor
 
-from outlast import rollback_log
-from outlast.checkpoint.state_dict import fast_digest
 from outlast.config import lighthouse_address
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.engine.rescaling import rescale
 from outlast.engine.step_plan import StepPlan
-from outlast.events import has_events, is_progress_lost, last_commit, seconds_since, to_ranges
-from outlast.lighthouse.client import LighthouseError
-from outlast.lighthouse.heartbeat import Heartbeat
-from outlast.numerics.fixed_point_ranges import OutOfRangeError
-from outlast.optim.accumulator import Exchange, Totals, mean_gradient_hash
-from outlast.optim.exchange import AttemptInfo
+from outlast.engine.tasks import Task, TaskKind
+from outlast.events import has_events, is_progress_lost, last_commit, rollback_log, seconds_since, to_ranges
+from outlast.events.suspect_steps import StepRange, stored_unchecked
+from outlast.gradients.accumulator import Exchange, Totals, mean_gradient_hash
+from outlast.gradients.exchange import AttemptInfo
+from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.parallel.devices import check_nccl, synchronize
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
-from outlast.protocol.quorum import Attempt
-from outlast.protocol.replica import Replica
-from outlast.protocol.state_machine import ROOT_LINEAGE, StepStateMachine
 from outlast.replication.deadlines import set_hang_limits
 from outlast.replication.join_declaration import make_rules
+from outlast.replication.lighthouse.client import LighthouseError
+from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import bucket_links, direct_links, open_bucket
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.quorum import Attempt
+from outlast.replication.protocol.replica import Replica
+from outlast.replication.protocol.state_machine import ROOT_LINEAGE, StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
 from outlast.replication.recovery import Recovery, has_custom_update
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.semisync.strategy import RoundTotals, SemiSync
-from outlast.storage.checkpoint_files import checkpoints_dir, is_complete
-from outlast.suspect_steps import StepRange, stored_unchecked
-from outlast.tasks import Task, TaskKind
+from outlast.state.checkpoint.state_dict import fast_digest
+from outlast.state.storage.checkpoint_files import checkpoints_dir, is_complete
 from outlast.utils.atomic_fs import writer_progress
 
 T = TypeVar("T")

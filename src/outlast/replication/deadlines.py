@@ -5,8 +5,8 @@ from collections import deque
 
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.lighthouse import hang_limits
-from outlast.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse import hang_limits
+from outlast.replication.lighthouse.heartbeat import Heartbeat
 
 MIN_SAMPLES = 3
 """The number of timed microbatches needed to derive a timeout. Until then, a first microbatch's long limit applies."""

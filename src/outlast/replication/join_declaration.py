@@ -4,14 +4,13 @@ import hashlib
 from dataclasses import replace
 from pathlib import Path
 
-from outlast import rollback_log
 from outlast.config import is_folder, job_token
 from outlast.engine.core import Engine
-from outlast.events import is_progress_lost, last_commit
-from outlast.numerics.host_description import describe_hardware, describe_processor
-from outlast.numerics.probe import numerics_probe
-from outlast.protocol.member_info import ProtocolRules
-from outlast.storage.rollback import load_step_floor
+from outlast.events import is_progress_lost, last_commit, rollback_log
+from outlast.gradients.numerics.host_description import describe_hardware, describe_processor
+from outlast.gradients.numerics.probe import numerics_probe
+from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.state.storage.rollback import load_step_floor
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import is_loopback
 

@@ -10,15 +10,15 @@ from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.errors import ConfigError
 from outlast.events import describe_outage
-from outlast.lighthouse.heartbeat import Heartbeat
-from outlast.lighthouse.membership import MembershipWatcher
 from outlast.replication.all_reduce import PeerCollectives
 from outlast.replication.bucket_recovery import BucketRecovery
+from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.server import PayloadServer
-from outlast.transport.bucket import BucketTransport
-from outlast.transport.bucket_store import BucketStore
-from outlast.transport.cross_group import CrossGroupTransport
+from outlast.replication.transport.bucket import BucketTransport
+from outlast.replication.transport.bucket_store import BucketStore
+from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.utils.sockets import is_loopback, listen, serve_store
 
 

@@ -14,15 +14,15 @@ from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.errors import ConfigError, UserError
 from outlast.events import seconds_since
-from outlast.lighthouse import messages
-from outlast.lighthouse.client import SOCKET_CLOSED, LighthouseClient, LighthouseError, UnknownCallError
-from outlast.lighthouse.heartbeat import Heartbeat
-from outlast.lighthouse.membership import MembershipWatcher
-from outlast.log import logger
 from outlast.parallel import first_line
 from outlast.parallel.rendezvous import PATIENCE_S
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed, Participant, QuorumResult
+from outlast.replication.lighthouse import messages
+from outlast.replication.lighthouse.client import SOCKET_CLOSED, LighthouseClient, LighthouseError, UnknownCallError
+from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.lighthouse.membership import MembershipWatcher
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed, Participant, QuorumResult
+from outlast.utils.log import logger
 from outlast.utils.sockets import wait_for_listener
 
 OPTIONAL_BEATS = 4

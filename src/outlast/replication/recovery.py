@@ -10,22 +10,22 @@ from typing import Any
 
 import torch
 
-from outlast.checkpoint.host_buffer import HostBuffer, allocate_buffer, shard_bytes
 from outlast.config import job_token
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
-from outlast.lighthouse.heartbeat import Heartbeat
-from outlast.optim.accumulator import Totals
+from outlast.gradients.accumulator import Totals
 from outlast.parallel.full_tensors import gather
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
+from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
 from outlast.replication.state_loader import StateLoader
 from outlast.replication.transfer.client import Donor, FetchedPayload, TransferError, fetch
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
 from outlast.semisync.replay import pack_update
 from outlast.semisync.strategy import RoundTotals, SemiSync
+from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer, shard_bytes
 
 USER_PROGRAM_COPY_S = 1.0
 """How long a custom loop waits while its state is copied for peers, as its next step may edit tensors in place."""

@@ -8,19 +8,19 @@ from functools import partial
 
 from torch import Tensor
 
-from outlast.checkpoint.state_dict import StoredState, slice_digest
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.errors import StorageError
 from outlast.events import seconds_since
-from outlast.lighthouse.heartbeat import Heartbeat
 from outlast.parallel import RankZeroFailedError
 from outlast.parallel.full_tensors import distribute_
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
+from outlast.replication.lighthouse.heartbeat import Heartbeat
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
 from outlast.replication.transfer.client import FetchedPayload, TransferError
 from outlast.semisync.replay import unpack_update
 from outlast.semisync.strategy import SemiSync
+from outlast.state.checkpoint.state_dict import StoredState, slice_digest
 
 
 class StateLoader(ABC):

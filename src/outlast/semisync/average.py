@@ -9,11 +9,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from outlast.optim.accumulator import Exchange, Wait
+from outlast.gradients.accumulator import Exchange, Wait
+from outlast.replication.transport.bucket import BucketExchange, Contribution
+from outlast.replication.transport.bucket_store import PART_BYTES
 from outlast.semisync.codec import Codec, Segments
 from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers
-from outlast.transport.bucket import BucketExchange, Contribution
-from outlast.transport.bucket_store import PART_BYTES
 
 CHUNK_NUMEL = 1 << 21
 """The number of elements exchanged at a time. Chunks in flight need memory in addition to the fragment."""

@@ -14,13 +14,13 @@ import xxhash
 from torch import Tensor
 
 from outlast.engine.core import Engine
-from outlast.numerics.tensor_hash import tensor_bytes
-from outlast.optim.accumulator import Exchange, IncompleteStepError
+from outlast.gradients.accumulator import Exchange, IncompleteStepError
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.replication.transport.bucket import BucketExchange, Contribution
 from outlast.semisync.average import EncodedChunk, average_, average_in_bucket_, part_sizes
 from outlast.semisync.codec import Segments
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers
-from outlast.transport.bucket import BucketExchange, Contribution
 
 T = TypeVar("T")
 

@@ -11,21 +11,21 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
-from outlast.checkpoint.state_dict import group_digest
 from outlast.config import METHODS, Config, FaultTolerance
 from outlast.config.class_loader import load_class
 from outlast.errors import ConfigError, UserError
-from outlast.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local, reshard
-from outlast.protocol.leases import LeaseTable
+from outlast.replication.protocol.leases import LeaseTable
 from outlast.semisync.codec import CODECS, Segments
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.fragments import split_into_fragments
 from outlast.semisync.method import Method
 from outlast.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule, is_known_poor
 from outlast.semisync.sparseloco import FEW_ROUNDS, SparseLoCo
+from outlast.state.checkpoint.state_dict import group_digest
 
 
 def _fragments(model: nn.Module, names: list[str], settings: FaultTolerance, ranks: Ranks) -> list[list[str]]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from outlast.engine.step_plan import StepPlan
-from outlast.tasks import Task
+from outlast.engine.tasks import Task
 
 IDLE_REASON = "other groups train on this step's microbatches"
 

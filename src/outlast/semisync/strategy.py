@@ -24,18 +24,18 @@ from outlast.engine.core import Engine
 from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
+from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import UserError
 from outlast.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
-from outlast.optim.accumulator import Exchange, Totals
-from outlast.protocol.leases import LeaseTable
+from outlast.gradients.accumulator import Exchange, Totals
+from outlast.replication.protocol.leases import LeaseTable
+from outlast.replication.transport.bucket import BucketExchange
 from outlast.semisync.average import LocalExchange
 from outlast.semisync.codec import Segments
 from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.outliers import UpdateSize
 from outlast.semisync.step_clock import StepClock
-from outlast.tasks import Task, TaskKind
-from outlast.transport.bucket import BucketExchange
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
 

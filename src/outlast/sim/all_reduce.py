@@ -1,4 +1,4 @@
-"""The simulated all-reduce of a step's gradient, which follows the decisions of `optim/chunk_plan.py`.
+"""The simulated all-reduce of a step's gradient, which follows the decisions of `gradients/chunk_plan.py`.
 
 An *opening* all-reduce of the step counters is followed by the chunks. If a group opened before its backward pass had
 ended, a *closing* all-reduce of the complete counters follows them.
@@ -7,9 +7,9 @@ ended, a *closing* all-reduce of the complete counters follows them.
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from outlast.optim.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
+from outlast.gradients.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
 from outlast.sim.group import SimGroup
 from outlast.sim.model import PartialSum, StepCounters, add_counters, add_partial_sums
 from outlast.sim.process import SimCoroutine

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from outlast.rollback_log import Rollback, discarded_by
+from outlast.events.rollback_log import Rollback, discarded_by
 from outlast.sim.model import Snapshot
-from outlast.storage.checkpoint_files import superseded
+from outlast.state.storage.checkpoint_files import superseded
 
 
 class SimCheckpoints:

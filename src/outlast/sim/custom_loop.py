@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
 from outlast.sim.model import mix
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica

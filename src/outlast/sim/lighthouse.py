@@ -1,11 +1,11 @@
-"""A simulated lighthouse, outlast's or torchft's. Both use the real quorum rules of `outlast.lighthouse.quorum`."""
+"""A simulated lighthouse, outlast's or torchft's. Both use the real quorum rules of `lighthouse.quorum`."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from outlast.lighthouse.quorum import QuorumRules, decide
-from outlast.protocol.effects import Participant, QuorumResult
+from outlast.replication.lighthouse.quorum import QuorumRules, decide
+from outlast.replication.protocol.effects import Participant, QuorumResult
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from functools import lru_cache
 
-from outlast.protocol import effects
+from outlast.replication.protocol import effects
 from outlast.sim.group import SimGroup
 from outlast.sim.model import Gradient, gradient, is_bad, mix, split
 from outlast.sim.process import SimCoroutine

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from outlast.errors import StorageError, UserError
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
-from outlast.protocol.member_info import ProtocolRules
-from outlast.protocol.quorum import Finish
-from outlast.protocol.replica import Replica
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.replication.protocol.quorum import Finish
+from outlast.replication.protocol.replica import Replica
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner

@@ -3,8 +3,8 @@
 import math
 from typing import Any
 
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
 from outlast.sim.lighthouse import NumberedQuorum
 from outlast.sim.model import Snapshot
 from outlast.sim.process import SimCoroutine, SimProcess

@@ -5,8 +5,8 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from outlast.protocol.leases import LeaseTable
-from outlast.protocol.state_machine import StepStateMachine
+from outlast.replication.protocol.leases import LeaseTable
+from outlast.replication.protocol.state_machine import StepStateMachine
 
 FAULTS: Mapping[str, float] = {
     "crash": 4.0,  # a process dies without notice and is restarted later

@@ -7,9 +7,9 @@ simulator can check exactly what every average contains.
 import math
 from dataclasses import dataclass, replace
 
-from outlast.protocol import effects
-from outlast.protocol.effects import Failed
-from outlast.protocol.leases import LeaseTable
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.leases import LeaseTable
 from outlast.sim.model import CachedUpdate, Snapshot, mix
 from outlast.sim.process import SimCoroutine
 from outlast.sim.replica import SimReplica

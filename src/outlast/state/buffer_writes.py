@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from outlast.errors import UserError
-from outlast.numerics.microbatch_check import buffer_change_error
+from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.state.constant_tensors import content_hash, version_of
 from outlast.state.running_statistics import STATISTICS
 from outlast.state.scratch_buffers import ScratchMemory, differing, is_swappable

@@ -10,9 +10,9 @@ from typing import TypeVar
 import xxhash
 from torch import Tensor
 
-from outlast.checkpoint.serialization import flatten
-from outlast.numerics.tensor_hash import digest_input
+from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.parallel import Ranks
+from outlast.state.checkpoint.serialization import flatten
 
 T = TypeVar("T")
 

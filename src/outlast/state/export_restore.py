@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from outlast.checkpoint.serialization import dtype_named, flatten, memory_of, unflatten
-from outlast.checkpoint.state_dict import StoredState
-from outlast.checkpoint.tensor_specs import Allocator, Spec, describe, matches
 from outlast.errors import DataError, StorageError, UserError
 from outlast.parallel import first_line
+from outlast.state.checkpoint.serialization import dtype_named, flatten, memory_of, unflatten
+from outlast.state.checkpoint.state_dict import StoredState
+from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe, matches
 from outlast.state.constant_tensors import content_hash
 from outlast.state.object_keys import object_label
 from outlast.state.optimizer_state import exact_loading, set_groups

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.checkpoint.serialization import flatten, memory_of
-from outlast.checkpoint.state_dict import StoredState
 from outlast.errors import DataError
+from outlast.state.checkpoint.serialization import flatten, memory_of
+from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.export_restore import live_tensors
 from outlast.state.stateful_objects import StatefulObjects, display_name
 from outlast.state.tensor_inventory import submodules, wrappers

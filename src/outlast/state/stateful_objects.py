@@ -14,12 +14,12 @@ from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
-from outlast.checkpoint.encoding_cache import EncodingCache
-from outlast.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.errors import UserError
-from outlast.numerics.tensor_hash import digest_input
+from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import full_tensor
+from outlast.state.checkpoint.encoding_cache import EncodingCache
+from outlast.state.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.state.constant_tensors import ConstantTensors
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed

@@ -17,10 +17,10 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from outlast.config import remedies
 from outlast.errors import UserError
-from outlast.log import logger
 from outlast.state.object_keys import named_objects
 from outlast.state.tensor_inventory import submodules
 from outlast.state.unregistered_optimizers import holds_reference
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 STRUCTURE = "structure"

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.checkpoint.serialization import dtype_named, unflatten
-from outlast.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.state.checkpoint.serialization import dtype_named, unflatten
 from outlast.state.export_restore import load_object
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
 

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.checkpoint.encoding_cache import SCALARS
-from outlast.checkpoint.serialization import dtype_named, find_class
+from outlast.state.checkpoint.encoding_cache import SCALARS
+from outlast.state.checkpoint.serialization import dtype_named, find_class
 
 MAX_INLINE_ELEMENTS = 256
 _COLLECTIONS: dict[str, Any] = {

@@ -12,8 +12,8 @@ import torchtitan
 from torch import Tensor, nn
 from torchtitan.components.loss import IGNORE_INDEX
 
+from outlast.api.integrations.tested_versions import warn_if_untested
 from outlast.errors import ConfigError
-from outlast.integrations.tested_versions import warn_if_untested
 from outlast.utils.patching import replaced
 
 VERSION: str = torchtitan.__version__

@@ -6,10 +6,10 @@ from typing import Any
 
 import torch.distributed as dist
 
-from outlast.log import logger
 from outlast.titan import internals
 from outlast.titan.starting_point import StartingPoint
 from outlast.utils.default_env import default_env_vars
+from outlast.utils.log import logger
 
 
 class LeaderLogger:

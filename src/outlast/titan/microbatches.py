@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from outlast.api.integrations.semi_sync import is_semi_sync
 from outlast.api.step import Microbatch, Step
-from outlast.integrations.semi_sync import is_semi_sync
 from outlast.parallel.parallelize import local
 from outlast.state.tracking.side_effects import SideEffects
 from outlast.titan import internals

@@ -12,18 +12,17 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import outlast
+from outlast.api.integrations.folding import OPTION, FoldingPolicy, is_defined_in
+from outlast.api.integrations.semi_sync import is_semi_sync
+from outlast.api.integrations.starting_point import launched_run_dir
+from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.run import Run
 from outlast.api.step import Step
 from outlast.config import Config
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
-from outlast.fingerprint.entries import FingerprintEntries
-from outlast.integrations.folding import OPTION, FoldingPolicy, is_defined_in
-from outlast.integrations.semi_sync import is_semi_sync
-from outlast.integrations.starting_point import launched_run_dir
-from outlast.integrations.subclasses import user_attributes
-from outlast.log import logger
 from outlast.parallel import Ranks
+from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_checkpoint import RestoreShard
@@ -32,6 +31,7 @@ from outlast.titan.metrics import LeaderLogger
 from outlast.titan.microbatches import MicrobatchLoop
 from outlast.titan.starting_point import StartingPoint
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 

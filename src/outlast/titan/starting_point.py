@@ -8,8 +8,8 @@ from typing import Any
 
 from torchtitan.tools import filesystem
 
+from outlast.api.integrations.starting_point import first_values
 from outlast.errors import ConfigError
-from outlast.integrations.starting_point import first_values
 from outlast.parallel import Ranks
 from outlast.titan import internals
 from outlast.utils.patching import replaced

@@ -20,9 +20,9 @@ from outlast.config import FaultTolerance, host_and_port, last_value, lighthouse
 from outlast.config.timeouts import Timeouts
 from outlast.config.torchtitan_args import FRAGMENTS, format_fragments, split_arguments
 from outlast.errors import ConfigError
-from outlast.log import logger
 from outlast.titan import internals, torchft_config
 from outlast.utils.entry_point import run_command
+from outlast.utils.log import logger
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.sockets import address_towards, is_loopback
 

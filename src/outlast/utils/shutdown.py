@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
-from outlast.log import logger
+from outlast.utils.log import logger
 from outlast.utils.signals import handle_stop_signals, ignore_stop_signals
 
 AFTER_FAILURE_S = 5.0

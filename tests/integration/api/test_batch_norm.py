@@ -11,9 +11,9 @@ from paths import SUPPORT
 from torch import Tensor
 
 from outlast.audit import audit
-from outlast.checkpoint import state_dict
 from outlast.errors import EXIT_OK
 from outlast.events import read_events
+from outlast.state.checkpoint import state_dict
 
 SCRIPT = str(SUPPORT / "normalized_loop.py")
 

@@ -9,7 +9,7 @@ from paths import SUPPORT
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 pytestmark = pytest.mark.full
 SCRIPT = str(SUPPORT / "changing_state.py")

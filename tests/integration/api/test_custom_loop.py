@@ -9,7 +9,7 @@ from forked import Forked, outlast
 from paths import SUPPORT
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = SUPPORT / "own_loop.py"
 

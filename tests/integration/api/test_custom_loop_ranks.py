@@ -8,7 +8,7 @@ from forked import Forked, outlast
 from paths import SUPPORT
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = str(SUPPORT / "own_ranks.py")
 

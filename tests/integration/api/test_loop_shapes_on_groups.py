@@ -9,7 +9,7 @@ from loop_shapes import SHAPES
 from paths import SUPPORT
 
 from outlast.errors import EXIT_OK
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = SUPPORT / "loop_shapes.py"
 

@@ -11,9 +11,9 @@ from forked import Forked, outlast
 from paths import SUPPORT
 from safetensors.torch import load_file
 
-from outlast.checkpoint.state_dict import newest
 from outlast.errors import EXIT_OK, EXIT_REFUSED
-from outlast.storage import checkpoint_files
+from outlast.state.checkpoint.state_dict import newest
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = str(SUPPORT / "mesh_loop.py")
 TWO_RANKS = (

@@ -7,7 +7,7 @@ from forked import Forked, outlast
 from paths import SUPPORT
 
 from outlast.errors import EXIT_OK
-from outlast.storage.checkpoint_files import done_marker
+from outlast.state.storage.checkpoint_files import done_marker
 
 SCRIPT = str(SUPPORT / "ordinary_variables.py")
 

@@ -8,7 +8,7 @@ from paths import SUPPORT
 
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = SUPPORT / "rechecked_loop.py"
 

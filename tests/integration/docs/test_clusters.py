@@ -13,7 +13,7 @@ from paths import ROOT
 from runs import Shell, alive, end_all, eventually, reference, same_bits, settings
 
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 SCRIPTS = re.findall(r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs" / "clusters.md").read_text(), re.DOTALL)
 STEPS = 20

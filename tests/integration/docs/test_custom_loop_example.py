@@ -8,7 +8,7 @@ from pathlib import Path
 from forked import Forked, outlast
 from paths import ROOT
 
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 PLAIN, SURVIVES = (ROOT / "examples" / "own_loop" / name for name in ("plain.py", "survives.py"))
 STEPS = "4"

@@ -8,7 +8,7 @@ import pytest
 from runs import Launch, Process, Train, end_all, reference, same_bits
 
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 pytestmark = pytest.mark.full
 

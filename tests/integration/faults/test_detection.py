@@ -21,10 +21,10 @@ from torch._C._distributed_c10d import TCPStore
 
 from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
-from outlast.lighthouse.heartbeat import LATE, STOPPED, watchdog_action
-from outlast.optim.accumulator import Wait
-from outlast.transport.cross_group import CrossGroupTransport, TransportError
-from outlast.transport.process_groups import Nccl
+from outlast.gradients.accumulator import Wait
+from outlast.replication.lighthouse.heartbeat import LATE, STOPPED, watchdog_action
+from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
+from outlast.replication.transport.process_groups import Nccl
 from outlast.utils.sockets import TrafficCounter, listen, serve_store
 
 
@@ -145,7 +145,7 @@ def test_a_death_while_nccl_connects_does_not_block_the_others(monkeypatch: pyte
 
 def test_a_death_during_an_nccl_collective_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """NCCL alone would wait forever; the Gloo connections reveal the death."""
-    monkeypatch.setattr("outlast.transport.cross_group.Nccl", StuckNccl)
+    monkeypatch.setattr("outlast.replication.transport.cross_group.Nccl", StuckNccl)
     transport, store, peer = nccl_transport_and_peer()
     transport.connect(f"127.0.0.1:{store.port}", "first", 0, 2, set())
     wait = begin_swap(transport)

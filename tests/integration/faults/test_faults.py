@@ -32,7 +32,7 @@ from runs import (
 )
 
 from outlast.events import from_ranges, last_commit, read_events
-from outlast.storage.checkpoint_files import newest_step
+from outlast.state.storage.checkpoint_files import newest_step
 
 
 @pytest.fixture(autouse=True)

@@ -35,7 +35,7 @@ from runs import (
 
 from outlast.audit import audit
 from outlast.events import from_ranges, read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 

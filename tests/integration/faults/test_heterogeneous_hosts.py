@@ -22,7 +22,7 @@ from outlast.semisync import average
 from outlast.semisync.codec import CODECS, Codec
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.sparse_codec import TopKCodec
-from outlast.testing.semisync import ThreadExchange, ThreadWorld
+from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 OLD_CPU_ENV = {"ATEN_CPU_CAPABILITY": "default", "OMP_NUM_THREADS": "3"}
 """Makes torch use no vector instructions, and a different number of threads than this process."""

@@ -11,10 +11,10 @@ from paths import SUPPORT
 from runs import Launch, Shell, eventually, groups_of, reference, same_bits, settings
 
 from outlast.events import EventTail
-from outlast.protocol.effects import QuorumResult
-from outlast.protocol.member_info import ProtocolRules
-from outlast.protocol.quorum import Attempt
-from outlast.protocol.state_machine import AwaitQuorum, StepStateMachine
+from outlast.replication.protocol.effects import QuorumResult
+from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.replication.protocol.quorum import Attempt
+from outlast.replication.protocol.state_machine import AwaitQuorum, StepStateMachine
 from outlast.sim.faults import crash, cut
 from outlast.sim.replica import SimReplica
 from outlast.sim.replica_io import SimCoroutine

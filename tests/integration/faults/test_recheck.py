@@ -14,10 +14,10 @@ from runs import STEPS, Launch, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit
-from outlast.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.protocol.quorum import Leave, Wait, decide
-from outlast.protocol.recheck import RecheckVerdict, compare_hashes
-from outlast.storage import checkpoint_files
+from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.replication.protocol.quorum import Leave, Wait, decide
+from outlast.replication.protocol.recheck import RecheckVerdict, compare_hashes
+from outlast.state.storage import checkpoint_files
 
 names = st.lists(st.sampled_from("abcdef"), min_size=2, unique=True)
 

@@ -11,18 +11,17 @@ from paths import SUPPORT
 from runs import Launch, end_all, reference
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
-from outlast import rollback_log
 from outlast.audit import audit
-from outlast.checkpoint import state_dict
 from outlast.config import Config
 from outlast.errors import UserError
-from outlast.events import last_commit, read_events
-from outlast.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.protocol.quorum import Attempt, Decision, Finish, Leave, RollBack, Verify, decide
-from outlast.storage import checkpoint_files
-from outlast.storage.checkpoint_store import CheckpointStore
-from outlast.worker import run_rank
-from tests.unit.protocol.test_protocol import NAMES, make_member
+from outlast.events import last_commit, read_events, rollback_log
+from outlast.launch.worker import run_rank
+from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.replication.protocol.quorum import Attempt, Decision, Finish, Leave, RollBack, Verify, decide
+from outlast.state.checkpoint import state_dict
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_store import CheckpointStore
+from tests.unit.replication.protocol.test_protocol import NAMES, make_member
 
 UNTIED: dict[str, Any] = {"model__tie_embeddings": "no"}
 UNUSED, USED = "tok_embeddings.weight", "output.weight"

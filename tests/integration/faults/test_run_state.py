@@ -14,16 +14,16 @@ from hypothesis import strategies as st
 from remote_stores import address, bucket, server  # noqa: F401
 from tiny_runs import events_of, tiny_config, tiny_corpus, tiny_trainer, trained
 
-from outlast.commands.sample import RunModel
 from outlast.config import Config, kept_toml
 from outlast.errors import UnsavedError, UserError
 from outlast.launch.run_directory import RunDirectory
-from outlast.storage import checkpoint_files
-from outlast.storage.checkpoint_store import CheckpointStore
-from outlast.storage.remote_fs import RemoteFS
-from outlast.storage.run_identity import fork_between
-from outlast.storage.store_ownership import CLAIM, ForeignStoreError, StoreClaim
-from outlast.training.evaluation import Evaluator
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.state.storage.remote_fs import RemoteFS
+from outlast.state.storage.run_identity import fork_between
+from outlast.state.storage.store_ownership import CLAIM, ForeignStoreError, StoreClaim
+from outlast.tools.sample import RunModel
+from outlast.trainer.evaluation import Evaluator
 from tests.integration.faults.test_rollback import stop_at
 
 # --- Settings --------------------------------------------------------------------------------------

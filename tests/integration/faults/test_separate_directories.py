@@ -9,7 +9,7 @@ import pytest
 from runs import TIMEOUT_S, Process, Shell, end_all, eventually, reference, settings
 
 from outlast.events import is_progress_lost, last_commit, read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.utils.sockets import wait_for_listener
 
 OUTLAST = "outlast lighthouse --http none --state none --heartbeat-timeout-ms 500 --min-replicas {min_replicas}"

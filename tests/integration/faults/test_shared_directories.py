@@ -29,9 +29,9 @@ from outlast.launch.control import join_command, kill_command, leave_command
 from outlast.launch.multinode import discovery
 from outlast.launch.multinode.discovery import LighthouseRecord, SharedDirDiscovery
 from outlast.launch.run_directory import RunDirectory
-from outlast.lighthouse.persistence import StateStore
-from outlast.storage import run_lock
-from outlast.storage.run_lock import LockHolder, RunLock, find_lock_holders
+from outlast.replication.lighthouse.persistence import StateStore
+from outlast.state.storage import run_lock
+from outlast.state.storage.run_lock import LockHolder, RunLock, find_lock_holders
 from outlast.utils import atomic_fs, file_heartbeat
 
 FORK = multiprocessing.get_context("fork")

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from outlast.events import EventTail
 from outlast.launch.lighthouse import free_port
-from outlast.storage import checkpoint_files
+from outlast.launch.worker import run_rank
+from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.utils.signals import ONE_PRESS_S, STOP_SIGNALS, KeyPressTracker, block_stop_signals, reset_stop_signals
-from outlast.worker import run_rank
 
 
 @pytest.fixture

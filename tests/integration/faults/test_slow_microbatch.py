@@ -20,7 +20,9 @@ from runs import Launch, Process, end_all, eventually, reference, same_bits, set
 from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.launch.restart_policy import MAX_FAILURES, Failure, FailureStreak, after_exit
-from outlast.lighthouse.hang_limits import (
+from outlast.parallel import Ranks
+from outlast.parallel.collectives import DirectAllGather
+from outlast.replication.lighthouse.hang_limits import (
     SETTING,
     PeerProgress,
     hang_reason,
@@ -28,8 +30,6 @@ from outlast.lighthouse.hang_limits import (
     record_kill,
     record_path,
 )
-from outlast.parallel import Ranks
-from outlast.parallel.collectives import DirectAllGather
 from outlast.utils.rank_env import RankEnv
 
 TIMEOUTS = Timeouts.from_config(FaultTolerance())

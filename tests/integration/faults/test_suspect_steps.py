@@ -13,11 +13,11 @@ from paths import SUPPORT
 from runs import Event, Launch, Process, Train, end_all, eventually, reference
 
 from outlast.audit import audit
-from outlast.dashboard.status import run_status
 from outlast.events import last_commit, read_events
-from outlast.storage import checkpoint_files, rollback
-from outlast.storage.checkpoint_store import CheckpointStore
-from tests.unit.dashboard.test_dashboard import load_state
+from outlast.state.storage import checkpoint_files, rollback
+from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.tools.dashboard.status import run_status
+from tests.unit.tools.dashboard.test_dashboard import load_state
 
 FAULTY: dict[str, Any] = {"job__trainer": "computes_wrong:ComputesWrong", "checkpoint__interval": 10}
 FAULTY |= {"checkpoint__async_mode": "disabled"}  # so that a checkpoint exists from the next step on

@@ -19,9 +19,9 @@ from outlast.audit import audit
 from outlast.config import Config, FaultTolerance
 from outlast.errors import ConfigError
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.launch.worker import configure_network
+from outlast.state.storage import checkpoint_files
 from outlast.utils.rank_env import RankEnv
-from outlast.worker import configure_network
 
 
 @pytest.fixture

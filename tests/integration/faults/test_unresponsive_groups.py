@@ -15,12 +15,12 @@ import pytest
 from hosts import Network
 from runs import Launch, Shell, end_all, eventually
 
-from outlast.lighthouse import client as client_module
-from outlast.lighthouse import messages
-from outlast.lighthouse.client import LighthouseClient, LighthouseError
-from outlast.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS, frame
-from outlast.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
-from outlast.lighthouse.quorum import QuorumRules
+from outlast.replication.lighthouse import client as client_module
+from outlast.replication.lighthouse import messages
+from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
+from outlast.replication.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PING, SETTINGS, frame
+from outlast.replication.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
+from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.utils.process_state import CpuWaitTimer, is_stopped, pid_namespace_id, state
 
 
@@ -133,14 +133,14 @@ def _descendants(pid: int) -> list[int]:
 # Remote hosts --------------------------------------------------------------------------------------
 
 SENDS_ONE_HEARTBEAT = """
-from outlast.lighthouse.client import LighthouseClient
+from outlast.replication.lighthouse.client import LighthouseClient
 client = LighthouseClient("http://10.0.0.1:29510")
 client.heartbeat("g1:slow", 5.0)
 for _ in client.attend("g1:slow", ""): pass
 """
 WATCHES = """
 import threading, time
-from outlast.lighthouse.client import LighthouseClient
+from outlast.replication.lighthouse.client import LighthouseClient
 client = LighthouseClient("http://10.0.0.1:29510")
 def hear():
     for name, reason, *_ in client.attend("g0:watches", ""): print(name, "left:", reason, flush=True)

@@ -16,7 +16,7 @@ from forked import Forked
 from paths import SUPPORT
 
 from outlast.errors import EXIT_REFUSED
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 QUICK = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", "renamed_method")
 MORE = (

@@ -15,8 +15,8 @@ from torch.utils.checkpoint import checkpoint
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from outlast.errors import EXIT_REFUSED
+from outlast.gradients.folding import Folder
 from outlast.hf import survive
-from outlast.optim.folding import Folder
 
 full = pytest.mark.full
 Small = functools.partial(Wide, 200)

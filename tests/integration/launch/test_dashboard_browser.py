@@ -14,8 +14,8 @@ from runs import Launch, end_all, eventually
 from selenium.webdriver import ActionChains, Chrome
 from selenium.webdriver.common.by import By
 
-from outlast.dashboard.server import DashboardApp, serve
 from outlast.launch.dashboard import listen_at
+from outlast.tools.dashboard.server import DashboardApp, serve
 
 pytestmark = pytest.mark.skipif(not (CHROMIUM and DRIVER), reason=SKIP_REASON)
 

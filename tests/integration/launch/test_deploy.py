@@ -33,7 +33,7 @@ from outlast.audit import audit
 from outlast.config import Checkpoint
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.events import read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 TASK = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())

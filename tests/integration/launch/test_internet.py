@@ -14,9 +14,9 @@ from paths import ROOT
 from runs import Process, corpus, end_all, eventually, groups_of, settings
 
 from outlast.audit import audit_command
-from outlast.dashboard.run_model import RunFollower
 from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
+from outlast.tools.dashboard.run_model import RunFollower
 
 sys.path.append(str(ROOT / "bench"))
 import netns

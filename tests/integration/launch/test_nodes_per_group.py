@@ -18,9 +18,9 @@ from paths import SUPPORT
 from runs import Event, Shell, eventually, reference, same_bits, settings
 
 from outlast.audit import audit
-from outlast.dashboard.run_model import RunState
 from outlast.events import EventTail, read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
+from outlast.tools.dashboard.run_model import RunState
 
 STEPS = 16
 GATED: dict[str, Any] = {"training__steps": STEPS, "training__min_unit_ms": 60, "fault_tolerance__min_replica_size": 2}

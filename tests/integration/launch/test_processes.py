@@ -31,8 +31,8 @@ from outlast.launch.control import join_command, kill_command, leave_command
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.lighthouse import free_port
-from outlast.lighthouse.client import LighthouseClient, LighthouseError
-from outlast.storage.checkpoint_files import checkpoint_path
+from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
+from outlast.state.storage.checkpoint_files import checkpoint_path
 from outlast.utils.process_handle import ProcessHandle
 
 STAND_IN = """
@@ -298,7 +298,7 @@ def test_dashboard_process_starts_only_when_opened(launch: Callable[..., Launch]
 
     def dashboards() -> list[int]:
         commands = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in run.descendants()}
-        return [pid for pid, command in commands.items() if b"outlast.dashboard.process" in command]
+        return [pid for pid, command in commands.items() if b"outlast.tools.dashboard.process" in command]
 
     assert not dashboards()
     with urllib.request.urlopen(address, timeout=TIMEOUT_S) as answer:

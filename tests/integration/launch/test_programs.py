@@ -14,7 +14,7 @@ from paths import SUPPORT
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, ConfigError
 from outlast.events import read_events
 from outlast.launch.options import read_options
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.utils.user_program import Program, split_program
 
 TRAINING = """

@@ -15,7 +15,7 @@ from paths import ROOT
 from runs import eventually, reference, same_bits, settings
 
 from outlast.events import last_commit, read_events
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from tests.integration.docs.test_clusters import SCRIPTS
 
 STEPS = 400

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from paths import SUPPORT
 
+from outlast.api.integrations.epochs import EpochLayout
 from outlast.errors import EXIT_OK, EXIT_REFUSED
-from outlast.integrations.epochs import EpochLayout
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = str(SUPPORT / "lightning_trainer.py")
 MOMENTS = "1:5:unit 0:14:reduced 1:22:validation"

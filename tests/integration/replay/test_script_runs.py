@@ -179,7 +179,7 @@ socket.create_connection({server.getsockname()}).close()
 def test_a_host_without_a_sandbox_warns_and_replays(tmp_path):
     run_dir = train(tmp_path)
     (tmp_path / "sitecustomize.py").write_text(
-        "from outlast.replay import sandbox\ndef deny(*args): raise PermissionError\nsandbox._libc = deny"
+        "from outlast.tools.replay import sandbox\ndef deny(*args): raise PermissionError\nsandbox._libc = deny"
     )
     done = outlast("replay", run_dir, "--verify", PYTHONPATH=str(tmp_path), FORKED_EXECS_CHILDREN="1")
     assert done.returncode == 0 and "repeat uploads" in done.stderr and "without Landlock" in done.stderr

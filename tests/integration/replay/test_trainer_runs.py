@@ -21,12 +21,12 @@ from runs import Launch, Process, Train, alive, children, corpus, end_all, event
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
-from outlast.checkpoint.state_dict import SavedCheckpoint
 from outlast.cli import main
 from outlast.data.corpus import prepare
 from outlast.events import from_ranges, read_events
-from outlast.replay.segment_setup import ReplayOptions
-from outlast.replay.session import Replay
+from outlast.state.checkpoint.state_dict import SavedCheckpoint
+from outlast.tools.replay.segment_setup import ReplayOptions
+from outlast.tools.replay.session import Replay
 
 
 @pytest.fixture(autouse=True)
@@ -230,7 +230,7 @@ def test_an_interrupted_replay_leaves_no_process_and_no_file(tmp_path):
     ],
 )
 def test_bad_arguments_get_one_line(spiked, capsys, monkeypatch, args, message):
-    monkeypatch.setattr("outlast.replay.command.handle_stop_signals", lambda handler: None)
+    monkeypatch.setattr("outlast.tools.replay.command.handle_stop_signals", lambda handler: None)
     assert main(["replay", str(spiked), *(str(spiked) if arg == "RUN" else arg for arg in args)]) == 2
     out, err = capsys.readouterr()
     assert message in err and err.count("\n") == 1 and not out

@@ -30,8 +30,8 @@ from outlast.config import Config
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
 from outlast.examples.titan.cpu import IS_03
-from outlast.fingerprint.entries import FingerprintEntries
-from outlast.protocol.assignment import assign_units
+from outlast.replication.protocol.assignment import assign_units
+from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.data_feeds import RoundFeed, StepFeed

@@ -14,7 +14,7 @@ from titan_jobs import write_assets
 from outlast.audit import audit
 from outlast.data.streams.seekable import is_kept
 from outlast.events import read_events
-from outlast.protocol.leases import LeaseTable
+from outlast.replication.protocol.leases import LeaseTable
 from outlast.titan.data_fingerprint import BLOCK_BYTES, hash_files
 from outlast.titan.data_layout import ReadingShare, RoundLayout
 

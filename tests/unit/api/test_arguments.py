@@ -9,7 +9,7 @@ import torch
 import outlast
 from outlast.api.run import Run
 from outlast.config import Config
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 
 def train(run_dir, **arguments):

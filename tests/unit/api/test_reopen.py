@@ -13,7 +13,7 @@ from torch import nn
 import outlast
 from outlast.api.reopen import RESTART_S, reopen
 from outlast.config import Config, with_run_dir
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.utils.user_program import LAUNCHED_AT
 
 

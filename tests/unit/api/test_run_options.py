@@ -1,6 +1,6 @@
 """`survive` accepts the old and the current argument names of `outlast.run`."""
 
-from outlast.integrations.run_options import with_current_names
+from outlast.api.integrations.run_options import with_current_names
 
 
 def test_an_old_name_overrides_the_default_of_an_integration() -> None:

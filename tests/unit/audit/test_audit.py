@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from outlast.audit import Difference, Incident, audit, audit_command, compare, incident_table
-from outlast.commands.docs import docs_command
-from outlast.commands.terminal_plot import loss_curve
+from outlast.tools.docs import docs_command
+from outlast.tools.terminal_plot import loss_curve
 
 # --- Valid runs ------------------------------------------------------------------------------------
 

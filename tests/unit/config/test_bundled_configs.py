@@ -7,8 +7,8 @@ import pytest
 from paths import ROOT
 
 from outlast.config import Config, check_config, load_config
+from outlast.gradients.accumulator import make_accumulator
 from outlast.models import build
-from outlast.optim.accumulator import make_accumulator
 from outlast.parallel.parallelize import local
 
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))

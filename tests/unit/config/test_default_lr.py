@@ -6,8 +6,8 @@ import pytest
 
 from outlast.cli import main
 from outlast.config import Config, load_config
-from outlast.data.build import count_epochs
 from outlast.data.corpus import prepare
+from outlast.data.corpus.build import count_epochs
 
 
 @pytest.fixture

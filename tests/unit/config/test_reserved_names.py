@@ -7,7 +7,7 @@ import pytest
 
 from outlast.config.reserved_names import shadowing_warnings
 from outlast.errors import ConfigError
-from outlast.trainer_loader import load_trainer
+from outlast.trainer.loader import load_trainer
 
 HEADER = "from outlast.trainer import Trainer\ndef rate(step): return 0.1\nclass Mine(Trainer):\n"
 

@@ -9,9 +9,9 @@ from tiny_runs import tiny_config, tiny_trainer, trained
 from tokenizer_builders import END, TURN, tokenizer_folder, tokenizer_json
 from torch import Tensor, nn
 
-from outlast.commands.sample import RunModel, sample_command
 from outlast.data.corpus import prepare
 from outlast.errors import UserError
+from outlast.tools.sample import RunModel, sample_command
 
 CHAT = [{"role": "user", "content": "Tea?"}, {"role": "assistant", "content": "Yes."}]
 CHATML = (

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from tokenizer_builders import tokenizer_folder, tokenizer_json
 
-from outlast.data.chat_template import ChatTemplate
 from outlast.data.corpus import Corpus, prepare, prepare_command
+from outlast.data.corpus.chat_template import ChatTemplate
 from outlast.data.marks import token
 from outlast.errors import UserError
 

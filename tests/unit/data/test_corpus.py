@@ -20,13 +20,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outlast.config import Config, Data, Training, Validation
-from outlast.data import token_store, token_writer
-from outlast.data.build import RunData, open_data
-from outlast.data.corpus import Corpus, open_corpus, prepare, prepare_command
-from outlast.data.readers import sources
-from outlast.data.sampler import Samples, microbatch_indices, stack_samples
-from outlast.data.sequences import RemainingSequences, TokenWindows, apportion, evenly_spaced
-from outlast.data.tokenizer.vocabulary import ByteVocabulary
+from outlast.data.corpus import Corpus, open_corpus, prepare, prepare_command, token_store, token_writer
+from outlast.data.corpus.build import RunData, open_data
+from outlast.data.corpus.readers import sources
+from outlast.data.corpus.sampler import Samples, microbatch_indices, stack_samples
+from outlast.data.corpus.sequences import RemainingSequences, TokenWindows, apportion, evenly_spaced
+from outlast.data.corpus.tokenizer.vocabulary import ByteVocabulary
 from outlast.errors import ConfigError, DataError, StorageError, UserError
 from outlast.utils.atomic_fs import staging_dir
 
@@ -151,8 +150,8 @@ def test_sample_order_matches_earlier_releases():
 def test_sample_order_is_identical_across_processes(corpus_dir: Path):
     code = """if True:
         import sys; from pathlib import Path
-        from outlast.data.corpus import Corpus; from outlast.data.sampler import Samples
-        from outlast.data.sequences import TokenWindows
+        from outlast.data.corpus import Corpus; from outlast.data.corpus.sampler import Samples
+        from outlast.data.corpus.sequences import TokenWindows
         s = Samples([TokenWindows(Corpus(Path(sys.argv[1])), 3)], 5)
         print([s[i].tolist() for i in (40, 0, 3, 3, 1)])"""
     other, err = start_python(code, corpus_dir).communicate(timeout=300)
@@ -163,9 +162,7 @@ def test_sample_order_is_identical_across_processes(corpus_dir: Path):
 
 
 def test_jax_warning_is_suppressed_only_during_import():
-    code = (
-        "import outlast.data.grain_shuffle; from absl import logging; logging.warning('a jax profiler'); print(end='')"
-    )
+    code = "import outlast.data.corpus.grain_shuffle; from absl import logging; logging.warning('a jax profiler')"
     assert "a jax profiler" in start_python(code).communicate(timeout=300)[1]
 
 

@@ -8,7 +8,7 @@ import outlast
 from outlast.data.open_source import open_source
 from outlast.data.streams import worker as stream_worker
 from outlast.errors import DataError
-from outlast.optim import side_values
+from outlast.gradients import side_values
 
 
 @pytest.fixture(autouse=True)

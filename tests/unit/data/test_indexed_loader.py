@@ -38,8 +38,8 @@ from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter  # pyrigh
 from outlast.data.indexed_loader import batches
 from outlast.data.loader_workers import BatchPredictor
 from outlast.errors import EXIT_OK, EXIT_REFUSED, DataError
-from outlast.numerics.rng import seed_all
-from outlast.storage import checkpoint_files
+from outlast.gradients.numerics.rng import seed_all
+from outlast.state.storage import checkpoint_files
 
 SCRIPT = SUPPORT / "own_batches.py"
 

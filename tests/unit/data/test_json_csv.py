@@ -12,8 +12,8 @@ from pyarrow import feather, parquet
 from zip_archives import zipped
 
 from outlast.data.corpus import Corpus, prepare, prepare_command
-from outlast.data.readers import json_csv, sources
-from outlast.data.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, train_tokenizer
+from outlast.data.corpus.readers import json_csv, sources
+from outlast.data.corpus.tokenizer.vocabulary import ByteVocabulary, HFVocabulary, train_tokenizer
 from outlast.errors import DataError
 
 TEXTS = ["The café opens.", 'Two\nlines, a "quote"; and\ta tab.']

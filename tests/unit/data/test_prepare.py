@@ -13,9 +13,9 @@ import pytest
 from pyarrow import parquet
 
 from outlast.data.corpus import Corpus, prepare, prepare_command
+from outlast.data.corpus.tokenizer.hf_format import tokenizer_files
+from outlast.data.corpus.tokenizer.vocabulary import ByteVocabulary
 from outlast.data.marks import is_last, is_target, token
-from outlast.data.tokenizer.hf_format import tokenizer_files
-from outlast.data.tokenizer.vocabulary import ByteVocabulary
 from outlast.errors import DataError
 
 END = ByteVocabulary.end_of_text

@@ -13,10 +13,9 @@ import pytest
 from pyarrow import parquet
 from random_json import random_string, random_value
 
-from outlast.data import chat_messages
-from outlast.data.corpus import prepare
-from outlast.data.readers import expansion, json_csv
-from outlast.data.readers.sources import Sources
+from outlast.data.corpus import chat_messages, prepare
+from outlast.data.corpus.readers import expansion, json_csv
+from outlast.data.corpus.readers.sources import Sources
 from outlast.errors import DataError
 from outlast.utils import bounded_json
 

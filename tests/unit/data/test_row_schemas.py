@@ -9,8 +9,8 @@ import pytest
 from pyarrow import parquet
 
 from outlast.data.corpus import prepare
-from outlast.data.readers.arrow import table_rows
-from outlast.data.readers.row_schemas import Example, Row, SkippedRow, alpaca_prompt, parse_row, wanted_columns
+from outlast.data.corpus.readers.arrow import table_rows
+from outlast.data.corpus.readers.row_schemas import Example, Row, SkippedRow, alpaca_prompt, parse_row, wanted_columns
 from outlast.errors import DataError
 
 QUESTION, ANSWER = {"role": "user", "content": "Tea?"}, {"role": "assistant", "content": "Yes."}

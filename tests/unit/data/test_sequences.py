@@ -20,14 +20,13 @@ from hypothesis import strategies as st
 from tiny_runs import tiny_trainer
 
 from outlast.config import Config, Data, Training, check_config, load_config
-from outlast.data import token_store
-from outlast.data.build import RunData, open_data
-from outlast.data.corpus import Corpus, prepare
+from outlast.data.corpus import Corpus, prepare, token_store
+from outlast.data.corpus.build import RunData, open_data
+from outlast.data.corpus.prefetch import Prefetcher
+from outlast.data.corpus.sampler import Samples, microbatch_indices, stack_samples
+from outlast.data.corpus.sequences import PackedDocuments, TokenWindows
+from outlast.data.corpus.tokenizer.vocabulary import ByteVocabulary, train_tokenizer
 from outlast.data.marks import LAST, is_last, is_target, token
-from outlast.data.prefetch import Prefetcher
-from outlast.data.sampler import Samples, microbatch_indices, stack_samples
-from outlast.data.sequences import PackedDocuments, TokenWindows
-from outlast.data.tokenizer.vocabulary import ByteVocabulary, train_tokenizer
 from outlast.errors import ConfigError, DataError
 from outlast.models import IGNORE, LlamaArgs, check_keeps_documents_apart, read_batch, token_loss
 from outlast.models.llama import Llama

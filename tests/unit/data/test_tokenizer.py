@@ -12,18 +12,17 @@ from tokenizer_builders import BOS, END, TURN, tokenizer_folder, tokenizer_json
 from tokenizers import Tokenizer
 from transformers import AutoTokenizer
 
-from outlast.commands.export import export
-from outlast.commands.sample import RunModel, sample_command
 from outlast.config import Data
-from outlast.data import token_store
-from outlast.data.build import open_data
-from outlast.data.corpus import Corpus, open_corpus, prepare
+from outlast.data.corpus import Corpus, open_corpus, prepare, token_store
+from outlast.data.corpus.build import open_data
+from outlast.data.corpus.tokenizer.load import load_tokenizer
+from outlast.data.corpus.tokenizer.vocabulary import train_tokenizer
 from outlast.data.marks import is_target, token
-from outlast.data.tokenizer.load import load_tokenizer
-from outlast.data.tokenizer.vocabulary import train_tokenizer
 from outlast.errors import DataError
 from outlast.models import check_tokenizer
-from outlast.training.generation import encode_prompt
+from outlast.tools.export import export
+from outlast.tools.sample import RunModel, sample_command
+from outlast.trainer.generation import encode_prompt
 
 BYTE = tokenizer_json("<|begin|>", "<|im_end|>")
 FIRST = tokenizer_json("<|begin|>", "<|im_end|>", first="<|begin|>")

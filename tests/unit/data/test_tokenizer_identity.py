@@ -10,8 +10,8 @@ from tokenizer_builders import tokenizer_folder, tokenizer_json
 from transformers import AutoTokenizer
 
 from outlast.config import Data
-from outlast.data.build import open_data
 from outlast.data.corpus import Corpus, open_corpus, prepare
+from outlast.data.corpus.build import open_data
 from outlast.errors import DataError
 from outlast.models import check_tokenizer
 

@@ -6,7 +6,7 @@ import pytest
 from packaging.version import Version
 from paths import ROOT
 
-from outlast.integrations.tested_versions import NEWEST_TESTED, warn_if_untested
+from outlast.api.integrations.tested_versions import NEWEST_TESTED, warn_if_untested
 from outlast.utils.startup_notices import is_startup_notice
 
 

@@ -9,7 +9,7 @@ from outlast.config import Config, kept_toml, to_toml, trajectory_fields
 from outlast.errors import ConfigError
 from outlast.launch.bucket import share_settings
 from outlast.launch.options import LaunchOptions, read_options
-from outlast.storage.signed_json import sign
+from outlast.state.storage.signed_json import sign
 
 METHOD = "--fault_tolerance.semi_sync_method=diloco"
 

@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 from torch import Tensor, nn
 
-from outlast.commands.sample import sample_command
 from outlast.config import Model
 from outlast.data.corpus import Corpus, prepare
 from outlast.errors import ConfigError, UserError
+from outlast.gradients.numerics.probe import numerics_probe
 from outlast.models import (
     IGNORE,
     Llama,
@@ -33,8 +33,8 @@ from outlast.models import (
     token_loss,
 )
 from outlast.models.llama import apply_rope, initial_weight, repeat_kv, rope_table
-from outlast.numerics.probe import numerics_probe
-from outlast.training.generation import continue_text, generate
+from outlast.tools.sample import sample_command
+from outlast.trainer.generation import continue_text, generate
 
 SMALL = LlamaArgs(dim=24, n_layers=2, n_heads=4, n_kv_heads=2, ffn_dim=20, vocab_size=50, seq_len=12)
 
@@ -403,7 +403,7 @@ def test_chunked_loss_matches_the_unchunked_loss(bf16: bool, monkeypatch: pytest
 
 def test_gradients_are_bitwise_identical_across_processes_and_thread_counts(tmp_path: Path):
     """Exact accumulation relies on a microbatch having the same gradient wherever it is computed."""
-    code = "import torch; from outlast.numerics.probe import numerics_probe as p; torch.set_num_threads(1)\n"
+    code = "import torch; from outlast.gradients.numerics.probe import numerics_probe as p; torch.set_num_threads(1)\n"
     code += "print(p(torch.device('cpu'), False), p(torch.device('cpu'), True))\n"
     (tmp_path / "probe.py").write_text(code)
     assert Forked([str(tmp_path / "probe.py")], tmp_path / "out", None, os.environ).wait(300.0) == 0

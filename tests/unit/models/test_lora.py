@@ -16,15 +16,15 @@ from tiny_runs import trained
 from transformers import AutoModelForCausalLM
 
 from outlast.audit import audit
-from outlast.commands.export import export
-from outlast.commands.sample import RunModel
 from outlast.config import Config, LoRA, Model, default_lr, load_config, trajectory_fields
 from outlast.errors import UserError
 from outlast.events import read_events
 from outlast.models import make_model, num_parameters
 from outlast.models.hf import Transformers
-from outlast.storage import checkpoint_files
-from outlast.testing.semisync import InProcessGroups
+from outlast.state.storage import checkpoint_files
+from outlast.tools.export import export
+from outlast.tools.sample import RunModel
+from outlast.trainer.testing import InProcessGroups
 
 GPT2 = {"model_type": "gpt2", "n_embd": 128, "n_layer": 2, "n_head": 2, "n_positions": 16, "vocab_size": 300}
 TOKENS = torch.arange(24).mul(101).remainder(250).view(2, 12)

@@ -16,18 +16,18 @@ from safetensors.torch import load_file, save_file
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from outlast.commands.export import export, export_command
-from outlast.commands.import_hf import import_command
-from outlast.commands.sample import RunModel
 from outlast.config import Config, Model, load_config
 from outlast.data.corpus import prepare
-from outlast.data.tokenizer.hf_format import byte_tokenizer
+from outlast.data.corpus.tokenizer.hf_format import byte_tokenizer
 from outlast.errors import UserError
 from outlast.events import read_events
 from outlast.models import Llama, build, check_keeps_documents_apart, flops_per_token, make_model
 from outlast.models.hf import Transformers
 from outlast.models.hf_weights import HFWeights
 from outlast.models.state_dict_adapter import PretrainedWeights, args_from_hf
+from outlast.tools.export import export, export_command
+from outlast.tools.import_hf import import_command
+from outlast.tools.sample import RunModel
 
 TOKENS = torch.arange(24).mul(101).remainder(250).view(2, 12)
 

@@ -13,9 +13,6 @@ from forked import outlast
 from tiny_runs import tiny_config
 
 from outlast.api.step import Unit
-from outlast.checkpoint import writer
-from outlast.checkpoint.tensor_files import CheckpointTensors
-from outlast.checkpoint.writer import WriterThread
 from outlast.config import Training
 from outlast.errors import EXIT_REFUSED, ConfigError
 from outlast.launch.options import check_gpus, read_options
@@ -28,6 +25,9 @@ from outlast.parallel.devices import (
     set_numerics,
     use_script_device,
 )
+from outlast.state.checkpoint import writer
+from outlast.state.checkpoint.tensor_files import CheckpointTensors
+from outlast.state.checkpoint.writer import WriterThread
 
 DEVICE_COUNT, IS_AVAILABLE = torch.cuda.device_count, torch.cuda.is_available
 

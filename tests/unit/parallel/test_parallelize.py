@@ -14,9 +14,9 @@ import torch
 from paths import SUPPORT
 from runs import Launch, Process, end_all, reference, scratch
 
-from outlast.commands.sample import RunModel
 from outlast.config import Parallelism
 from outlast.parallel.parallelize import reshard_flags
+from outlast.tools.sample import RunModel
 
 LOCAL_BATCH = {1: 6, 2: 3, 3: 2}
 """Number of ranks -> sequences per rank, for microbatches of six sequences."""

@@ -6,8 +6,8 @@ import pytest
 
 from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
-from outlast.lighthouse import messages
-from outlast.protocol.effects import Participant
+from outlast.replication.lighthouse import messages
+from outlast.replication.protocol.effects import Participant
 from outlast.replication.quorum_client import LighthouseConnection
 
 

@@ -15,23 +15,23 @@ import torch
 from tiny_runs import digests_of, events_of, tiny_config
 from torch import Tensor
 
-from outlast.checkpoint import host_buffer, manager
-from outlast.checkpoint.state_dict import SavedCheckpoint, digest
-from outlast.checkpoint.writer import WriterThread
 from outlast.engine.step_plan import StepPlan
 from outlast.events import EventLog
-from outlast.protocol import effects
-from outlast.protocol.effects import Compute, QuorumResult
-from outlast.protocol.member_info import ProtocolRules
-from outlast.protocol.quorum import Heal, Leave, Replay, next_lineage
-from outlast.protocol.replica import Replica
-from outlast.protocol.state_machine import ROOT_LINEAGE, Action, AwaitQuorum, StepStateMachine
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Compute, QuorumResult
+from outlast.replication.protocol.member_info import ProtocolRules
+from outlast.replication.protocol.quorum import Heal, Leave, Replay, next_lineage
+from outlast.replication.protocol.replica import Replica
+from outlast.replication.protocol.state_machine import ROOT_LINEAGE, Action, AwaitQuorum, StepStateMachine
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer import snapshot_cache
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.replication.transfer.server import Payload, PayloadServer, pack
+from outlast.state.checkpoint import host_buffer, manager
+from outlast.state.checkpoint.state_dict import SavedCheckpoint, digest
+from outlast.state.checkpoint.writer import WriterThread
 from outlast.trainer import Trainer
 
 TOKEN = "the job's token"

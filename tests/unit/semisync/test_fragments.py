@@ -14,7 +14,7 @@ from outlast.errors import ConfigError
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS
 from outlast.semisync.fragments import split_into_fragments
-from outlast.testing.semisync import ThreadExchange, ThreadWorld
+from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 # --- Averaging -------------------------------------------------------------------------------------
 

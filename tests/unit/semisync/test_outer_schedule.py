@@ -12,7 +12,7 @@ from torch import Tensor
 
 from outlast.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule, is_known_poor
 from outlast.semisync.outer_state import OuterState
-from outlast.testing.semisync import InProcessGroups
+from outlast.trainer.testing import InProcessGroups
 
 INNER_LR = 0.125
 

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from outlast.alerts.rules import AlertRules
 from outlast.semisync.outliers import UpdateSize, exclude_outliers
+from outlast.tools.alerts.rules import AlertRules
 
 CASES = {  # tokens, norms, recent norms, expected weights
     "huge": ([8, 8], [0.1, 1e9], [0.1], [8, 0]),

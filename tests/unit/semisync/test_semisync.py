@@ -14,15 +14,15 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from outlast.checkpoint import state_dict
-from outlast.commands.sample import RunModel
 from outlast.config import Config
 from outlast.errors import DataError
 from outlast.events import from_ranges
 from outlast.semisync import average, diloco
 from outlast.semisync.diloco import DiLoCo
-from outlast.testing.semisync import InProcessGroups
+from outlast.state.checkpoint import state_dict
+from outlast.tools.sample import RunModel
 from outlast.trainer import Trainer
+from outlast.trainer.testing import InProcessGroups
 
 AVERAGING = {"lr": 1.0, "momentum": 0.0, "nesterov": False}
 """An outer optimizer that reduces to plain averaging."""

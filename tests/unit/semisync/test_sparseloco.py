@@ -14,7 +14,7 @@ from outlast.config import Config, trajectory_fields
 from outlast.errors import ConfigError
 from outlast.semisync import average
 from outlast.semisync.replay import pack_update, unpack_update
-from outlast.testing.semisync import InProcessGroups, ThreadExchange, ThreadWorld
+from outlast.trainer.testing import InProcessGroups, ThreadExchange, ThreadWorld
 
 
 def sparse_config(run_dir: Path, groups: int = 2, lr: float | None = None, steps: int = 6, **settings: Any) -> Config:

@@ -10,7 +10,7 @@ from torch.nn.utils import parametrizations
 from torch.utils.checkpoint import checkpoint
 
 from outlast.errors import UserError
-from outlast.optim import side_values
+from outlast.gradients import side_values
 from outlast.state import buffer_writes
 from outlast.state.forward_buffers import BufferRecorder
 

@@ -13,10 +13,10 @@ import outlast
 from outlast.audit import audit
 from outlast.config import Config
 from outlast.events import read_events
-from outlast.fingerprint.custom_loop import experiment_fingerprint
-from outlast.fingerprint.entries import FingerprintEntries
-from outlast.fingerprint.initial_state import initial_digests, parameter_groups_digest
-from outlast.storage.run_identity import FROZEN, differences
+from outlast.state.fingerprint.custom_loop import experiment_fingerprint
+from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.state.fingerprint.initial_state import initial_digests, parameter_groups_digest
+from outlast.state.storage.run_identity import FROZEN, differences
 
 
 def build(wrapped: str) -> tuple[Any, Any]:

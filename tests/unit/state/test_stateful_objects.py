@@ -22,14 +22,14 @@ from torch.optim.swa_utils import SWALR, AveragedModel
 
 import outlast
 from outlast.api.workload import CustomLoop
-from outlast.checkpoint.state_dict import SavedCheckpoint, StoredState
-from outlast.checkpoint.writer import error_message, write_checkpoint_files
 from outlast.config import Config, with_run_dir
 from outlast.errors import DataError, UserError
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
+from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
+from outlast.state.checkpoint.writer import error_message, write_checkpoint_files
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 
 Program = tuple[nn.Module, list[Any], Callable[[int], object]]
 """The model, the other stateful objects, and the update of a step."""

@@ -20,8 +20,8 @@ from outlast.data.streams.worker import (
     is_stateful,
     read_pass,
 )
-from outlast.log import logger
-from outlast.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import seed_all
+from outlast.utils.log import logger
 from outlast.utils.signals import shield_loader_workers
 
 

@@ -30,7 +30,7 @@ from typing import Literal
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import StorageError
-from outlast.storage.run_lock import GONE_S
+from outlast.state.storage.run_lock import GONE_S
 from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix, write_atomic
 from outlast.utils.sockets import accepts_connections, address_towards

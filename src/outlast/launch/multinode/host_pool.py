@@ -20,7 +20,7 @@ from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
 from outlast.launch.run_directory import RunDirectory
-from outlast.storage import checkpoint_files
+from outlast.state.storage import checkpoint_files
 from outlast.utils.rank_env import RENDEZVOUS_ID, torchrun_variables
 from outlast.utils.sockets import address_of, listen
 

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 from outlast.config import job_token
 from outlast.errors import ConfigError, UserError
-from outlast.log import logger
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.log import logger
 
 if TYPE_CHECKING:
-    from outlast.lighthouse.client import LighthouseClient
+    from outlast.replication.lighthouse.client import LighthouseClient
 
 NUMBERS_FILE = "numbers.json"
 """File in the run directory that lets a restarted launcher keep its group numbers."""
@@ -63,7 +63,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
         ConfigError: The lighthouse rejects this launcher, or doesn't support registration.
         UserError: No lighthouse responded in time.
     """
-    from outlast.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
+    from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 
     name, previous_first, token = secrets.token_hex(8), -1, job_token()
     with suppress(OSError, ValueError, KeyError, TypeError):

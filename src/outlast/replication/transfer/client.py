@@ -24,9 +24,9 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.checkpoint.host_buffer import allocate_buffer
-from outlast.checkpoint.serialization import dtype_named
 from outlast.replication.transfer.server import CHUNK, token_proof
+from outlast.state.checkpoint.host_buffer import allocate_buffer
+from outlast.state.checkpoint.serialization import dtype_named
 
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""

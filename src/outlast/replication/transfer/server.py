@@ -22,9 +22,9 @@ from typing import Any
 import xxhash
 from torch import Tensor
 
-from outlast.checkpoint.host_buffer import allocate_buffer, copy_to_host
 from outlast.config import host_port
 from outlast.parallel.parallelize import local
+from outlast.state.checkpoint.host_buffer import allocate_buffer, copy_to_host
 from outlast.utils.sockets import family_of
 
 CHUNK = 8 << 20

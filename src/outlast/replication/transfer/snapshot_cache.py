@@ -9,12 +9,12 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.checkpoint.host_buffer import SMALL_BYTES, HostBuffer, allocate_buffer, shard_bytes
 from outlast.events import seconds_since
 from outlast.parallel import first_line
 from outlast.parallel.devices import on_stream, side_stream
 from outlast.parallel.parallelize import local
 from outlast.replication.transfer.server import Payload, PayloadServer, pack
+from outlast.state.checkpoint.host_buffer import SMALL_BYTES, HostBuffer, allocate_buffer, shard_bytes
 
 MAX_STATES = 2
 """Maximum number of snapshots, for groups that joined at different steps. The oldest is evicted first."""

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from outlast.checkpoint.serialization import memory_of
+from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.object_keys import object_label
 from outlast.state.optimizer_state import optimizers_in
 from outlast.state.stateful_objects import StatefulObjects

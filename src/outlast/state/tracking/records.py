@@ -30,9 +30,9 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from outlast.checkpoint.encoding_cache import SCALARS
-from outlast.checkpoint.serialization import class_path, find_class, flatten, memory_of
 from outlast.errors import UserError
+from outlast.state.checkpoint.encoding_cache import SCALARS
+from outlast.state.checkpoint.serialization import class_path, find_class, flatten, memory_of
 from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill
 from outlast.state.tracking.ownership import CLOCKS, ClockReadings
 from outlast.state.tracking.snapshot import (

@@ -19,10 +19,10 @@ import xxhash
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from outlast.checkpoint.encoding_cache import SCALARS
 from outlast.data.batch_contents import hash_batch
 from outlast.data.streams.hidden_state import generator_states
 from outlast.parallel.parallelize import local
+from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, is_table, kind_of_class
 
 MAX_OBJECTS = 100_000

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.checkpoint.serialization import flatten, unflatten
-from outlast.checkpoint.state_dict import StoredState
-from outlast.checkpoint.tensor_specs import Allocator, describe
+from outlast.state.checkpoint.serialization import flatten, unflatten
+from outlast.state.checkpoint.state_dict import StoredState
+from outlast.state.checkpoint.tensor_specs import Allocator, describe
 from outlast.state.tracking.records import Record
 
 KEY = "tracked"

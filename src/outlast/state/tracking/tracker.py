@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.checkpoint.state_dict import StoredState
 from outlast.config import remedies
+from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource

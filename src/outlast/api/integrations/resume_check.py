@@ -1,0 +1,71 @@
+"""Comparing an experiment with the run in a directory, before `outlast.run` is called."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from outlast.api.run import Run
+from outlast.api.unseeded_resume import UnseededResume
+from outlast.config import Config
+from outlast.events import first_event
+from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
+from outlast.state.fingerprint.random_init import RandomInit
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_identity import INITIAL_STATE, differences, is_allowed
+
+
+class Experiment:
+    """The fingerprint that `outlast.run` would have with these arguments, used to find a matching run to resume.
+
+    If the model is sharded, all ranks must construct this object together.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        *others: Any,
+        steps: int,
+        microbatches: int = 1,
+        seed: int = 0,
+        exact: bool | None = None,
+        allow_change: Collection[str] = (),
+        **_: Any,
+    ) -> None:
+        config = Run.launched[0] if Run.launched else Config()
+        training = replace(config.training, steps=steps, global_batch_size=microbatches, seed=seed)
+        if exact is not None:
+            training = replace(training, accumulation="exact" if exact else "float")
+        model = model.module if isinstance(model, DistributedDataParallel) else model
+        self._fingerprint = experiment_fingerprint(replace(config, training=training), model, others)
+        is_eligible = not Run.launched and not UnseededResume.has_run
+        self._random_init = RandomInit.of(model, others) if is_eligible else None
+        self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}
+
+    def differences(self, run_dir: str | Path) -> dict[str, list[Any]] | None:
+        """Return name -> [stored value, this value] for the settings in which a directory's run differs.
+
+        The result is empty for the same experiment, and None if no run has started there. Changes that `allow_change`
+        permits don't count, nor do the versions of outlast and torch or the number of threads.
+        """
+        if (stored := stored_fingerprint(Path(run_dir))) is None:
+            return None
+        found = differences(stored, self._fingerprint)
+        # Running an unseeded script again resumes its unfinished run, but repeats a finished one with other weights.
+        may_resume = INITIAL_STATE in found and not checkpoint_files.done_marker(run_dir)
+        if may_resume and self._random_init and self._random_init.matches(Path(run_dir), stored):
+            del found[INITIAL_STATE]
+        return {key: values for key, values in found.items() if not is_allowed(key, self._allowed)}
+
+
+def stored_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:
+    """Return the fingerprint of a directory's newest checkpoint, else of the process that last started there."""
+    for step in checkpoint_files.checkpoint_steps(run_dir):
+        if metadata := checkpoint_files.read_metadata(run_dir, step):
+            return metadata["trajectory"]
+    files = [file for file in (run_dir / "events").glob("*.jsonl") if not first_event(file, "refused")]
+    starts = filter(None, (first_event(file, "start") for file in files))
+    return max(starts, key=lambda event: event["t"], default={}).get("trajectory")

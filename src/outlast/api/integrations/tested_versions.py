@@ -1,0 +1,24 @@
+"""The newest releases of the frameworks with which the integrations, which use their private names, were tested."""
+
+import re
+from functools import cache
+
+from outlast.utils.log import logger
+from outlast.utils.startup_notices import UNTESTED_VERSION
+
+NEWEST_TESTED = {"lightning": "2.6", "transformers": "5.25", "torchtitan": "0.4"}
+
+
+@cache
+def warn_if_untested(library: str, version: str) -> None:
+    """Warn, once per process, if a library's major or minor version is newer than any that was tested."""
+    tested = NEWEST_TESTED[library]
+    if _major_minor(version) > _major_minor(tested):
+        logger.warning(
+            f"{UNTESTED_VERSION} {library} up to {tested}, but {version} is installed: compare a short run with one "
+            f"without outlast, or run `pip install '{library}=={tested}.*'`"
+        )
+
+
+def _major_minor(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]

@@ -1,1 +1,0 @@
-"""Utility commands of the `outlast` command line, one per module."""

@@ -1,0 +1,228 @@
+"""Folding: adding each gradient to the sums during the backward pass, and freeing it at once.
+
+Folding assumes that a gradient is complete when it first appears, and that the microbatch's weight is known by then.
+Both are verified when the microbatch ends. If either was wrong, the step is computed again without folding, so the
+result is always bitwise identical to that of adding the gradients after the backward pass.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from outlast.gradients.gradient_hooks import GradientHooks
+from outlast.gradients.microbatch_stats import COUNT, TOKENS, StepCounters
+from outlast.gradients.numerics.flat_gradients import view_like
+from outlast.gradients.overlap import Background
+from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID, Reduction, Words
+from outlast.gradients.sum_buffer import SumBuffer
+from outlast.parallel import Ranks
+from outlast.parallel.parallelize import local
+
+DISABLED_MESSAGE = (
+    "gradients are accumulated after the backward pass from now on, as without accumulate_in_backward, which needs "
+    "more memory and time: a microbatch used p.grad after backward, ran a second backward pass (as reentrant "
+    "activation checkpointing does), or reported its number of targets only afterwards"
+)
+
+
+@dataclass(frozen=True)
+class Expected:
+    """What is known of a microbatch before its backward pass.
+
+    Attributes:
+        slot: Its position in the step. None for padding.
+        factor: The multiplier of its gradients; see `GradientAccumulator.add`.
+        tokens: Its number of targets on this rank. If that is None, the all-reduce doesn't overlap with it.
+    """
+
+    slot: int | None
+    factor: float
+    tokens: int | None
+
+
+PADDING = Expected(None, 0.0, 0)
+
+
+class Folder:
+    """Folds the gradients of an accumulator's microbatches, and starts the all-reduce during the last one.
+
+    Args:
+        params: The trainable parameters.
+        buffer: Their sums.
+        reduction: The all-reduce of the sums.
+        ranks: The ranks that share each microbatch.
+        counters: Returns the counters of the microbatches that were added.
+        add: Adds the gradients of the bucket with the given index to the sums.
+
+    Attributes:
+        is_enabled: Whether to fold. The first microbatch for which that goes wrong resets it.
+        on_disabled: Called then.
+        background: Set by the coordinator during a step's last microbatch, if the all-reduce may overlap with it.
+    """
+
+    def __init__(
+        self,
+        params: Sequence[Tensor],
+        buffer: SumBuffer,
+        reduction: Reduction,
+        ranks: Ranks,
+        counters: Callable[[], StepCounters],
+        add: Callable[[int, Sequence[Tensor]], None],
+    ) -> None:
+        self._buffer, self._reduction, self._ranks, self._counters, self._add = buffer, reduction, ranks, counters, add
+        self.hooks = GradientHooks(params, buffer.buckets)
+        self._index_of, self._memory = {id(p): i for i, p in enumerate(params)}, buffer.grad.split(buffer.sizes)
+        self.is_enabled = buffer.in_place
+        self.on_disabled: Callable[[], None] = lambda: None
+        self.background: Background | None = None
+        self._folded: Expected | None = None
+        """The microbatch of which some gradients are in the sums."""
+        self._announced_tokens: int | None = None
+        self._released: dict[int, None] = {}
+
+    # A microbatch ----------------------------------------------------------------------------------
+
+    def folding(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
+        """Return a context manager for a backward pass whose gradients are folded. Call the accumulator's `add` next.
+
+        Args:
+            expected: The microbatch, or, unless ranks share it, a function that is asked when a gradient appears.
+                While that returns None, nothing is folded.
+        """
+
+        def accept(index: int, grads: Sequence[Tensor]) -> bool:
+            if grads[0].device != self._buffer.sums.device:  # its hook runs in another device's thread and stream
+                return False
+            if self._folded is None and callable(expected):
+                self._begin(expected())
+            if self._folded is None:
+                return False
+            self._add(index, grads)
+            if overlap := self._reduction.overlap:
+                overlap.release([index])
+            return True
+
+        if not callable(expected):
+            self._begin(expected)
+        return self.hooks.taking(accept) if self.is_enabled else nullcontext()
+
+    def _begin(self, microbatch: Expected | None) -> None:
+        if microbatch and microbatch.factor and self.is_enabled:
+            self._folded = microbatch
+            self._buffer.begin_term(microbatch.factor)
+        if microbatch:
+            self.start_overlap(microbatch)
+
+    def discarding(self) -> AbstractContextManager[None]:
+        """Return a context manager for a backward pass whose gradients are only summarized, and then freed."""
+        return self.hooks.taking(lambda index, grads: True) if self.is_enabled else nullcontext()
+
+    @contextmanager
+    def parking(self) -> Iterator[None]:
+        """Context manager for a trial backward pass, which leaves each `p.grad` set but in the memory of the sums.
+
+        That is possible only before the step's first microbatch. `verify` then tells whether folding would be right.
+        """
+        is_possible = self.is_enabled and self._buffer.is_unused
+        with self.hooks.moving(self._memory) if is_possible else nullcontext():
+            yield
+
+    def zeros_like(self, param: Tensor) -> Tensor:
+        """Return a zero gradient for a parameter. Between steps it borrows the memory of the sums; see `owns`."""
+        index = self._index_of.get(id(param))
+        if index is None or not (self._buffer.in_place and self._buffer.is_unused):
+            return torch.zeros_like(param)
+        view = view_like(self._memory[index].data, param)  # `data` has a version counter of its own
+        return torch.zeros_like(param) if view is None else view.zero_()
+
+    def owns(self, grad: Tensor) -> bool:
+        """Return whether a gradient is in the accumulator's memory, which the next step overwrites."""
+        address = self._buffer.grad.untyped_storage().data_ptr()
+        return grad.layout is torch.strided and local(grad).untyped_storage().data_ptr() == address
+
+    def verify(self) -> bool:
+        """Return whether the current microbatch's gradients were complete when the hooks saw them. If not, disable."""
+        if not (is_intact := self.hooks.is_intact() and (self.is_enabled or not self.hooks.taken)):
+            self.disable()
+        return is_intact
+
+    def disable(self) -> None:
+        """Stop folding. If the current microbatch was folded, the step is computed again."""
+        if self._folded or self._reduction.overlap:
+            self._reduction.status[IS_INVALID] = True
+        if self.is_enabled:
+            self.is_enabled = False
+            self.on_disabled()
+
+    def end_microbatch(self, factor: float, tokens: int) -> Collection[int]:
+        """Verify what was assumed of the current microbatch, before its other gradients are added.
+
+        Returns:
+            The buckets that were folded.
+        """
+        if (folded := self._folded) is None:
+            self._reduction.status[HAS_UNFOLDED] |= bool(factor) or not self.is_enabled
+            self._buffer.begin_term(factor)
+            return ()
+        if factor != folded.factor or (not tokens if folded.tokens is None else tokens != folded.tokens):
+            self.disable()
+        self.verify()
+        self._folded, self._reduction.arrivals = None, list(self.hooks.taken)
+        return self.hooks.taken
+
+    def reset(self) -> None:
+        """Forget the current microbatch. If part of it is in the sums, they are invalid."""
+        if self._folded:
+            self._reduction.status[IS_INVALID] = True
+        self._folded, self._announced_tokens, self._released = None, None, {}
+        self.hooks.reset()
+
+    # Overlap ---------------------------------------------------------------------------------------
+
+    def start_overlap(self, last: Expected | None, own: Words | None = None, ranks: Ranks | None = None) -> None:
+        """Start the all-reduce between groups, if the coordinator has allowed that. All ranks call this together.
+
+        Args:
+            last: This rank's last microbatch.
+            own: If ranks compute different microbatches, the counts and targets of those that this one has finished.
+            ranks: The ranks of the group in that case.
+        """
+        background, self.background, ranks = self.background, None, ranks or self._ranks
+        if background is None or not self._buffer.in_place:
+            return
+        joined = self._counters().slots[:, [COUNT, TOKENS]]
+        pending = np.zeros((len(joined) + 1, 2), np.int64)
+        pending[:-1] = 0 if own is None else own
+        if last is None or last.tokens is None or not self.is_enabled or self._reduction.is_invalid:
+            pending[-1] = 1
+        elif last.slot is not None:
+            pending[last.slot] += (own is not None or ranks.rank == 0, last.tokens)
+        ranks.sum_(torch.from_numpy(pending))
+        if last and not pending[-1].any():
+            self._reduction.start(background, *(joined + pending[:-1]).T)
+            self._announced_tokens = last.tokens
+
+    def release(self, indices: Collection[int]) -> None:
+        """Let the all-reduce send these parameters' sums, to which FSDP2 has delivered the last gradient shards."""
+        if not self._released.keys().isdisjoint(indices):
+            self.disable()
+        self._released |= dict.fromkeys(indices)
+        if overlap := self._reduction.overlap:
+            buckets = {i: self._buffer.buckets[i] for i in {self.hooks.bucket_of[j] for j in indices}}
+            overlap.release(i for i, b in buckets.items() if all(j in self._released for j in range(b.start, b.stop)))
+
+    def end_sharded_microbatch(self, tokens: int) -> None:
+        """Verify that a sharded microbatch has the number of targets with which the all-reduce was started."""
+        if self._announced_tokens not in (None, tokens):
+            self.disable()
+        self._reduction.status[HAS_UNFOLDED] |= not self.is_enabled
+        self._reduction.arrivals = [self.hooks.bucket_of[i] for i in self._released]
+
+    def release_all(self) -> None:
+        """Let the all-reduce send all sums, because the last microbatch is complete."""
+        if overlap := self._reduction.overlap:
+            overlap.release(range(len(self._buffer.buckets)))

@@ -1,0 +1,132 @@
+"""Takes gradients from their parameters during the backward pass, so that they never all exist at once."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from outlast.gradients.numerics.flat_gradients import view_like
+from outlast.gradients.numerics.microbatch_check import tensor_hash
+from outlast.utils.patching import replaced
+
+T = TypeVar("T")
+
+
+class GradientSummary(Generic[T]):
+    """Applies a function to each gradient of one microbatch, whether or not the backward pass has freed it."""
+
+    def __init__(self, params: Sequence[Tensor], function: Callable[[Tensor], T]) -> None:
+        self._params, self._function = params, function
+        self._early: dict[int, T] = {}
+
+    def observe(self, index: int, grad: Tensor) -> None:
+        """Summarize a gradient that is about to be freed."""
+        self._early[index] = self._function(grad)
+
+    def results(self) -> list[T | None]:
+        """Return the result for each parameter, or None if it has no gradient."""
+        return [self._early.get(i) if p.grad is None else self._function(p.grad) for i, p in enumerate(self._params)]
+
+
+class GradientHooks:
+    """Post-accumulate hooks that act on each gradient as soon as autograd or FSDP2 has produced it.
+
+    A hook can't know that a gradient is complete: a second backward pass, such as that of reentrant activation
+    checkpointing, may add to it. `is_intact` tells afterwards.
+
+    Args:
+        params: The trainable parameters.
+        buckets: Ranges of parameters whose gradients are taken together.
+
+    Attributes:
+        bucket_of: The index of each parameter's bucket.
+        taken: The buckets whose gradients were taken since `reset`, in order.
+    """
+
+    def __init__(self, params: Sequence[Tensor], buckets: Sequence[slice]) -> None:
+        self._params, self._buckets = params, buckets
+        self.bucket_of = [index for index, bucket in enumerate(buckets) for _ in params[bucket]]
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the current microbatch."""
+        self.taken: dict[int, None] = {}
+        self._freed = set[int]()
+        self._summaries: list[GradientSummary[Any]] = []
+        self._moved: dict[int, tuple[Tensor, Tensor, int]] = {}
+        self._version, self._was_changed = 0, False
+        """The version counter of the buffer after the last move. Any in-place change of a view increments it."""
+
+    def summarize(self, function: Callable[[Tensor], T]) -> GradientSummary[T]:
+        """Return a summary of the next microbatch's gradients, which sees each one before it is taken."""
+        self._summaries.append(summary := GradientSummary(self._params, function))
+        return summary
+
+    def taking(self, accept: Callable[[int, Sequence[Tensor]], bool]) -> AbstractContextManager[None]:
+        """Return a context manager that frees a bucket's gradients if `accept(bucket, grads)` returns True."""
+
+        def hook(i: int) -> None:
+            index = self.bucket_of[i]
+            bucket = self._buckets[index]
+            grads = [p.grad for p in self._params[bucket] if p.grad is not None and p.grad.layout is torch.strided]
+            if index in self.taken:
+                self._was_changed = True
+            elif len(grads) == bucket.stop - bucket.start and accept(index, grads):
+                self.taken[index] = None
+                for j, grad in enumerate(grads, bucket.start):
+                    for summary in self._summaries:
+                        summary.observe(j, grad)
+                    self._params[j].grad = None
+                    self._freed.add(id(self._params[j]))
+
+        return self._installed(hook)
+
+    def moving(self, memory: Sequence[Tensor]) -> AbstractContextManager[None]:
+        """Return a context manager in which each `p.grad` is moved into its parameter's part of one idle buffer."""
+
+        def hook(i: int) -> None:
+            p = self._params[i]
+            self._was_changed |= i in self._moved or bool(self._moved and memory[i]._version != self._version)
+            if i not in self._moved and p.grad is not None and (view := view_like(memory[i], p.grad)) is not None:
+                p.grad = view.copy_(p.grad)
+                self._moved[i], self._version = (view, memory[i], tensor_hash(view)), memory[i]._version
+
+        return self._installed(hook)
+
+    def watching_reads(self, on_read: Callable[[], None]) -> AbstractContextManager[Any]:
+        """Return a context manager that calls `on_read` whenever Python code reads a `p.grad` that was freed."""
+        descriptor: Any = Tensor.grad
+
+        def read(p: Tensor) -> Tensor | None:
+            if (grad := descriptor.__get__(p)) is None and id(p) in self._freed:
+                on_read()
+            return grad
+
+        return replaced(nn.Parameter, "grad", property(read, descriptor.__set__, descriptor.__delete__))
+
+    def is_intact(self) -> bool:
+        """Return whether no gradient has changed since it was taken or moved."""
+        params = self._params
+        if self._was_changed or any(p.grad is not None for index in self.taken for p in params[self._buckets[index]]):
+            return False
+        return all(
+            params[i].grad is grad and memory._version == self._version and tensor_hash(grad) == known
+            for i, (grad, memory, known) in self._moved.items()
+        )
+
+    @contextmanager
+    def _installed(self, hook: Callable[[int], None]) -> Iterator[None]:
+        """Register the hooks only for the block, so that they run after any that the user has registered."""
+
+        def call(i: int, _: Tensor) -> None:
+            with torch.no_grad():
+                hook(i)
+
+        with ExitStack() as stack:
+            for i, p in enumerate(self._params):
+                if p.requires_grad and p.is_leaf:
+                    stack.callback(p.register_post_accumulate_grad_hook(partial(call, i)).remove)
+            yield

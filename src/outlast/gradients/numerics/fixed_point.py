@@ -1,0 +1,174 @@
+"""Conversion of gradients to and from the int64 fixed-point format in which they are summed exactly.
+
+On a GPU each conversion is a Triton kernel that makes one pass over memory; without Triton, eager PyTorch gives bitwise
+identical results. There both are custom operators, so that a `TorchDispatchMode` sees what they read and write.
+"""
+
+import struct
+import subprocess
+from collections.abc import Sequence
+from functools import cache
+from types import ModuleType
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from outlast.parallel import first_line
+from outlast.utils.log import STDERR, logger
+
+_CHUNK = {"cpu": 1 << 18}  # elements converted at a time, few enough to stay in cache
+_ACCELERATOR_CHUNK = 1 << 24
+
+torch.library.define(
+    "outlast::add_to_grid", "(Tensor(a!) total, Tensor grad, Tensor(b!) peak, float factor, int bits, bool first) -> ()"
+)
+torch.library.define("outlast::mean_of_grid", "(Tensor total, Tensor(a!) mean, float factor) -> ()")
+
+
+@cache
+def triton_kernels() -> ModuleType | None:
+    """Return the `triton_kernels` module if Triton works on this host; otherwise warn once and return None.
+
+    Triton ships with PyTorch for GPUs, but builds its launchers with a C compiler and the Python headers, which many
+    containers lack.
+    """
+    try:
+        from outlast.gradients.numerics import triton_kernels as kernels
+
+        kernels.load_driver()
+    except (ImportError, OSError, RuntimeError, AssertionError, subprocess.CalledProcessError) as e:
+        logger.warning(
+            f"outlast: Triton can't run here ({first_line(e)}): falling back to eager PyTorch to sum and hash "
+            "gradients, which is bitwise identical but slower; for full speed install triton, a C compiler and the "
+            "Python headers",
+            extra=STDERR,
+        )
+        return None
+    return kernels
+
+
+def add_all(
+    totals: Sequence[Tensor],
+    grads: Sequence[Tensor | None],
+    peaks: Tensor,
+    factor: float,
+    bits: Sequence[int],
+    first: bool,
+) -> None:
+    """Add one microbatch's gradients to the fixed-point sums. An element becomes `round(grad * factor * 2**bits)`.
+
+    A sum is invalid once an element has exceeded its range, which the caller can detect from `peaks`.
+
+    Args:
+        totals: The flat int64 sum of each parameter.
+        grads: The flat gradient of each parameter, in any floating-point dtype, or None.
+        peaks: Zeros on entry. Receives each gradient's largest magnitude, or NaN if it contains a NaN.
+        factor: A multiplier, applied in float32 (in float64 for a float64 gradient).
+        bits: The number of fractional bits of each parameter.
+        first: Whether to overwrite the sums instead of adding to them.
+    """
+    present = [(i, grad) for i, grad in enumerate(grads) if grad is not None and grad.numel()]
+    if peaks.device.type != "cpu":
+        for i, grad in present:
+            torch.ops.outlast.add_to_grid.default(totals[i], grad, peaks[i], factor, bits[i], first)
+    else:  # same result, with fewer operator calls
+        for i, grad in present:
+            lowest, highest = grad.aminmax()
+            peaks.numpy()[i] = max(-lowest.item(), highest.item())  # both are NaN if any element is
+            add_eager(totals[i], grad, factor, bits[i], first)
+
+
+def add_bucket(
+    total: Tensor, grad: Tensor, sizes: Sequence[int], peaks: Tensor, factor: float, bits: Sequence[int], first: bool
+) -> None:
+    """Add the concatenated gradients of small CPU parameters, bitwise as `add_all` does, in a few operator calls.
+
+    `sizes` has each parameter's number of elements, which must be positive. See `add_all` for the other arguments.
+    """
+    if not (_fits_float32(factor, min(bits)) and _fits_float32(factor, max(bits))):
+        add_all(total.split([*sizes]), grad.split([*sizes]), peaks, factor, bits, first)
+        return
+    grad, counts = grad.to(torch.promote_types(grad.dtype, torch.float32)), np.array(sizes)
+    magnitudes = grad.abs().numpy()
+    peaks.copy_(torch.from_numpy(np.maximum.reduceat(magnitudes, counts.cumsum() - counts)))
+    scales = np.ldexp(float(factor), bits).astype(magnitudes.dtype).repeat(counts)
+    rounded = torch.from_numpy(scales).mul_(grad).round_()
+    total.copy_(rounded) if first else total.add_(rounded.long())
+
+
+def mean(total: Tensor, out: Tensor, factor: float | Tensor) -> None:
+    """Write the fixed-point sums, multiplied by `factor` in float64, to the floating-point tensor `out`.
+
+    For a bucket of small parameters, `factor` is a float64 tensor with one value per element.
+    """
+    if isinstance(factor, Tensor):
+        out.copy_(total.double().mul_(factor))
+    elif total.is_cpu:  # same result, without the cost of dispatching a custom operator
+        mean_eager(total, out, factor)
+    else:
+        torch.ops.outlast.mean_of_grid.default(total, out, factor)
+
+
+def add_eager(total: Tensor, grad: Tensor, factor: float, bits: int, first: bool) -> None:
+    """Round one gradient to fixed point and add it to its int64 sum, without Triton. See `add_all`."""
+    size = _CHUNK.get(total.device.type, _ACCELERATOR_CHUNK)
+    dtype = torch.promote_types(grad.dtype, torch.float32)
+    if total.numel() <= size:  # for a small tensor, splitting and buffers would cost more than the arithmetic
+        rounded = _scale_and_round(grad.to(dtype), factor, bits)
+        total.copy_(rounded) if first else total.add_(rounded.long())
+        return
+    floats, integers = grad.new_empty(size, dtype=dtype), total.new_empty(0 if first else size)
+    for chunk, g in zip(total.split(size), grad.split(size), strict=True):
+        scaled = floats[: g.numel()]
+        rounded = _scale_and_round(g if g.dtype == dtype else scaled.copy_(g), factor, bits, out=scaled)
+        chunk.copy_(rounded) if first else chunk.add_(integers[: g.numel()].copy_(rounded))
+
+
+def _scale_and_round(grad: Tensor, factor: float, bits: int, out: Tensor | None = None) -> Tensor:
+    """Return `round(grad * factor * 2**bits)` in floating point. `out` is scratch memory that may hold the result."""
+    if _fits_float32(factor, bits):
+        return torch.mul(grad, factor * 2.0**bits, out=out).round_()
+    return torch.mul(grad, factor, out=out).double().mul_(2.0**bits).round_()
+
+
+def _fits_float32(factor: float, bits: int) -> bool:
+    return 2.0**-120 < abs(factor) * 2.0**bits < 2.0**120
+
+
+def mean_eager(total: Tensor, out: Tensor, factor: float) -> None:
+    """Write the int64 sums times `factor` to the floating-point tensor `out`, without Triton."""
+    size = _CHUNK.get(total.device.type, _ACCELERATOR_CHUNK)
+    if total.numel() <= size:
+        out.copy_(total.double().mul_(factor))
+        return
+    wide = total.new_empty(size, dtype=torch.float64)
+    for t, g in zip(total.split(size), out.split(size), strict=True):
+        g.copy_(wide[: t.numel()].copy_(t).mul_(factor))
+
+
+@torch.library.impl("outlast::add_to_grid", ("CPU", "CUDA"))
+def _add(total: Tensor, grad: Tensor, peak: Tensor, factor: float, bits: int, first: bool) -> None:
+    kernels = triton_kernels() if total.is_cuda else None
+    if kernels and peak.dtype == torch.float32 and _fits_float32(factor, bits):
+        kernels.add(total, grad.contiguous(), peak, factor * 2.0**bits, first)
+    else:
+        peak.copy_(torch.stack(grad.aminmax()).abs().amax())
+        add_eager(total, grad, factor, bits, first)
+
+
+@torch.library.impl("outlast::mean_of_grid", ("CPU", "CUDA"))
+def _mean(total: Tensor, mean: Tensor, factor: float) -> None:
+    kernels = triton_kernels() if total.is_cuda else None
+    if kernels and total.numel() and mean.dtype == torch.float32:
+        kernels.mean(total, mean, struct.unpack("<q", struct.pack("<d", factor))[0])
+    else:
+        mean_eager(total, mean, factor)
+
+
+def _meta_kernel(*_: object) -> None:
+    """Do nothing: meta tensors have no values to update."""
+
+
+for _name in ("add_to_grid", "mean_of_grid"):
+    torch.library.impl(f"outlast::{_name}", "Meta", _meta_kernel)

@@ -1,0 +1,87 @@
+"""Checks that a microbatch of a user's script is a pure function of its number and the weights."""
+
+import math
+from collections.abc import Sequence
+
+import torch
+import xxhash
+from torch import Tensor, nn
+
+from outlast.config import remedies
+from outlast.errors import UserError
+from outlast.gradients.numerics.flat_gradients import flatten_gradient
+from outlast.gradients.numerics.tensor_hash import digest_input
+
+
+def module_hashes(modules: Sequence[nn.Module]) -> dict[str, int]:
+    """Return a hash of each parameter and persistent buffer, keyed by the name to show in messages."""
+    hashes: dict[str, int] = {}
+    for i, module in enumerate(modules):
+        prefix = f"{type(module).__name__}'s " if i else ""
+        for name, value in module.state_dict().items():
+            if isinstance(value, Tensor) and not name.endswith("_extra_state"):
+                key = f"{prefix}{name}"
+                hashes[key] = xxhash.xxh3_64_intdigest(digest_input(flatten_gradient(value)), hashes.get(key, 0))
+    return hashes
+
+
+def check_unchanged(modules: Sequence[nn.Module], before: dict[str, int], number: int) -> None:
+    """Check that a microbatch changed no parameter or buffer, given the `module_hashes` from before it ran.
+
+    Raises:
+        UserError: A parameter or buffer changed.
+    """
+    if changed := [name for name, found in module_hashes(modules).items() if found != before.get(name)]:
+        raise buffer_change_error(changed[0], f"microbatch {number}")
+
+
+def buffer_change_error(name: str, where: str) -> UserError:
+    """Build the error to raise when a parameter or buffer has changed outside the optimizer step."""
+    return UserError(
+        f"{name} changed during {where}: expected only the update to change the model, because each group computes "
+        "different microbatches; change it together with the optimizer step, or, if a library's layer changes it only "
+        "in training mode, keep that layer in eval mode"
+    )
+
+
+def tensor_hash(grad: Tensor) -> int:
+    """Return a hash of the elements of this rank's shard of a gradient."""
+    return xxhash.xxh3_64_intdigest(digest_input(flatten_gradient(grad)))
+
+
+def gradient_hash(params: Sequence[Tensor]) -> int:
+    """Return a hash of the parameters' gradients."""
+    return combine_hashes([None if p.grad is None else tensor_hash(p.grad) for p in params])
+
+
+def combine_hashes(parts: Sequence[object]) -> int:
+    """Return a 40-bit hash of some numbers, small enough that the groups can sum many of them in an int64."""
+    return xxhash.xxh3_64_intdigest(repr(list(parts)).encode()) >> 24
+
+
+def gradient_sample(params: Sequence[Tensor]) -> Tensor | None:
+    """Return evenly spaced elements of the parameters' gradients, or None if they have none."""
+    flat = (flatten_gradient(p.grad).detach() for p in params if p.grad is not None)
+    parts = [grad[:: len(grad) // 1024 | 1].double().cpu() for grad in flat]
+    return torch.cat(parts) if parts else None
+
+
+def differ_by_rounding(losses: Sequence[float], samples: Sequence[Tensor | None]) -> bool:
+    """Return whether two computations of a microbatch are as close as a nondeterministic kernel leaves them."""
+    first, second = samples
+    if first is None or second is None or first.shape != second.shape or not math.isclose(*losses, rel_tol=1e-5):
+        return False
+    return bool((first - second).norm() <= 1e-2 * first.norm())
+
+
+def impure_error(number: int, first: tuple[float, int, int], second: tuple[float, int, int], changed: str) -> UserError:
+    """Build the error for a microbatch whose loss, weight or gradient hash varies. It changes the names `changed`."""
+    what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
+    suspects = (
+        f"it changes {changed}" if changed else "look for a data iterator or a private RNG in the microbatch loop"
+    )
+    return UserError(
+        f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
+        f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
+        f"{suspects}. If the program isn't meant to be reproducible, pass {remedies.option('check', False)}"
+    )

@@ -1,0 +1,26 @@
+"""Parts of the error messages for states that should be identical but differ. Imports no torch."""
+
+from collections.abc import Iterable, Mapping
+
+from outlast.state.storage.run_identity import display_name
+
+IMPURE_UPDATE_MESSAGE = (
+    "the same gradient led to a different state in this group than in its peers: the update must be a pure function "
+    "of the gradient, the step and the saved state"
+)
+
+
+def difference_suffix(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
+    """Return an error message suffix naming a value that differs between this process and a peer, or ""."""
+    return f" ({describe_difference(local, remote)})" if local != remote else ""
+
+
+def describe_difference(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
+    """Describe the first value on which two mappings differ."""
+    key = next(k for k in sorted({*local, *remote}) if local.get(k) != remote.get(k))
+    return f"{display_name(key)} is {local.get(key, 'not set')} here and {remote.get(key, 'not set')} there"
+
+
+def differing_tensor(hashes: Iterable[tuple[str, str, str]]) -> str:
+    """Return a message suffix that names the first value whose two hashes differ, given (name, hash, hash), or ""."""
+    return next((f" ({name} differs)" for name, local, remote in hashes if local != remote), "")

@@ -1,0 +1,97 @@
+"""An all-reduce that runs in a background thread while the step's last backward pass produces its chunks."""
+
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from concurrent import futures
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from outlast.gradients.exchange import Exchange
+from outlast.gradients.microbatch_stats import IncompleteStepError
+from outlast.gradients.sum_buffer import SumBuffer
+
+
+@dataclass(frozen=True)
+class Background:
+    """The coordinator's offer to communicate in the background.
+
+    Attributes:
+        submit: Starts a function in another thread. Returns None if the groups aren't connected.
+        timeout_s: How long that thread waits for the backward pass to complete a chunk.
+    """
+
+    submit: Callable[[Callable[[Exchange], Any]], futures.Future[Any] | None]
+    timeout_s: float
+
+
+class Overlap:
+    """Hands chunks from the backward pass to the thread that exchanges them.
+
+    Args:
+        buffer: The sums.
+        timeout_s: How long `wait` blocks.
+    """
+
+    future: futures.Future[bool]
+    """The background exchange. Its result is whether the chunks were exchanged."""
+
+    def __init__(self, buffer: SumBuffer, timeout_s: float) -> None:
+        self._buffer, self._timeout_s = buffer, timeout_s
+        self._missing = [set[int]() for _ in range(buffer.num_chunks)]
+        """The buckets of each chunk to which something may still be added."""
+        for index in range(len(buffer.buckets)):
+            for chunk in buffer.chunks_of(index):
+                self._missing[chunk].add(index)
+        self._events: list[list[Any]] = [[] for _ in self._missing]
+        self._changed, self._is_cancelled = threading.Condition(), False
+
+    def release(self, buckets: Iterable[int]) -> None:
+        """Record that nothing more is added to these buckets, beyond what is queued on the current stream."""
+        sums = self._buffer.sums
+        events = [torch.cuda.current_stream(sums.device).record_event()] if sums.is_cuda else []
+        with self._changed:
+            for index in buckets:
+                for chunk in self._buffer.chunks_of(index):
+                    if index in self._missing[chunk]:
+                        self._missing[chunk].remove(index)
+                        self._events[chunk] += events
+                        if not self._missing[chunk]:
+                            self._changed.notify()
+
+    def wait(self, chunk: int) -> None:
+        """Block until a chunk is complete. On a GPU, the current stream then waits for the kernels that write it.
+
+        Raises:
+            IncompleteStepError: The all-reduce was cancelled, or the backward pass is too slow.
+        """
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_cancelled or not self._missing[chunk], self._timeout_s)
+            if self._is_cancelled or self._missing[chunk]:
+                cause = "was abandoned" if self._is_cancelled else f"took more than {self._timeout_s:.0f} s"
+                raise IncompleteStepError(f"the all-reduce is incomplete: this group's backward pass {cause}")
+        for event in self._events[chunk]:
+            torch.cuda.current_stream(self._buffer.sums.device).wait_event(event)
+
+    def cancel(self) -> None:
+        """End the background exchange, and wait until it no longer touches the sums. Its operations have timeouts."""
+        with self._changed:
+            self._is_cancelled = True
+            self._changed.notify()
+        futures.wait([self.future])
+
+
+def completion_times(buffer: SumBuffer, arrivals: Sequence[int]) -> np.ndarray[Any, np.dtype[np.int64]]:
+    """Return for each chunk how many buckets precede its last in a backward pass that produces them in this order.
+
+    Buckets that aren't listed count as last.
+    """
+    position = {index: i for i, index in enumerate(arrivals)}
+    times = np.zeros(buffer.num_chunks, np.int64)
+    for index in range(len(buffer.buckets)):
+        chunks = buffer.chunks_of(index)
+        part = times[chunks.start : chunks.stop]
+        np.maximum(part, position.get(index, len(buffer.buckets)), out=part)
+    return times

@@ -1,0 +1,324 @@
+"""Gradient accumulators for groups in which each rank computes different microbatches.
+
+In the built-in trainer all ranks share each microbatch, which `GradientAccumulator` handles. In a user's script each
+microbatch is computed by one rank, so its result doesn't depend on the number of ranks per group. `join` combines the
+ranks' sums once all are done. Each rank then holds its part of the group's sums, and exchanges it with the same rank of
+the other groups.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import xxhash
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, Shard
+
+from outlast.engine.tasks import Task, TaskKind
+from outlast.errors import ConfigError
+from outlast.gradients.accumulator import GradientAccumulator
+from outlast.gradients.folding import Expected
+from outlast.gradients.microbatch_stats import COUNT, DENSE, TOKENS, StepCounters
+from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.numerics.flat_gradients import flat_size
+from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.overlap import Background
+from outlast.gradients.reduction import IS_INVALID
+from outlast.parallel import Ranks
+from outlast.parallel.collectives import PairwiseExchange, UnreducedScatter
+from outlast.parallel.parallelize import fsdp_parameter_ids, local, use_sum_reduction
+
+AccumulatorFactory = Callable[[Sequence[Tensor]], GradientAccumulator]
+"""Creates a single-rank accumulator with one entry per trainable parameter. All results share one `GradientRanges`."""
+
+
+class PerRankAccumulator:
+    """Base class of gradient accumulators for groups in which each rank computes different microbatches.
+
+    Members behave like those of `GradientAccumulator` unless noted.
+
+    Args:
+        rank_sums: Accumulates the microbatches that this rank has computed since the last `join`.
+        group: Holds this rank's part of the group's sums.
+        ranks: The ranks of this group.
+        on_join: Called at the start of each `join`.
+    """
+
+    means: list[Tensor]
+    add: Callable[..., tuple[int, int]]
+
+    def __init__(
+        self, rank_sums: GradientAccumulator, group: GradientAccumulator, ranks: Ranks, on_join: Callable[[], None]
+    ) -> None:
+        self.rank_sums, self.group, self.ranks, self._on_join = rank_sums, group, ranks, on_join
+        self.scale, self.grad = group.scale, group.grad
+        self.ranges: GradientRanges = group.ranges
+        self.settle, self.reduction, self.folder = group.settle, group.reduction, rank_sums.folder
+        self.mean_losses, self.rescale = group.mean_losses, group.rescale
+        self.replay, self.commit, self.side_values = group.replay, group.commit, group.side_values
+
+    def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
+        """Return this rank's round-robin share of its group's microbatches, as tasks."""
+        return [Task(index) for index in indices[self.ranks.rank :: self.ranks.size]]
+
+    def allow_overlap(self, background: Background | None) -> None:
+        """Do nothing, because the ranks' sums are combined only after the last backward pass."""
+
+    def add_padding(self) -> None:
+        """Discard the gradients of a padding microbatch, which a rank computes only to take part in collectives."""
+        self.drop()
+
+    def join(self) -> None:
+        """Reduce the microbatches of all ranks into the group's sums. All ranks call this together."""
+        self._on_join()
+        self.rank_sums.join()
+        self.group.join()
+        counters, ranks = self.rank_sums.ledger, self.ranks
+        counters.layouts = np.maximum(counters.layouts, self.group.ledger.layouts)  # include this rank's shards
+        counters.peaks = np.maximum(counters.peaks, self.group.ledger.peaks)
+        statuses = np.zeros((ranks.size, len(self.reduction.status)), np.int64)
+        statuses[ranks.rank] = self.reduction.status
+        statuses[ranks.rank, IS_INVALID] |= self.rank_sums.reduction.is_invalid
+        ledger, _, _ = counters.gather(ranks.sum_, ranks.rank, ranks.size, self.ranges.limits, 0, statuses.ravel())
+        self.reduction.merge_status(statuses)
+        ledger.gather_values(ranks.sum_, counters.values)
+        if ledger.slots[:, COUNT].any():
+            self._reduce_ranks()
+            self.group.ledger.merge(ledger)
+        self.rank_sums.clear_microbatches()
+
+    def _reduce_ranks(self) -> None:
+        """Reduce the ranks' gradient sums into the group's sums."""
+
+    def spread(self) -> None:
+        """Distribute the reduced gradient within the group, unless each rank needs only its own shards."""
+
+    @property
+    def settled(self) -> StepCounters:
+        """The per-microbatch losses and token counts of all groups, from the last all-reduce."""
+        return self.group.settled
+
+    def drop(self) -> None:
+        """Discard the gradients of the current microbatch."""
+        self.rank_sums.drop()
+
+    def clear(self) -> None:
+        """Discard all accumulated microbatches."""
+        self.rank_sums.clear()
+        self.group.clear()
+
+
+class ReplicatedModelAccumulator(PerRankAccumulator):
+    """Accumulator for a model that is replicated on every rank."""
+
+    def __init__(
+        self, make: AccumulatorFactory, params: Sequence[Tensor], ranks: Ranks, on_join: Callable[[], None]
+    ) -> None:
+        rank_sums = make(params)
+        parts = rank_sums.grad.tensor_split(ranks.size)
+        lo = sum(map(len, parts[: ranks.rank]))
+        ends = [min(max(end, lo), lo + len(parts[ranks.rank])) for end in accumulate(map(flat_size, params))]
+        overlaps = [rank_sums.grad[start:end] for start, end in zip([lo, *ends], ends, strict=False)]
+        super().__init__(rank_sums, make(overlaps), ranks, on_join)
+        self.add, self.hand_out, self.means = rank_sums.add, rank_sums.hand_out, rank_sums.means
+
+    def _reduce_ranks(self) -> None:
+        """Reduce-scatter the ranks' sums in chunks, to avoid a receive buffer of the model's size."""
+        parts, size = self.rank_sums.begin().tensor_split(self.ranks.size), self.rank_sums.buffer.chunk_size
+        for lo in range(0, len(parts[0]), size):  # the first part is the longest
+            to_send = [part[lo : lo + size] for part in parts]
+            local_chunk = to_send[self.ranks.rank]
+            received = [torch.empty_like(local_chunk) for _ in to_send]
+            received[self.ranks.rank] = local_chunk
+            PairwiseExchange(to_send, received, _world_group()).wait()
+            for part in received:
+                self.group.buffer.add_sums(lo, part)
+
+    def spread(self) -> None:
+        """All-gather the reduced gradient, of which each rank holds one part."""
+        parts = self.rank_sums.grad.tensor_split(self.ranks.size)
+        parts[self.ranks.rank].copy_(self.grad)
+        PairwiseExchange([parts[self.ranks.rank]] * len(parts), parts, _world_group()).wait()
+        self.rank_sums.settled = self.group.settled
+
+
+class ShardedModelAccumulator(PerRankAccumulator):
+    """Accumulator for an FSDP2 model. In each backward pass, a rank accumulates its shards of every rank's gradient.
+
+    All ranks must run each forward and backward pass together, so a rank with no microbatch left computes another
+    rank's as padding. Gradients of unsharded parameters are accumulated per rank and reduced once per step.
+    """
+
+    def __init__(
+        self,
+        make: AccumulatorFactory,
+        params: Sequence[Tensor],
+        modules: Sequence[nn.Module],
+        ranks: Ranks,
+        on_join: Callable[[], None],
+    ) -> None:
+        unsharded = [local(p).new_empty(0).detach() if isinstance(p, DTensor) else p for p in params]
+        super().__init__(make(unsharded), make(params), ranks, on_join)
+        self.hand_out, self.means, self.folder = self.group.hand_out, self.group.means, self.group.folder
+        self.expected: Callable[[], Expected | None] = lambda: None
+        """Describes the current microbatch. Without that, the all-reduce between groups doesn't overlap with it."""
+        self.factor = 1.0
+        """The multiplier for the next backward pass's gradients, needed early because the pass sends them."""
+        self.discards = False
+        """Whether to discard the received shards, while all ranks compute a microbatch that doesn't count."""
+        self.hasher: xxhash.xxh3_64 | None = None
+        """An optional hash that is updated with this rank's unsharded gradients before they are scattered."""
+        self._is_bad = torch.zeros((), dtype=torch.bool, device=ranks.device)
+        self._pending: tuple[Tensor, Tensor] | None = None
+        scatter = UnreducedScatter(self._weighted, self._receive)
+        for module in modules:
+            use_sum_reduction(module, ranks, scatter)
+
+    def _weighted(self, grad: Tensor) -> Tensor:
+        """Return a gradient scaled for accumulation. This runs during backward, so it avoids GPU synchronization."""
+        grad = grad.to(torch.promote_types(grad.dtype, torch.float32))
+        if self.hasher is not None:
+            self.hasher.update(digest_input(grad))
+        if not self.factor:
+            return torch.zeros_like(grad)
+        self._is_bad |= ~torch.stack(grad.aminmax()).isfinite().all()
+        return grad * self.factor
+
+    def expect(self, factor: float) -> None:
+        """Accumulate the previous backward pass's gradients, then set the multiplier for those of the next one."""
+        self._accumulate_pending()
+        self.factor = factor
+
+    def _receive(self, output: Tensor, shards: Tensor) -> None:
+        self._accumulate_pending()
+        if not self.discards and self.folder.background:
+            self._start_overlap()
+        self._pending = output, shards
+
+    def allow_overlap(self, background: Background | None) -> None:
+        """Let the all-reduce start during the next microbatch. See `GradientAccumulator.allow_overlap`."""
+        self.group.allow_overlap(background)
+
+    def _start_overlap(self) -> None:
+        """Start the all-reduce between groups. All ranks call this at their last microbatch's first reduce-scatter."""
+        own = self.rank_sums.ledger.slots[:, [COUNT, TOKENS]]
+        self.group.begin()
+        self.folder.start_overlap(self.expected(), own, self.ranks)
+
+    @torch.no_grad()
+    def _accumulate_pending(self) -> None:
+        """Add the gradient shards that were last received from the group's ranks to this rank's sums.
+
+        By now FSDP2 has made each `p.grad` a view of its output buffer, which reveals the parameters' offsets.
+
+        Raises:
+            ConfigError: FSDP2 copied the gradients instead.
+        """
+        if self._pending is None:
+            return
+        (output, shards), self._pending = self._pending, None
+        slices: dict[int, slice] = {}
+        for i, p in enumerate(self.group.params):
+            if isinstance(p, DTensor) and p.grad is not None:
+                grad, p.grad = local(p.grad), None
+                if grad.numel() and grad.untyped_storage().data_ptr() != output.untyped_storage().data_ptr():
+                    raise ConfigError(
+                        f"{self.ranges.names[i]} is sharded with a reduce_dtype or an offload policy that copies its "
+                        "gradient, which isn't supported; call fully_shard without offload_policy, and reduce "
+                        "gradients in the parameter's dtype"
+                    )
+                start = int(grad.storage_offset() - output.storage_offset())
+                slices[i] = slice(start, start + grad.numel())
+        if self.discards:
+            return
+        if shards.is_cuda:  # allocated on FSDP2's stream
+            shards.record_stream(torch.cuda.current_stream(shards.device))
+        self.group.begin()
+        for shard in shards:
+            self.group.accumulate([shard[slices[i]] if i in slices else None for i in range(len(self.means))], 1.0)
+        self.group.ledger.layouts[list(slices)] = DENSE
+        self.folder.release(slices)
+
+    def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
+        """Return this rank's microbatches, padded so that all ranks run the same number of backward passes."""
+        is_short = self.ranks.rank >= len(indices) % self.ranks.size > 0
+        return [*super().rank_tasks(indices), *(Task(index, TaskKind.PADDING) for index in indices[:is_short])]
+
+    def add_padding(self) -> None:
+        """Accumulate this rank's shards of the other ranks' gradients, and discard its padding gradient."""
+        self._accumulate_pending()
+        self.folder.end_sharded_microbatch(0)
+        self.drop()
+
+    def add(
+        self,
+        microbatch: int,
+        loss_sum: Tensor,
+        tokens: int,
+        data: int = 0,
+        factor: float = 1.0,
+        values: Mapping[str, Any] | None = None,
+    ) -> tuple[int, int]:
+        """Accumulate this rank's shards of all ranks' gradients, and record this rank's microbatch."""
+        self._accumulate_pending()
+        self.folder.end_sharded_microbatch(tokens)
+        self.rank_sums.flag(microbatch, self._is_bad)
+        counted = self.rank_sums.add(microbatch, loss_sum, tokens, data, factor, values)
+        self.drop()
+        return counted
+
+    def _reduce_ranks(self) -> None:
+        """All-reduce the sums of the unsharded parameters."""
+        if not self.rank_sums.size:
+            return
+        self.ranks.sum_(total := self.rank_sums.begin())
+        for target, part in zip(self.group.split(self.group.begin()), self.rank_sums.split(total), strict=True):
+            self.group.buffer.add_sums(int(target.storage_offset()), part)
+
+    def drop(self) -> None:
+        """Discard the gradients of the current microbatch."""
+        self.group.drop()
+        self._is_bad.zero_()
+        self._pending, self.expected = None, lambda: None
+
+
+def check_layout(params: Mapping[str, Tensor], modules: Sequence[nn.Module], ranks: Ranks) -> None:
+    """Check that a group's ranks are data-parallel: the model is either replicated or sharded by `fully_shard`.
+
+    Raises:
+        ConfigError: The model is parallelized in another way.
+    """
+    if ranks.size == 1:
+        return
+    managed = fsdp_parameter_ids(modules)
+    for name, p in params.items():
+        if not isinstance(p, DTensor):
+            continue
+        if id(p) not in managed or p.device_mesh.size() != ranks.size or tuple(p.placements) != (Shard(0),):
+            raise ConfigError(
+                f"{name} has the placements {p.placements} on {p.device_mesh.size()} ranks"
+                f"{'' if id(p) in managed else ', set by something other than fully_shard'}: expected "
+                f"fully_shard(model) on all {ranks.size} ranks of the group, or an unsharded model; for "
+                "tensor parallelism or HSDP, pass mesh= to outlast.run"
+            )
+    first, *others = (set(names) for names in ranks.all([f"{name} {list(p.shape)}" for name, p in params.items()]))
+    if mismatched := sorted(name for names in others for name in first ^ names):
+        raise ConfigError(
+            f"only some ranks of the group have the parameter {mismatched[0]}: expected the same model on each rank; "
+            "for pipeline parallelism, pass mesh= to outlast.run"
+        )
+
+
+def is_sharded(model: nn.Module) -> bool:
+    """Return whether any of the model's parameters is sharded across ranks."""
+    return any(isinstance(p, DTensor) for p in model.parameters())
+
+
+def _world_group() -> dist.ProcessGroup:
+    """Return the default process group, whose backend supports the model's device."""
+    group = dist.group.WORLD
+    assert group is not None
+    return group

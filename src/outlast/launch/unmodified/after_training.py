@@ -1,0 +1,105 @@
+"""Lets one group run the part of an unmodified script that follows training, so that its results are written once.
+
+The other groups wait, and one of them takes over if that group dies.
+
+    RUN/after_training/users/        the lock of the group that runs that part: see `outlast.state.storage.run_lock`
+    RUN/after_training/done.json     the step and time at which a group last reached the end of the script
+"""
+
+import contextlib
+import json
+import os
+import random
+import time
+from pathlib import Path
+from typing import Literal
+
+from outlast.engine.core import Engine
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, StorageError, report_exit
+from outlast.state.storage.run_lock import LockHolder, RunLock
+from outlast.utils import bounded_json
+from outlast.utils.atomic_fs import refresh, write_atomic
+from outlast.utils.shutdown import flush_files
+
+LEADER_HEAD_START_S = 10.0
+"""How long the other groups leave the lock to the leader, whose loggers are open."""
+POLL_S = 0.2
+
+
+class AfterTraining:
+    """Chooses the group that continues the script once the run has finished.
+
+    Args:
+        launched_s: The Unix time at which this job started. An earlier job's completion doesn't count, so that
+            launching a finished run again repeats the end of the script.
+
+    Attributes:
+        is_chosen: Whether this process's group is running the rest of the script.
+    """
+
+    def __init__(self, launched_s: float) -> None:
+        self._launched_s = launched_s
+        self._lock: RunLock | None = None
+        self._marker, self._step = Path(), 0
+        self.is_chosen = False
+
+    def choose(self, engine: Engine, is_leader: bool) -> bool:
+        """Return True once this group is to run the rest of the script. Exit when another group has done so."""
+        self._marker, self._step = engine.run_dir / "after_training" / "done.json", engine.step
+        has_weights = engine.step >= engine.total_steps
+
+        def wait() -> str:
+            try:
+                return self._wait(is_leader and has_weights, has_weights)
+            except (OSError, StorageError):  # the script may write to a disk that isn't full
+                return "chosen" if is_leader else "done"
+
+        flush_files()  # now, so that this group's buffers don't overwrite what the chosen one writes
+        try:
+            outcome = engine.ranks.wait_first(wait)
+        except SystemExit:  # a stop signal
+            os._exit(EXIT_STOPPED)
+        if outcome == "chosen" and has_weights:
+            if not is_leader:
+                engine.log("taking over the rest of the script from the leader")
+            self.is_chosen = True
+            return True
+        if outcome == "chosen":
+            report_exit("no group has finished the script, and this one must load the final checkpoint to do so")
+        flush_files()
+        # The script's `finally` blocks and `atexit` handlers may save the model too.
+        os._exit(EXIT_OK if outcome == "done" else EXIT_FAILED)
+
+    def finish(self) -> None:
+        """Record that this group has reached the end of the script, or an error that the others would repeat."""
+        if self._lock:
+            with contextlib.suppress(OSError):  # another group then repeats this part
+                write_atomic(self._marker, json.dumps({"step": self._step, "time_s": time.time()}))
+            self._lock.close()
+
+    def _wait(self, is_leader: bool, has_weights: bool) -> Literal["chosen", "done"]:
+        """Wait for as long as another live group runs the script, which has no time limit."""
+        directory, jitter = self._marker.parent, random.SystemRandom()
+        directory.mkdir(exist_ok=True)
+        due_s = time.monotonic() + (0 if is_leader else LEADER_HEAD_START_S * (1 if has_weights else 2))
+        while not self._is_done(not has_weights):
+            if self._lock:
+                return "chosen"
+            if time.monotonic() >= due_s:
+                with contextlib.suppress(ConfigError):  # another group has the lock
+                    self._lock = RunLock(directory, LockHolder("train"))
+                    self._lock.start_heartbeat()
+                    continue
+                due_s = time.monotonic() + 1
+            time.sleep(POLL_S * jitter.uniform(0.5, 1.5))  # groups that ask at once may both be rejected
+        if self._lock:
+            self._lock.close()
+        return "done"
+
+    def _is_done(self, is_behind: bool) -> bool:
+        refresh(self._marker.parent)
+        try:
+            done = bounded_json.load(self._marker)
+            return done["time_s"] >= self._launched_s and (is_behind or done["step"] == self._step)
+        except (OSError, ValueError, KeyError, TypeError):
+            return False

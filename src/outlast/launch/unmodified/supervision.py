@@ -1,0 +1,65 @@
+"""Everything that a rank does around a script so that the script needs no changes."""
+
+import os
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from outlast.api.integrations.callback_setup import RECORDS, initialize_once
+from outlast.api.integrations.resume_check import stored_fingerprint
+from outlast.api.run import Run
+from outlast.api.wandb_runs import share_runs
+from outlast.config import Config
+from outlast.config.script_options import ScriptOptions
+from outlast.config.torchtitan_args import is_torchtitan_train
+from outlast.launch.unmodified.after_training import AfterTraining
+from outlast.launch.unmodified.default_seed import use_default_seed
+from outlast.launch.unmodified.detection import imports_outlast
+from outlast.launch.unmodified.output_dirs import OutputDirs
+from outlast.launch.unmodified.plain_loop import supervise_training
+from outlast.launch.unmodified.trainer_hooks import TrainerHooks
+from outlast.utils.import_hooks import when_imported
+from outlast.utils.log import logger
+from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
+from outlast.utils.user_program import LAUNCHED_AT, Program
+
+
+def prepare_script(program: Program, config: Config, options: ScriptOptions) -> AfterTraining:
+    """Seed this process, and install the hooks for a program that doesn't call outlast itself.
+
+    Returns:
+        The object to notify when the program has ended.
+    """
+    after_training = AfterTraining(float(os.environ.get(LAUNCHED_AT, time.time())))
+    is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
+    if options.default_seed is not None:
+        use_default_seed(options.default_seed, announces=is_first_rank)
+    arguments = options.survive_arguments()
+    if arguments is None:
+        return after_training
+    output_dirs = OutputDirs(Path(config.job.run_dir).absolute()) if is_replicated and config.job.run_dir else None
+    if output_dirs:
+        records = Path(config.job.run_dir, RECORDS).absolute()
+        when_imported("wandb", partial(share_runs, records))
+        when_imported("transformers.trainer_callback", partial(initialize_once, records))
+
+    # The notices name options that the drop-in's command line doesn't have.
+    announces = is_first_rank and not (is_torchtitan_train(program) and UNDER_TORCHRUN in os.environ)
+
+    def before_training(trainer: Any) -> None:
+        if output_dirs:
+            output_dirs.share(trainer)
+        elif is_replicated and announces:
+            logger.info(
+                "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
+                "not change between starts"
+            )
+        if is_replicated:
+            Run.choose_final_leader = after_training.choose
+
+    TrainerHooks(config, arguments, announces, before_training).install()
+    if Run.launched and Run.launched[0].fault_tolerance.enable:  # not in a replay
+        run_dir = Path(config.job.run_dir).absolute()
+        supervise_training(may_warm_up=lambda: imports_outlast() or bool(stored_fingerprint(run_dir)))
+    return after_training

@@ -1,0 +1,121 @@
+"""Import hooks that call `survive` on a transformers, Lightning or torchtitan trainer when it starts to train."""
+
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from outlast.api.run import Run
+from outlast.config import Checkpoint, Config, remedies
+from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.launch.unmodified.detection import imports_outlast
+from outlast.launch.unmodified.plain_loop import TRAINER_MODULES
+from outlast.launch.unmodified.titan_builds import TitanBuilds
+from outlast.utils.import_hooks import when_imported
+from outlast.utils.log import logger
+from outlast.utils.startup_notices import SURVIVE_APPLIED
+
+_HF, _LIGHTNING, _TITAN = "outlast.hf", "outlast.lightning", "outlast.titan"
+_TRAINING_METHODS = {_HF: ("train", "hyperparameter_search"), _LIGHTNING: ("fit",), _TITAN: ("train",)}
+
+
+class TrainerHooks:
+    """Calls `survive` on the first trainer that trains, unless the script has imported outlast itself.
+
+    Args:
+        config: This process's config.
+        arguments: Keyword arguments for `survive`.
+        announces: Whether this is the process that logs that `survive` was applied.
+        before_training: Called with the trainer just before `survive`.
+
+    Attributes:
+        trainer: The trainer on which `survive` was called, if any.
+    """
+
+    def __init__(
+        self, config: Config, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
+    ) -> None:
+        self._before_training = before_training
+        self._config, self._arguments, self._announces = config, arguments, announces
+        self._wrappers: set[Callable[..., Any]] = set()
+        self._titan_builds = TitanBuilds(config)
+        self.trainer: Any = None
+
+    def install(self) -> None:
+        """Wrap the training methods of the supported trainers, now or when they are imported."""
+        self._titan_builds.install()
+        for name, integration in TRAINER_MODULES.items():
+            when_imported(name, functools.partial(self._wrap_trainers, integration))
+
+    def _wrap_trainers(self, integration: str, module: ModuleType) -> None:
+        """Wrap a `Trainer` and all of its subclasses, since `survive` must come before an override's own code."""
+        base = module.Trainer
+        if integration == _LIGHTNING:
+            root = module.__name__.removesuffix(".trainer.trainer")
+            import_module(f"{_LIGHTNING}.device_setup").watch_new_trainers(root)
+
+        def wrap_methods(cls: Any) -> None:
+            for name in _TRAINING_METHODS[integration]:
+                method = getattr(cls, name, None)
+                if method and method not in self._wrappers and not method.__module__.startswith("outlast."):
+                    setattr(cls, name, self._wrap(method, name, integration))
+
+        def init_subclass(cls: Any, **kwargs: Any) -> None:
+            super(base, cls).__init_subclass__(**kwargs)
+            wrap_methods(cls)
+
+        for cls in _with_subclasses(base):
+            wrap_methods(cls)
+        base.__init_subclass__ = classmethod(init_subclass)
+
+    def _wrap(self, method: Callable[..., Any], name: str, integration: str) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+            if _is_fault_tolerant(trainer) or _is_tuning(trainer) or (self.trainer is None and imports_outlast()):
+                return method(trainer, *args, **kwargs)
+            self._survive(trainer, name, integration)
+            return getattr(trainer, name)(*args, **kwargs)
+
+        self._wrappers.add(train)
+        return train
+
+    def _survive(self, trainer: Any, name: str, integration: str) -> None:
+        """Call `survive` on a trainer whose method `name` was called, or exit if the launch doesn't suit it."""
+        label = f"{type(trainer).__name__}.{name}"
+        arguments = {**self._titan_builds.survive_arguments(trainer), **self._arguments}
+        if self.trainer is not None and Run.launched:
+            message = f"{label} was called on a second trainer: expected one run per launch; launch each by itself"
+            raise exit_for_error(ConfigError(message))
+        for option, owner, library in (("sequential", _LIGHTNING, "Lightning"), ("data_shards", _TITAN, "torchtitan")):
+            if option in arguments and integration != owner:
+                raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
+        if (interval := self._config.checkpoint.interval) != Checkpoint.interval:  # otherwise save_steps would win
+            arguments["checkpoint_every"] = interval
+        self.trainer, remedies.is_unmodified = trainer, True
+        if self._announces:
+            logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
+        try:
+            self._before_training(trainer)
+        except UserError as e:
+            raise exit_for_error(e) from None
+        import_module(integration).survive(trainer, **arguments)
+
+
+def _with_subclasses(cls: type) -> Iterator[type]:
+    yield cls
+    for subclass in cls.__subclasses__():
+        yield from _with_subclasses(subclass)
+
+
+def _is_fault_tolerant(trainer: Any) -> bool:
+    """Return whether `survive` has added its mixin to a trainer or a Lightning trainer's loop, or replaced `train`."""
+    if getattr(vars(trainer).get("train"), "__module__", "").startswith(f"{_TITAN}."):
+        return True
+    classes = (*type(trainer).__mro__, *type(getattr(trainer, "fit_loop", None)).__mro__)
+    return any(cls.__module__.startswith((f"{_HF}.", f"{_LIGHTNING}.")) for cls in classes)
+
+
+def _is_tuning(trainer: Any) -> bool:
+    """Return whether Lightning's `Tuner` is calling `fit` for a trial, whose training it then undoes."""
+    return any(getattr(callback, "_early_exit", False) for callback in getattr(trainer, "callbacks", None) or ())

@@ -1,0 +1,129 @@
+"""The main function of the built-in trainer's ranks: builds the trainer, runs it, and shuts down gracefully."""
+
+import os
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from outlast.config import Config, with_run_dir
+from outlast.config.timeouts import Timeouts
+from outlast.errors import (
+    EXIT_FAILED,
+    EXIT_OK,
+    EXIT_REFUSED,
+    EXIT_STOPPED,
+    HurriedError,
+    UserError,
+    report_exit,
+)
+from outlast.events import EventLog, NullEventLog
+from outlast.launch.rank_setup import configure_network, is_collective_error, start_heartbeat, uses_nccl
+from outlast.launch.rank_setup import new_incarnation_id as new_incarnation_id
+from outlast.parallel import Ranks, first_line
+from outlast.parallel.devices import nondeterminism_message, pick_device, set_numerics
+from outlast.state.storage import checkpoint_files, rollback
+from outlast.trainer import Trainer
+from outlast.trainer.loader import load_trainer
+from outlast.utils.cpu_cores import usable_cores
+from outlast.utils.memory import retain_freed_memory
+from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
+from outlast.utils.signals import install_graceful_stop, shield_loader_workers
+
+
+def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], None] = lambda: None) -> int:
+    """Train, and return the exit code.
+
+    Args:
+        config: A validated config with `job.run_dir` set.
+        incarnation: An id from `new_incarnation_id`.
+        may_have_threads: Called after this process has forked for the last time, when starting threads is safe.
+    """
+    group = config.fault_tolerance.replica_id if config.fault_tolerance.enable else 0
+    events: EventLog | None = None
+    trainer: Trainer | None = None
+    try:
+        rank_env = RankEnv.from_env()
+        if config.fault_tolerance.enable:  # must come first: it forks, which is unsafe once there are threads
+            start_heartbeat(config.fault_tolerance, rank_env)
+        may_have_threads()
+        torch.set_num_threads(config.training.threads or max(1, usable_cores() // max(1, rank_env.local_size)))
+        retain_freed_memory()
+        set_numerics(config.training)
+        config = configure_network(config, rank_env)
+        nccl = rank_env.size > 1 or uses_nccl(config.fault_tolerance)
+        device = pick_device(config.training.device, rank_env.local_rank, nccl)
+        ranks = Ranks(rank_env, device, Timeouts.from_config(config.fault_tolerance).rank_collective)
+        incarnation, run_dir = ranks.first([incarnation, config.job.run_dir])
+        config = with_run_dir(config, run_dir)
+        identity: dict[str, Any] = {"group": group, "life": incarnation, "rank": ranks.rank}
+        events = (
+            EventLog(config.job.run_dir, f"g{group}.{incarnation}", **identity)
+            if ranks.rank == 0
+            else NullEventLog(**identity)
+        )
+        shield_loader_workers(ranks)  # the trainer's constructor may start data loader workers
+        trainer = load_trainer(config.job.trainer)(config, events, ranks)
+        install_graceful_stop(trainer._outlast_engine.stop)
+        done = ranks.by_first(partial(checkpoint_files.confirmed_end, run_dir, config.checkpoint), nullcontext)
+        done = ranks.first(done)
+        if done and not _should_continue(trainer, done):
+            code, reason = EXIT_OK, f"{trainer.run_dir} is finished (step {done['step']}): nothing to do"
+            trainer.say(reason)
+            for suspect in rollback.stored_suspects(Path(run_dir)) if ranks.rank == 0 else ():
+                trainer.say(f"warning: {suspect.describe(run_dir)}")
+        else:
+            trainer.train()
+            finished = trainer.step == config.training.steps or ranks.first(trainer.is_done())
+            code, reason = (EXIT_OK, "finished") if finished else (EXIT_STOPPED, "stopped as asked")
+            if UNDER_TORCHRUN in os.environ:  # no launcher prints a summary, and only the leader logs its progress
+                trainer.say(f"{reason}: step {trainer.step}/{config.training.steps}")
+        ranks.close()
+    except (UserError, OSError, MemoryError) as e:
+        code = e.exit_code if isinstance(e, UserError) else EXIT_FAILED
+        reason = str(e)
+        report_exit(reason, code)
+    except KeyboardInterrupt:
+        if trainer is None or not trainer.stopping:
+            raise
+        hurried = HurriedError(trainer.step, checkpoint_files.newest_unverified_step(trainer.run_dir))
+        code, reason = hurried.exit_code, str(hurried)
+        report_exit(reason, code)
+    except RuntimeError as e:
+        if is_collective_error(e):
+            code, reason = EXIT_FAILED, f"another rank of this group exited or hangs: {first_line(e)}"
+        elif reason := nondeterminism_message(e):
+            code = EXIT_REFUSED
+        else:
+            raise
+        report_exit(reason, code)
+    if trainer is not None:
+        trainer.metrics.close()  # the metrics of a failed run are the most useful ones
+    if events is not None:
+        events.emit("exit", code=code, step=trainer.step if trainer else 0, reason=reason)
+        events.close()
+    return code
+
+
+def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:
+    """Return whether a finished run should continue, because it was given a different number of steps.
+
+    Raises:
+        UserError: The config belongs to a different run, or there is no checkpoint to resume from.
+    """
+    config = trainer.config
+    if done["step"] != config.training.steps and config.checkpoint.enable:
+        return True  # the settings are compared when the checkpoint is loaded
+    checkpoint_files.check_changes(
+        done["trajectory"], trainer.trajectory(), config.checkpoint.allow_change, trainer.run_dir
+    )
+    if done["step"] == config.training.steps:
+        trainer._outlast_engine.code_check.check(done, str(trainer.run_dir))
+        return False
+    raise UserError(
+        f"{trainer.run_dir} finished at step {done['step']} and has no checkpoint to resume from: "
+        "start a new run in another directory"
+    )

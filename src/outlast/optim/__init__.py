@@ -1,1 +1,0 @@
-"""Gradient accumulators and the built-in optimizers."""

@@ -1,0 +1,125 @@
+"""A watcher that aborts an all-reduce when a peer leaves, and reports peers that send data as alive."""
+
+import threading
+from collections.abc import Callable, Collection, Mapping
+
+from outlast.config import host_and_port, job_token
+from outlast.errors import ConfigError
+from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
+from outlast.utils.sockets import resolve
+
+
+class MembershipWatcher:
+    """Listens in a thread for the lighthouse's notices that a peer has left, and aborts the all-reduce if one has.
+
+    The lighthouse also learns of this process's death when that stream breaks.
+
+    Args:
+        address: The lighthouse's address.
+        name: This member's name.
+        probe: A host:port on which this process listens until it exits.
+        pause_s: The delay between connection attempts.
+        interrupt: Called from the thread when a watched member leaves, with whether it left permanently. Aborts the
+            running all-reduce unless that ends by itself.
+        sending: Returns the hosts that sent data within the given number of seconds.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        name: str,
+        probe: str,
+        pause_s: float,
+        interrupt: Callable[[bool], None],
+        sending: Callable[[float], Collection[str]] = lambda _: (),
+    ) -> None:
+        self._client = LighthouseClient(address, job_token())
+        self._name, self._probe, self._pause_s, self._interrupt = name, probe, pause_s, interrupt
+        self._changed = threading.Condition()
+        self._departed: dict[str, tuple[str, int]] = {}
+        self._created = 0
+        self._watched: Collection[str] = ()
+        self._sending, self._stores = sending, dict[str, str]()
+        self._closed = threading.Event()
+        threading.Thread(target=self._run, name="attendance", daemon=True).start()
+        threading.Thread(target=self._vouch, name="vouching", daemon=True).start()
+
+    def reset(self) -> None:
+        """Forget which peers have left. Call it before a quorum request, since the new quorum has only live groups."""
+        with self._changed:
+            self._departed, self._watched = {}, ()
+
+    def on_quorum(self, created_ns: int, stores: Mapping[str, str]) -> None:
+        """Record a new quorum and ignore departures that precede it, which a paused process may receive late.
+
+        Args:
+            created_ns: The Unix time at which the quorum was created.
+            stores: Peer -> host:port of its rendezvous store, which identifies its host.
+        """
+        self._stores = dict(stores)
+        with self._changed:
+            self._created = created_ns
+            self._departed = {
+                name: (reason, after) for name, (reason, after) in self._departed.items() if not 0 < after < created_ns
+            }
+
+    def missing(self, members: Collection[str], wait_s: float = 0.0) -> str:
+        """Start watching `members`, and return the name and reason of one that left since the quorum request, or "".
+
+        Args:
+            members: The members' names.
+            wait_s: How long to wait for a departure, if one is expected.
+        """
+
+        def first() -> str:
+            return next((f"{m.partition(':')[0]}: {self._departed[m][0]}" for m in members if m in self._departed), "")
+
+        with self._changed:
+            self._watched = members
+            self._changed.wait_for(first, wait_s)
+            return first()
+
+    def close(self) -> None:
+        """Close the connection and stop the threads."""
+        self._closed.set()
+        self._client.close()
+
+    def _vouch(self) -> None:
+        """Tell the lighthouse that peers whose data is arriving are alive.
+
+        A slow link delays their heartbeats.
+        """
+        while not self._closed.wait(2 * self._pause_s):
+            sending = self._sending(2 * self._pause_s)
+            if members := [name for name, store in self._stores.items() if sending and _address(store) in sending]:
+                try:
+                    self._client.vouch(self._name, members, 5 * self._pause_s)
+                except UnknownCallError:
+                    return
+                except (LighthouseError, ValueError):  # a closed channel raises ValueError
+                    continue
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                for name, reason, gone, after in self._client.attend(self._name, self._probe):
+                    with self._changed:
+                        if 0 < after < self._created:  # 0 comes from a lighthouse that has just started
+                            continue
+                        self._departed[name] = reason, after
+                        is_watched = name in self._watched
+                        self._changed.notify_all()
+                    if is_watched:
+                        self._interrupt(gone)
+            except UnknownCallError:
+                return  # torchft's lighthouse; all-reduces rely on their timeouts
+            except (LighthouseError, ValueError):  # a closed channel raises ValueError
+                self._closed.wait(self._pause_s)
+
+
+def _address(store: str) -> str:
+    """Return the IP address for the `host:port` of a peer's rendezvous store, or "" if it can't be resolved."""
+    try:
+        return resolve(host_and_port(f"http://{store}")[0])
+    except (OSError, ConfigError):
+        return ""

@@ -1,0 +1,426 @@
+"""The lighthouse server, which handles gRPC calls from replica groups and launchers. `job_state` has the logic."""
+
+import asyncio
+import hmac
+import re
+import resource
+import ssl
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from outlast.config import host_port
+from outlast.errors import ConfigError, os_error_message
+from outlast.replication.lighthouse import http2, messages
+from outlast.replication.lighthouse.http2 import Call
+from outlast.replication.lighthouse.http2_frames import message
+from outlast.replication.lighthouse.job_state import JobState, PendingRequest, RejectedError
+from outlast.replication.lighthouse.persistence import JobRecord, StateStore
+from outlast.replication.lighthouse.port_probe import has_closed, probe_address, probe_port
+from outlast.replication.lighthouse.quorum import QuorumRules
+from outlast.utils.process_state import is_stopped, pid_namespace_id, state
+
+MAX_WAITING = 256 << 20
+"""Maximum total bytes of pending quorum requests."""
+MAX_JOBS = 1000
+MAX_NAME = 256
+MAX_REASON = 300
+MAX_ATTENDING = 20_000
+"""Maximum number of training processes that hold a stream open to the lighthouse, over all jobs."""
+MAX_CONNECTIONS = 20_000
+CHECK_S = 5.0
+"""The interval between checks for idle and dead connections."""
+_KEY = re.compile(r"[0-9a-f]{64}|")
+_EMPTY = message(b"")
+
+
+@dataclass(frozen=True)
+class ServerSettings:
+    """The lighthouse server's settings.
+
+    Attributes:
+        binds: The (host, port) pairs to listen on.
+        rules: The quorum settings.
+        require_token: Whether to reject calls without a job key.
+        tls: The TLS context, or None for plain text.
+        only_key: The key of the only job that is admitted, or "" to admit any.
+    """
+
+    binds: tuple[tuple[str, int], ...]
+    rules: QuorumRules
+    require_token: bool = False
+    tls: ssl.SSLContext | None = None
+    only_key: str = ""
+
+
+class Clock:
+    """A clock that excludes time during which this process was paused, when it couldn't receive heartbeats.
+
+    Args:
+        step_s: The clock must be read at least this often.
+    """
+
+    def __init__(self, step_s: float) -> None:
+        self.step_s = step_s
+        self._now, self._last = 0.0, time.monotonic()
+
+    def __call__(self) -> float:
+        """Return the current time in seconds."""
+        last, self._last = self._last, time.monotonic()
+        self._now += min(self._last - last, 2 * self.step_s)
+        return self._now
+
+
+@dataclass(eq=False)
+class Attendee:
+    """A training process that holds a stream (`Attend`) open to the lighthouse, which notices its death that way.
+
+    Attributes:
+        member: The member's name.
+        pid: The process ID if the process is on this host, else 0.
+        probe: An address on which the process was confirmed to listen.
+    """
+
+    member: str
+    pid: int
+    probe: tuple[str, int] | None = None
+
+
+@dataclass(eq=False)
+class JobEntry:
+    """The server's record of one job: its state, its update timer and the streams that its processes hold open."""
+
+    key: str
+    job: JobState
+    attending: dict[Call, Attendee] = field(default_factory=dict)
+    timer: asyncio.TimerHandle | None = None
+    due: bool = False
+
+    def is_idle(self) -> bool:
+        """Return whether the job has no members, requests or streams."""
+        return not (self.job.last_seen or self.job.requests or self.attending)
+
+
+class LighthouseServer:
+    """The server that tracks which replica groups are alive and forms their quorums, for any number of jobs.
+
+    Args:
+        settings: The server's settings.
+        store: Persists state across restarts, if given.
+        log: Logs a line.
+    """
+
+    def __init__(self, settings: ServerSettings, store: StateStore | None, log: Callable[[str], None]) -> None:
+        self.settings = settings
+        self.clock = Clock(settings.rules.heartbeat_s / 10)
+        self._opens_at = self.clock() + settings.rules.heartbeat_s
+        self.jobs: dict[str, JobEntry] = {}
+        self.refused = 0
+        self._store, self._log = store, log
+        self._pending_bytes = self._attending = 0
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._stopping = False
+        self._last_response = (b"", _EMPTY)
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft != hard:  # each member has a few connections
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        max_connections = min(MAX_CONNECTIONS, hard - 100 if hard > 0 else MAX_CONNECTIONS)
+        self.net = http2.GrpcServer(self._dispatch, max_connections, metadata=(messages.JOB,))
+        self._handlers: dict[str, Callable[[Call, bytes], None]] = {
+            messages.QUORUM: self._quorum,
+            messages.HEARTBEAT: self._heartbeat,
+            messages.LEAVE: self._leave,
+            messages.ATTEND: self._attend,
+            messages.VOUCH: self._vouch,
+            messages.WAITS: self._wait_reason,
+            messages.NUMBER: self._reserve_ids,
+        }
+        self._machine = pid_namespace_id()
+
+    async def start(self) -> list[int]:
+        """Start listening and return the ports.
+
+        Raises:
+            ConfigError: An address can't be bound.
+        """
+        for key, row in (self._store.jobs if self._store else {}).items():
+            entry = self.jobs[key] = JobEntry(key, JobState(self.settings.rules, self._opens_at))
+            entry.job.restore(*row, self.clock())
+            self._schedule_update(entry)
+        ports: list[int] = []
+        for host, port in self.settings.binds:
+            try:
+                ports.append(await self.net.listen(host, port, self.settings.tls))
+            except OSError as e:
+                raise ConfigError(
+                    f"can't listen on {host_port(host, port)}: {os_error_message(e)}; pass a different --bind"
+                ) from None
+        self._spawn(self._tick())
+        return ports
+
+    async def stop(self) -> None:
+        """Close all connections and cancel background tasks."""
+        self._stopping = True
+        for task in self._tasks:
+            task.cancel()
+        self.net.close()
+        await asyncio.sleep(0)  # flush the last bytes
+
+    # Calls -----------------------------------------------------------------------------------------
+
+    def _dispatch(self, call: Call, data: bytes) -> None:
+        method = self._handlers.get(call.path)
+        if method is None:
+            call.fail("UNIMPLEMENTED", f"unknown lighthouse method {call.path[:100]}")
+            return
+        try:
+            key, only_key = call.headers.get(messages.JOB, ""), self.settings.only_key
+            if self.settings.require_token and not key:
+                raise RejectedError("this lighthouse requires a token: set OUTLAST_TOKEN", "UNAUTHENTICATED")
+            if only_key and not hmac.compare_digest(key.encode(errors="replace"), only_key.encode()):
+                raise RejectedError("this lighthouse is private to a job with another OUTLAST_TOKEN", "UNAUTHENTICATED")
+            method(call, data)
+        except RejectedError as e:
+            self._reject(call, e)
+
+    def _reject(self, call: Call, error: RejectedError) -> None:
+        self.refused += 1
+        call.fail(error.code, str(error))
+
+    def _quorum(self, call: Call, data: bytes) -> None:
+        request = _parse(messages.QuorumRequest, data)
+        entry = self._job_entry(call, request.requester.replica_id)
+        size = len(data) + http2.CALL_BYTES
+        if self._pending_bytes + size > MAX_WAITING:
+            raise RejectedError(
+                "the lighthouse has too many pending quorum requests; retry later", "RESOURCE_EXHAUSTED"
+            )
+        pending = PendingRequest(request.requester, request.packs, partial(self._respond, call, size), self.clock())
+        entry.job.add_request(pending)
+        self._pending_bytes += size
+        call.lost = partial(self._withdraw, entry, pending, size)
+        self._schedule_update(entry)
+
+    def _respond(self, call: Call, size: int, response: bytes | RejectedError) -> None:
+        self._pending_bytes -= size
+        if isinstance(response, RejectedError):
+            self._reject(call, response)
+            return
+        if response is not self._last_response[0]:
+            self._last_response = (response, message(response))
+        call.respond(self._last_response[1])
+
+    def _withdraw(self, entry: JobEntry, pending: PendingRequest, size: int) -> None:
+        self._pending_bytes -= size
+        entry.job.withdraw(pending)
+
+    def _heartbeat(self, call: Call, data: bytes) -> None:
+        name = _parse(messages.HeartbeatRequest, data).replica_id
+        entry = self._job_entry(call, name)
+        if entry.job.heartbeat(name, self.clock(), call.peer):
+            self._schedule_update(entry)
+        call.respond(_EMPTY)
+
+    def _leave(self, call: Call, data: bytes) -> None:
+        request = _parse(messages.LeaveRequest, data)
+        entry, name = self._job_entry(call, request.replica_id), request.replica_id
+        self._remove_member(entry, name, request.reason or "no reason given", request.gone)
+        step = entry.job.peer_step(name)
+        response = messages.LeaveResponse(
+            others=entry.job.peer_has_state(name), peer_alive=step is not None, peer_step=step
+        )
+        response.highest_step = entry.job.step
+        call.respond(message(response.SerializeToString()))
+
+    def _attend(self, call: Call, data: bytes) -> None:
+        request = _parse(messages.AttendRequest, data)
+        name = request.replica_id
+        entry = self._job_entry(call, name)
+        if cause := entry.job.gone.get(name):
+            raise RejectedError(f"{name} has left permanently: {cause}", "FAILED_PRECONDITION")
+        if self._attending >= MAX_ATTENDING:
+            raise RejectedError(
+                f"the lighthouse already watches its maximum of {MAX_ATTENDING} training processes",
+                "RESOURCE_EXHAUSTED",
+            )
+        self._attending += 1
+        is_local = bool(self._machine) and request.machine == self._machine
+        entry.attending[call] = Attendee(name, request.pid if is_local else 0)
+        call.lost = partial(self._on_stream_lost, entry, name, call)
+        call.flush()
+        if missed := entry.job.absent_members():  # the caller may have been reconnecting when they left
+            call.send(_encode_departures(missed))
+        if probe := probe_address(request.probe, call.peer):
+            self._spawn(self._try_probe(entry, call, probe))
+
+    async def _try_probe(self, entry: JobEntry, call: Call, probe: tuple[str, int]) -> None:
+        """Remember the port at which a process can be checked for liveness, but only if it accepts a connection now.
+
+        Otherwise a firewall or a wrong port would later look like the death of the process.
+        """
+        if await probe_port(probe) == "open" and call in entry.attending:
+            entry.attending[call].probe = probe
+
+    def _on_stream_lost(self, entry: JobEntry, name: str, call: Call) -> None:
+        self._attending -= 1
+        attendee = entry.attending.pop(call, None)
+        if attendee and attendee.probe and not self._stopping:
+            self._spawn(self._check_process(entry, name, attendee.probe))
+
+    async def _check_process(self, entry: JobEntry, name: str, probe: tuple[str, int]) -> None:
+        """Remove a group whose stream to the lighthouse broke, if a port probe shows that its process has exited."""
+        if await has_closed(probe):
+            self._remove_member(
+                entry, name, f"its process ended: nothing listens on port {probe[1]} any more", gone=True
+            )
+
+    def _vouch(self, call: Call, data: bytes) -> None:
+        request = _parse(messages.VouchRequest, data)
+        job = self._job_entry(call, request.replica_id).job
+        for name in request.members:
+            if name in job.last_seen:  # a member that has left must announce its own return
+                job.heartbeat(name, self.clock())
+        call.respond(_EMPTY)
+
+    def _wait_reason(self, call: Call, data: bytes) -> None:
+        name = _parse(messages.WaitsRequest, data).replica_id
+        text = self._job_entry(call, name).job.wait_reason(name, self.clock())
+        call.respond(message(messages.WaitsResponse(text=text).SerializeToString()))
+
+    def _reserve_ids(self, call: Call, data: bytes) -> None:
+        request = _parse(messages.NumberRequest, data)
+        entry = self._job_entry(call, request.launch)
+        is_new = request.launch not in entry.job.numbers
+        first = entry.job.reserve_ids(request.launch, request.had, self.clock())
+        if is_new:
+            self._persist(entry)
+        call.respond(message(messages.NumberResponse(first=first).SerializeToString()))
+
+    # Liveness --------------------------------------------------------------------------------------
+
+    def _is_alive(self, entry: JobEntry, name: str) -> bool:
+        """Return whether a group with late heartbeats is merely slow: its processes run, or their hosts respond."""
+        found = [(call, process) for call, process in entry.attending.items() if process.member == name]
+        heartbeat_s = self.settings.rules.heartbeat_s
+        return bool(found) and all(
+            not is_stopped(process.pid)
+            if process.pid and state(process.pid)
+            else call.connection.is_responsive(heartbeat_s)
+            for call, process in found
+        )
+
+    def _ping_late_members(self, entry: JobEntry) -> None:
+        """Ping the hosts of members with late heartbeats, before those members expire."""
+        now, heartbeat_s = self.clock(), self.settings.rules.heartbeat_s
+        late = set[str]()
+        for name, at in entry.job.last_seen.items():  # oldest first
+            if now - at < heartbeat_s / 2:
+                break
+            late.add(name)
+        for call, process in entry.attending.items() if late else ():
+            if process.member in late and not process.pid:
+                call.connection.ping(heartbeat_s / 2)
+
+    # Jobs ------------------------------------------------------------------------------------------
+
+    def _job_entry(self, call: Call, name: str) -> JobEntry:
+        """Return the job of a call from the member or launcher `name`, creating it if necessary.
+
+        Raises:
+            RejectedError: The name or the job key is malformed, or there are too many jobs.
+        """
+        if not 0 < len(name) <= MAX_NAME:
+            raise RejectedError(f"replica_id has {len(name)} characters: expected 1 to {MAX_NAME}")
+        key = call.headers.get(messages.JOB, "")
+        if entry := self.jobs.get(key):
+            return entry
+        if not _KEY.fullmatch(key):
+            raise RejectedError(
+                f"the gRPC metadata {messages.JOB} is malformed: expected a job key of 64 hexadecimal digits"
+            )
+        if len(self.jobs) >= MAX_JOBS:
+            idle = next((entry for entry in self.jobs.values() if entry.is_idle()), None)
+            if idle is None:
+                raise RejectedError(
+                    f"a lighthouse serves at most {MAX_JOBS} jobs; start another lighthouse for this job",
+                    "RESOURCE_EXHAUSTED",
+                )
+            self._evict(idle)
+        entry = self.jobs[key] = JobEntry(key, JobState(self.settings.rules, self._opens_at))
+        return entry
+
+    def _evict(self, entry: JobEntry) -> None:
+        del self.jobs[entry.key]
+        if entry.timer:
+            entry.timer.cancel()
+        if self._store:
+            self._store.save(entry.key, None)
+
+    def _remove_member(self, entry: JobEntry, name: str, reason: str, gone: bool) -> None:
+        if entry.job.leave(name, reason[:MAX_REASON], gone):
+            self._schedule_update(entry)
+            if gone:
+                self._persist(entry)
+
+    def _schedule_update(self, entry: JobEntry) -> None:
+        """Schedule a check for whether the job can form a quorum.
+
+        Changes that arrive before it runs share one check.
+        """
+        if not entry.due:
+            entry.due = True
+            asyncio.get_running_loop().call_soon(self._update, entry)
+
+    def _update(self, entry: JobEntry) -> None:
+        entry.due = False
+        now = self.clock()
+        if entry.job.update(now, time.time_ns(), partial(self._is_alive, entry)):
+            self._persist(entry)
+        if entry.job.departures:  # announced in one batch, because a failed switch causes hundreds at once
+            batch = _encode_departures(entry.job.departures)
+            entry.job.departures.clear()
+            for call in entry.attending:
+                call.send(batch)
+        if entry.timer:
+            entry.timer.cancel()
+            entry.timer = None
+        if entry.job.until < float("inf"):
+            wait_s = max(0.0, entry.job.until - now) + 0.001
+            entry.timer = asyncio.get_running_loop().call_later(wait_s, self._schedule_update, entry)
+
+    def _persist(self, entry: JobEntry) -> None:
+        if self._store:
+            job = entry.job
+            self._store.save(entry.key, JobRecord(job.quorum_id, job.previous, dict(job.gone), dict(job.numbers)))
+
+    async def _tick(self) -> None:
+        checked = time.monotonic()
+        while True:
+            self.clock()
+            for entry in self.jobs.values():
+                self._ping_late_members(entry)
+            if time.monotonic() - checked > CHECK_S:
+                checked = time.monotonic()
+                self.net.check()
+            await asyncio.sleep(self.clock.step_s)
+
+    def _spawn(self, work: Any) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+def _encode_departures(departures: Iterable[tuple[str, str, bool, int]]) -> bytes:
+    return b"".join(
+        message(messages.Departure(replica_id=name, reason=cause, gone=gone, after=after).SerializeToString())
+        for name, cause, gone, after in departures
+    )
+
+
+def _parse(message: Any, data: bytes) -> Any:
+    try:
+        return message.FromString(data)
+    except Exception:  # protobuf's errors have no public base class
+        raise RejectedError(f"the request isn't a valid {message.DESCRIPTOR.full_name}") from None

@@ -1,0 +1,409 @@
+"""Effects that the step protocol requests, and their results.
+
+`Replica.run` yields an effect and is sent its result. `replication/coordinator.py` executes effects in a real run,
+and `sim/replica.py` in the simulator. All ranks of a group must send the same result. An effect has no result unless
+its docstring names one.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from outlast.events.suspect_steps import Suspects
+from outlast.replication.protocol.leases import LeaseTable
+
+
+@dataclass(frozen=True)
+class Failed:
+    """The result of a protocol operation, such as an all-reduce or a state transfer, that failed.
+
+    Attributes:
+        reason: A human-readable description.
+        permanent: Whether retrying soon is pointless.
+        unanswered: The number of connections to other groups that stopped responding.
+    """
+
+    reason: str
+    permanent: bool = False
+    unanswered: int = 0
+
+
+# Local environment ----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class PollStatus:
+    """Read the clock, and check whether this group should stop training. Result: `Status`."""
+
+
+@dataclass(frozen=True)
+class Status:
+    """The current time and any reasons to stop training, agreed on by all ranks of a replica group.
+
+    Attributes:
+        now: Monotonic time in seconds.
+        stopping: Whether this group was asked to stop.
+        out_of_time: Whether the grace period leaves no time to finish the current step.
+        done: Whether any group has finished the run's last step.
+        checkpoint: The step of the newest checkpoint that this group wrote or loaded.
+    """
+
+    now: float
+    stopping: bool = False
+    out_of_time: bool = False
+    done: bool = False
+    checkpoint: int = 0
+
+
+@dataclass(frozen=True)
+class ScanCheckpoints:
+    """Look for a checkpoint that is newer than this group's state. Result: `CheckpointScan`."""
+
+
+@dataclass(frozen=True)
+class CheckpointScan:
+    """The result of `ScanCheckpoints`.
+
+    Attributes:
+        newest: The step of the newest checkpoint that is ahead of this group's state, or 0 if there is none.
+        in_progress: Whether a checkpoint is being written.
+    """
+
+    newest: int
+    in_progress: bool
+
+
+@dataclass(frozen=True)
+class FindCheckpoints:
+    """Find the newest checkpoint at or before each of `steps`, locally or in the store. Result: a tuple of their steps.
+
+    The result is only sent to peers, so ranks needn't agree on it.
+    """
+
+    steps: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class HashState:
+    """Hash the training state, for comparison with peers, if a checkpoint is due or `always` is set.
+
+    Result: the hash, or an empty string if none was computed.
+    """
+
+    always: bool
+
+
+@dataclass(frozen=True)
+class SaveCheckpoint:
+    """Start a checkpoint if one is due. Requested once all up-to-date groups are known to have the same state."""
+
+
+@dataclass(frozen=True)
+class SharesRunDir:
+    """Check whether any replica group in `members` uses this group's run directory. Result: a bool."""
+
+    members: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Sleep:
+    """Sleep for the given time."""
+
+    seconds: float
+
+
+@dataclass(frozen=True)
+class SetAway:
+    """Ask the lighthouse to form quorums without waiting for this group. An empty `reason` cancels that."""
+
+    reason: str = ""
+
+
+# Peers -----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Participant:
+    """A replica group's description of itself, which it sends to the lighthouse and peers see in the quorum."""
+
+    name: str
+    step: int
+    address: str
+    store: str
+    data: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class RequestQuorum:
+    """Request a quorum from the lighthouse. Result: `QuorumResult` or `Failed`.
+
+    Attributes:
+        request: This group's description of itself.
+        holds_work: Whether this group holds part of the step. If so, a stop request cancels the call only when the
+            grace period runs out.
+        optional: Whether this group can exit without a reply. If so, the call times out after a few heartbeats.
+    """
+
+    request: Participant
+    holds_work: bool
+    optional: bool = False
+
+
+@dataclass(frozen=True)
+class QuorumResult:
+    """A quorum from the lighthouse: its unique key, its participants (not yet validated) and its creation time."""
+
+    key: str
+    participants: Sequence[Participant]
+    created_ns: int = field(default=0, kw_only=True)
+
+
+@dataclass(frozen=True)
+class Connect:
+    """Create a new process group between the replica groups in `active`. Result: None or `Failed`."""
+
+    key: str
+    store: str
+    rank: int
+    active: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Barrier:
+    """Wait until all members of the process group arrive, or one of them leaves."""
+
+
+@dataclass(frozen=True)
+class Disconnect:
+    """Leave the process group immediately, aborting pending operations."""
+
+
+@dataclass(frozen=True)
+class ServeState:
+    """Offer this group's training state and recent updates to peers that have fallen behind.
+
+    Result: the first step whose update this group has cached, or None.
+
+    Attributes:
+        active: The groups at the same step as this one.
+        behind: The groups that need a snapshot of the current state.
+        unsharded: Whether they need full tensors, because they have a different number of ranks.
+        replaying: The groups that need the cached updates instead.
+    """
+
+    active: tuple[str, ...]
+    behind: tuple[str, ...]
+    unsharded: bool = False
+    replaying: tuple[str, ...] = ()
+
+
+# Training step ---------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class DropGradients:
+    """Clear this group's accumulated gradients, because other groups will compute those microbatches."""
+
+
+@dataclass(frozen=True)
+class Compute:
+    """Run forward and backward on microbatches, and accumulate their gradients.
+
+    Result: `Computed`, or `Failed` with the accumulated gradients cleared.
+
+    Attributes:
+        units: The microbatches to accumulate.
+        hashed: The subset of `units` whose gradient is hashed for comparison with another group's.
+        rechecks: Microbatches that are computed only for comparison, and not accumulated.
+        overlaps: Whether the all-reduce may start during the last training microbatch's backward pass. If so,
+            `AllReduce` is the next effect, and completes it.
+    """
+
+    units: tuple[int, ...]
+    hashed: frozenset[int] = frozenset()
+    rechecks: tuple[int, ...] = ()
+    overlaps: bool = False
+
+
+@dataclass(frozen=True)
+class Computed:
+    """The result of `Compute`: which microbatches were computed, and how long they took.
+
+    Attributes:
+        units: The microbatches that were completely accumulated.
+        took_us: The duration of each training microbatch, in microseconds.
+        hashes: Microbatch -> gradient hash, for the microbatches that are compared.
+    """
+
+    units: tuple[int, ...]
+    took_us: tuple[float, ...] = ()
+    hashes: Mapping[int, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class AllReduce:
+    """Sum the accumulated gradients over the `active` groups. Result: `AllReduced` or `Failed`.
+
+    `seal` is a checksum that identifies the attempt. It is summed along with the gradients.
+    """
+
+    seal: int
+    active: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class AllReduced:
+    """The result of `AllReduce`, with checksums that show whether all groups summed the same data.
+
+    Attributes:
+        seal: The sum of the groups' `AllReduce.seal` values.
+        gradient_hash: A hash of the summed gradient, which must be equal on all groups.
+    """
+
+    seal: int
+    gradient_hash: str
+    outliers: tuple[str, ...] = ()  # the members whose updates were excluded from a round's mean
+
+
+@dataclass(frozen=True)
+class ApplyUpdate:
+    """Update the weights with the gradient that was all-reduced or fetched from a peer. Result: `UpdateApplied`.
+
+    Attributes:
+        lineage: The lineage of the step.
+        key: The key of the quorum.
+        assignment: Member -> microbatches that it contributed. Empty when a missed update is replayed.
+    """
+
+    lineage: str
+    key: str = ""
+    assignment: Mapping[str, frozenset[int]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class UpdateApplied:
+    """The result of `ApplyUpdate`, reported after the optimizer has updated the weights.
+
+    Attributes:
+        took_s: The duration of the step, from its first microbatch.
+        cached_from: The first step whose update is cached, or None.
+        work: The work of the next step, if it varies by step.
+        update_hash: For a replayed update, the hash of its local outcome, if the lineage includes that.
+        values: Readable values from that outcome, for error messages.
+    """
+
+    took_s: float = 0.0
+    cached_from: int | None = None
+    work: LeaseTable | None = None
+    update_hash: str = ""
+    values: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class LogRollback:
+    """Record that the run rolls back to `step`, and discard later progress. `machine` is the record's key."""
+
+    machine: str
+    step: int
+
+
+# Recovery --------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class FetchState:
+    """Fetch the training state at `step` from peers, and load it.
+
+    Result: `FetchResult`, or `Failed` with the state unchanged.
+
+    `donors` maps names to addresses. If `unsharded` is set, donors serve full tensors; otherwise each rank fetches its
+    shard from the donors' rank of the same number.
+    """
+
+    donors: Mapping[str, str]
+    step: int
+    lineage: str
+    unsharded: bool = False
+
+
+@dataclass(frozen=True)
+class FetchUpdate:
+    """Fetch from peers the summed gradient of step `step + 1`, which this group missed.
+
+    Result: `FetchResult` or `Failed`.
+    """
+
+    donors: Mapping[str, str]
+    step: int
+    lineage: str
+
+
+@dataclass(frozen=True)
+class ReplayRound:
+    """Fetch from peers the outer update of the semi-synchronous round after `step`, and apply it.
+
+    Result: `FetchResult`, or `Failed` with the state unchanged. It fails at once if the peers don't have that update.
+    `target` is the lineage that the updates must lead to, if the peers are known to have committed it.
+    """
+
+    donors: Mapping[str, str]
+    step: int
+    lineage: str
+    unsharded: bool = False
+    target: str = ""
+
+
+@dataclass(frozen=True)
+class FetchResult:
+    """The result of successfully fetching a peer's state (`FetchState`) or a missed update (`FetchUpdate`).
+
+    Attributes:
+        window: Step -> lineage for the recent commits, as the donors had them after this state or update.
+        gradient_hash: For an update, as in `AllReduced`.
+        took_s: The duration on rank 0's clock, so that all ranks base decisions on the same value.
+        bytes_by_donor: Donor -> bytes received, summed over all ranks.
+        work: The work that follows the state.
+        update_hash: For an update, the hash of its outcome on the donor, if the lineage includes that.
+        values: Readable values from that outcome, for error messages.
+    """
+
+    window: Mapping[int, str]
+    gradient_hash: str = ""
+    took_s: float = 0.0
+    bytes_by_donor: Mapping[str, int] = field(default_factory=dict)
+    work: LeaseTable | None = None
+    update_hash: str = ""
+    values: Mapping[str, str] = field(default_factory=dict)
+
+
+# Reporting -------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Emit:
+    """Write an event about this group's current step to the run's event log."""
+
+    kind: str
+    fields: Mapping[str, object]
+
+
+@dataclass(frozen=True)
+class ReportWaiting:
+    """Log what this group is waiting for, at most once per step."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class ReportSuspects:
+    """Report the steps to which faulty machines contributed unchecked work, unless they were reported before."""
+
+    suspects: Suspects
+
+
+Effect = (
+    PollStatus | ScanCheckpoints | FindCheckpoints | HashState | SaveCheckpoint | SharesRunDir | Sleep | SetAway
+    | RequestQuorum | Connect | Barrier | Disconnect | ServeState
+    | DropGradients | Compute | AllReduce | ApplyUpdate | LogRollback | FetchState | FetchUpdate | ReplayRound
+    | Emit | ReportWaiting | ReportSuspects
+)  # fmt: skip

@@ -1,0 +1,499 @@
+"""The control flow of one incarnation of a replica group, without I/O.
+
+`Replica.run` is a generator that yields effects (`effects.py`) and is sent their results. It uses no clock, socket,
+thread or tensor, so the simulator drives the same object as a real run. `state_machine.py` chooses the next action,
+and this module turns each action into effects.
+"""
+
+from collections import deque
+from collections.abc import Generator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from statistics import median_low
+from typing import Any
+
+from outlast.errors import StorageError, UserError
+from outlast.events import to_ranges
+from outlast.events.rollback_log import cause_of, doubt_key, is_host_key
+from outlast.events.suspect_steps import find_suspects
+from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.assignment import pace_after_idle_round, pace_after_idle_step, smoothed_pace
+from outlast.replication.protocol.catch_up import CatchUp
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.quorum import (
+    Attempt,
+    Faulty,
+    Finish,
+    Heal,
+    Leave,
+    Replay,
+    RollBack,
+    Undecidable,
+    Verify,
+    next_lineage,
+)
+from outlast.replication.protocol.state_machine import (
+    LONG_PAUSE_S,
+    SEAL_MISMATCH,
+    Action,
+    AwaitQuorum,
+    StepStateMachine,
+)
+
+POLL_INTERVAL_S = 0.1
+"""The polling interval of a group that is only waiting."""
+
+EffectGenerator = Generator[effects.Effect, Any, Any]
+
+
+class ReplicaExit(Exception):
+    """Raised to end a replica's protocol loop without an error."""
+
+
+class Replica:
+    """A replica group's fault-tolerance loop, which yields I/O requests (effects) for its caller to perform.
+
+    Args:
+        machine: The state machine, at the step from which this group starts.
+        patience_s: How long to wait for silent peers at the end of the run.
+    """
+
+    def __init__(self, machine: StepStateMachine, patience_s: float) -> None:
+        self.protocol = machine
+        self.name = machine.rules.name
+        self.is_leader = False
+        """Whether this group is the leader, which logs and writes checkpoints for the run."""
+        self.leads_run_dir = False
+        """Whether this group writes the final checkpoint of a run directory that the leader doesn't use."""
+        self.action: Action = machine.begin()
+        """The current action."""
+        self._patience_s = patience_s
+        self._linger_until = 0.0
+        self._recent_unit_us = deque[float](maxlen=20)
+        self._recent_step_s = deque[float](maxlen=20)
+        self._has_committed = self._has_finished = self._quorum_failed = False
+        self._must_heal = False
+        """Whether this round excludes this group's update, so that its optimizer state may be corrupt too."""
+        self._had_peers = False
+        """Whether peers took part in the last commit, and so can verify this group's state."""
+
+    def run(self) -> EffectGenerator:
+        """Run the protocol until this group exits, yielding each I/O request (effect) and receiving its result.
+
+        Raises:
+            UserError: The group must exit, and a restart can't help.
+            StorageError: The group must exit, and a restart may succeed.
+        """
+        with suppress(ReplicaExit):
+            while True:
+                if self.at_end and not isinstance(self.action, RollBack | Leave):
+                    yield from self._linger(self.action)
+                self.action = yield from self._perform(self.action)
+
+    def _perform(self, action: Action) -> EffectGenerator:
+        """Yield the effects that carry out one action of the state machine, and return the next action."""
+        match action:
+            case AwaitQuorum():
+                return (yield from self._await_quorum(action))
+            case effects.Connect():
+                if isinstance(error := (yield action), Failed):
+                    return (yield from self._retry(error))
+                return self.protocol.on_connected()
+            case effects.Compute():
+                return (yield from self._compute(action))
+            case effects.AllReduce():
+                return (yield from self._all_reduce(action))
+            case effects.ApplyUpdate():
+                return (yield from self._commit(action))
+            case Heal():
+                return (yield from self.heal(action))
+            case Verify(hashes):
+                if hashes:
+                    self.protocol.state_hash = yield effects.HashState(always=True)
+                return self.protocol.begin()
+            case Finish():
+                yield effects.Sleep(POLL_INTERVAL_S)
+                return self.protocol.begin()
+            case RollBack():
+                return (yield from self._roll_back(action))
+            case Leave(reason, retryable):
+                yield from self._record_corruption(action)
+                yield effects.Emit("refused", {"reason": reason})
+                yield effects.Disconnect()
+                raise (StorageError if retryable else UserError)(reason)
+
+    @property
+    def at_end(self) -> bool:
+        """Whether the run has no step left to train."""
+        p = self.protocol
+        return p.work.done if p.work else p.step == p.rules.steps
+
+    @property
+    def _draining(self) -> bool:
+        """Whether all groups were asked to stop, but must first synchronize their local training progress."""
+        return self.protocol.work is not None and self.protocol.work.draining
+
+    # Shutdown --------------------------------------------------------------------------------------
+
+    def _should_continue(self, status: effects.Status) -> bool:
+        """Return whether to start another step."""
+        return not status.stopping or (self._draining and not status.out_of_time)
+
+    def _may_stop(self, status: effects.Status) -> bool:
+        """Return whether this group was asked to stop and has no unfinished work, or no time to finish it."""
+        return status.stopping and (status.out_of_time or not (self.protocol.held or self._draining))
+
+    def _drop(self) -> EffectGenerator:
+        """Drop the accumulated gradients, leaving their microbatches to the peers."""
+        yield effects.DropGradients()
+        self.protocol.on_gradients_dropped()
+
+    def _leave(self) -> EffectGenerator:
+        """Stop without finishing the current step."""
+        self.is_leader |= self.at_end  # no quorum will name the group that writes the last checkpoint
+        yield from self._drop()
+        yield from self._verify_before_stop()
+        raise ReplicaExit
+
+    def _linger(self, action: Action) -> EffectGenerator:
+        """Check after the last step whether this group may exit, and raise `ReplicaExit` if so.
+
+        It stays to serve lagging peers until the run is marked as done, or until it must write the final checkpoint.
+        """
+        status: effects.Status = yield effects.PollStatus()
+        finishes = isinstance(action, Finish) and not self._has_finished
+        self._has_finished |= finishes
+        if not self._linger_until or finishes or isinstance(action, effects.Compute):  # a peer is alive
+            self._linger_until = status.now + self._patience_s
+        timed_out = status.now > self._linger_until  # the peers are gone, possibly without a checkpoint
+        self.is_leader = not status.done and (timed_out or (isinstance(action, Finish) and action.is_leader))
+        if status.done or self.is_leader:
+            raise ReplicaExit
+        if isinstance(action, Finish):  # a group only sees the end marker of a peer in the same run directory
+            self.leads_run_dir = not (yield effects.SharesRunDir(action.active[: action.active.index(self.name)]))
+            if self.leads_run_dir:
+                raise ReplicaExit
+
+    def _check_newer_checkpoint(self, reason: str) -> EffectGenerator:
+        """Return `Leave` if a newer checkpoint exists, so that this group restarts from it.
+
+        The groups with the newest state may have written a checkpoint and exited.
+        """
+        scan: effects.CheckpointScan = yield effects.ScanCheckpoints()
+        if scan.in_progress:
+            self.protocol.await_checkpoint()
+        if not scan.newest:
+            return None
+        return Leave(f"{reason}; the checkpoint of step {scan.newest} is newer than this group's state", retryable=True)
+
+    # Training step ---------------------------------------------------------------------------------
+
+    def _await_quorum(self, action: AwaitQuorum) -> EffectGenerator:
+        """Request a quorum from the lighthouse, and return this group's next action."""
+        p = self.protocol
+        if action.cancel:
+            yield effects.Disconnect()
+        status = yield effects.PollStatus()
+        if status.done and not self.at_end:
+            yield from self._leave()  # the others have finished without this group
+        if self._may_stop(status) and (p.held or action.pause_s):
+            yield from self._leave()
+        if action.pause_s >= LONG_PAUSE_S:
+            yield effects.ReportWaiting(action.reason)
+            if leave := (yield from self._check_newer_checkpoint(action.reason)):
+                return leave
+        if action.away:
+            yield from self._stay_away(action)
+        elif action.pause_s:
+            yield effects.Sleep(action.pause_s)
+        optional = self.at_end and (self._quorum_failed or not p.num_quorums)  # the others may have finished and left
+        request = yield from self._with_checkpoints(action.request)
+        result = yield effects.RequestQuorum(request, bool(p.held), optional)
+        self._quorum_failed = isinstance(result, Failed)
+        if isinstance(result, Failed):
+            yield from self._emit_retry(result.reason)
+            status = yield effects.PollStatus()
+            if not self._should_continue(status):
+                yield from self._leave()  # there is no time to wait for it
+            if result.permanent and not self.at_end:
+                raise StorageError(
+                    f"{result.reason}; the lighthouse has been unreachable for too long: check that it is running"
+                )
+            return p.on_quorum_failure(result.reason)
+        known = p.checkpoint
+        next_action = p.on_quorum(result)
+        if p.checkpoint > known:
+            yield effects.Emit("checkpoint", {"action": "peer", "step": p.checkpoint})
+        if p.plan:
+            yield from self._emit_plan(p.plan)
+            if p.plan.checkpoint:
+                yield effects.SaveCheckpoint()
+        return next_action
+
+    def _with_checkpoints(self, request: effects.Participant) -> EffectGenerator:
+        """Return a quorum request, with the checkpoints that a rollback could use if the quorum may decide on one."""
+        p = self.protocol
+        if not p.may_find_fault or not p.rules.checkpoints or not (targets := p.rollback_targets):
+            return request
+        p.restorable = yield effects.FindCheckpoints(tuple(targets))
+        return p.request()
+
+    def _stay_away(self, action: AwaitQuorum) -> EffectGenerator:
+        """Sleep for the action's pause, after asking the lighthouse to form quorums without this group meanwhile."""
+        yield effects.SetAway(action.reason)
+        for _ in range(int(action.pause_s / POLL_INTERVAL_S)):
+            status = yield effects.PollStatus()
+            if status.stopping:
+                yield from self._leave()
+            yield effects.Sleep(POLL_INTERVAL_S)
+        yield effects.SetAway()
+
+    def _compute(self, action: effects.Compute) -> EffectGenerator:
+        """Offer the state to lagging peers, compute this group's microbatches, and return the next action."""
+        p, plan = self.protocol, self.protocol.plan
+        if plan and len(plan.active) == 1 and not self.at_end:
+            if not p.held:
+                seen = yield effects.PollStatus()
+                if not self._should_continue(seen):
+                    yield from self._leave()  # asked to stop while waiting, and the peers have left
+            if not self._has_committed and (
+                leave := (yield from self._check_newer_checkpoint("the other groups have left"))
+            ):
+                return leave
+        if plan:  # without a plan, this group has just healed and computes its share of the peers' step
+            p.cached_from = yield effects.ServeState(plan.active, plan.joiners, plan.unsharded, plan.replaying)
+            if plan.drop:
+                yield effects.DropGradients()
+        if not self.at_end:
+            result: effects.Computed | Failed = yield action
+            if isinstance(result, Failed):
+                p.on_gradients_dropped()
+                return p.on_failure(result.reason)
+            p.held.update(result.units)
+            p.record_hashes(result.hashes)
+            if result.took_us:
+                self._recent_unit_us.extend(result.took_us)
+                p.pace = smoothed_pace(p.pace, self._recent_unit_us)
+        return p.on_units_done()
+
+    def _all_reduce(self, action: effects.AllReduce) -> EffectGenerator:
+        """All-reduce the step's gradient, check that all groups were in one attempt, and return the next action."""
+        if self.protocol.work:  # rounds are long, so the peers may have finished the run meanwhile
+            status = yield effects.PollStatus()
+            if status.done and not self.at_end:
+                yield from self._leave()
+        result: effects.AllReduced | Failed = yield action
+        if isinstance(result, Failed):
+            return (yield from self._retry(result))
+        next_action = self.protocol.on_all_reduced(result.seal, result.gradient_hash)
+        if not isinstance(next_action, effects.ApplyUpdate):
+            yield effects.Disconnect()
+            yield from self._emit_retry(SEAL_MISMATCH)
+        elif result.outliers and (healthy := [name for name in next_action.assignment if name not in result.outliers]):
+            self._must_heal = self.name in result.outliers
+            if self.protocol.plan and self.protocol.plan.leader in result.outliers:  # it mustn't write a checkpoint
+                self.is_leader = self.name == healthy[0]
+        return next_action
+
+    def _commit(self, action: effects.ApplyUpdate) -> EffectGenerator:
+        """Commit the step, update the weights, and return the next action.
+
+        The state machine advances first, so that a checkpoint taken during the update records the new commit.
+        """
+        p = self.protocol
+        p.on_committed(action.lineage)
+        applied: effects.UpdateApplied = yield action
+        p.work, p.cached_from = applied.work, applied.cached_from
+        self._has_committed = True
+        p.needs_snapshot, self._must_heal = self._must_heal, False
+        self._recent_step_s.append(applied.took_s)
+        p.measured_step_us = round(1e6 * median_low(self._recent_step_s))
+        if not action.assignment.get(self.name):
+            self._recent_unit_us.clear()
+            p.pace = pace_after_idle_round(p.pace) if p.work else pace_after_idle_step(p.pace, 1e6 * applied.took_s)
+        status = yield effects.PollStatus()
+        p.checkpoint = max(p.checkpoint, status.checkpoint)
+        self._had_peers = self.needs_verification
+        if not self.at_end and not self._should_continue(status):
+            if p.work and p.work.stopping:  # a group that sees a peer leave would repeat the last sync without it
+                yield effects.Barrier()
+            yield from self._verify_before_stop()
+            raise ReplicaExit
+        if self._had_peers and p.plan:
+            p.state_hash = yield effects.HashState(always=self.at_end or p.plan.hash_next)
+        return p.begin()
+
+    @property
+    def needs_verification(self) -> bool:
+        """Whether this step is shared with peers, whose state hashes must match before it can be checkpointed."""
+        p = self.protocol
+        return p.rules.verifies and p.plan is not None and len(p.plan.active) > 1
+
+    def _verify_before_stop(self) -> EffectGenerator:
+        """Compare state hashes with the peers before a stopping group's checkpoint. Roll back if they differ."""
+        p = self.protocol
+        status: effects.Status = yield effects.PollStatus()
+        if not self._had_peers or p.verified == p.step or status.out_of_time or status.done:
+            return
+        p.state_hash = p.state_hash or (yield effects.HashState(always=True))
+        for is_first in (True, False) if p.state_hash else ():  # peers that weren't stopping yet answer the second
+            request = yield from self._with_checkpoints(p.stop().request)
+            result = yield effects.RequestQuorum(request, holds_work=True, optional=is_first)
+            verdict = None if isinstance(result, Failed) else p.on_quorum(result)
+            if isinstance(verdict, RollBack | Leave):
+                yield from self._perform(verdict)
+            if not isinstance(verdict, Verify):
+                return
+
+    def record_update_outcome(self, update_hash: str, values: Mapping[str, str]) -> None:
+        """Add a hash of what a user's loop did in its update to the commit history, which peers compare.
+
+        Call this before the step is checkpointed or reported in a quorum request.
+        """
+        p = self.protocol
+        p.record_update_outcome(_with_outcome(p.window[p.step], update_hash), values)
+        self.is_leader &= not p.first_update  # no peer has verified its update yet, so it must not be checkpointed
+
+    def _retry(self, failed: Failed) -> EffectGenerator:
+        """Leave the process group after a failure, and return the action that retries the step."""
+        yield effects.Disconnect()
+        yield from self._emit_retry(failed.reason)
+        if self.protocol.work and not self._draining:  # a stopping group leaves its inner steps to the peers
+            status = yield effects.PollStatus()
+            if status.stopping:
+                yield from self._drop()
+        return self.protocol.on_failure(failed.reason, failed.unanswered)
+
+    def _roll_back(self, action: RollBack) -> EffectGenerator:
+        """Exit together with all other groups, to resume from a verified checkpoint."""
+        yield effects.Disconnect()
+        step, keys = action.step, sorted(set(action.keys.values()))
+        yield from self._log_rollbacks(step, action.keys)
+        cause = " and ".join(map(cause_of, keys))
+        yield effects.Emit("undo", {"step": step, "machine": " and ".join(keys), "cause": cause})
+        yield effects.ReportSuspects(action.suspects)
+        suffix = " and continuing without the faulty machine" if any(map(is_host_key, keys)) else ""
+        raise StorageError(f"{cause}{action.detail}: rolling back to step {step} or earlier{suffix}")
+
+    def _log_rollbacks(self, step: int, keys: Mapping[str, str]) -> EffectGenerator:
+        """Record a rollback to `step` under each of `keys`, and emit an event for each quarantined machine."""
+        for name, key in keys.items():
+            yield effects.LogRollback(key, step)
+            if is_host_key(key):
+                yield effects.Emit("wrong", {"wrong": name, "machine": key, "sound": step})
+
+    def _record_corruption(self, action: Leave) -> EffectGenerator:
+        """Record why this group exits, if that is silent data corruption, so that its run directory shows it."""
+        p = self.protocol
+        if isinstance(action, Faulty):
+            yield effects.Emit("wrong", {"wrong": self.name, "machine": p.rules.machine, "sound": p.step})
+        elif isinstance(action, Undecidable):
+            for machine in action.suspects:
+                yield effects.LogRollback(doubt_key(machine, action.step), action.step)
+            yield effects.ReportSuspects(action.suspects)
+
+    # Recovery --------------------------------------------------------------------------------------
+
+    def heal(self, action: Heal) -> EffectGenerator:
+        """Catch up with the peers by fetching their state, replaying the updates that this group missed, or both."""
+        p, from_step = self.protocol, self.protocol.step
+        self.is_leader = False  # a custom loop reads this in every step, and the peers led these steps
+        yield effects.Disconnect()
+        if action.away:
+            yield effects.SetAway("healing")
+        progress, error = CatchUp(from_step, dict(p.window), p.work), ""
+        if not isinstance(action, Replay):
+            result = yield effects.FetchState(action.donors, action.step, action.lineage, action.unsharded)
+            if isinstance(result, Failed):
+                error = result.reason
+            else:
+                progress.add_state(action.step, result)
+        if not error:
+            error = yield from (self._replay_rounds if p.work else self._replay_steps)(action, progress)
+        if error:
+            yield effects.Emit("heal_failed", {"donors": list(action.donors), "cause": error})
+        if action.away:
+            yield effects.SetAway()
+        if not progress.has_copied and not progress.replayed:
+            return (yield from self._check_newer_checkpoint(error)) or p.on_heal_failure(error)
+        fields = {
+            "step": progress.step,
+            "from_step": from_step,
+            "copied": progress.has_copied,
+            "replayed": progress.replayed,
+            "bytes": progress.bytes_by_donor.total(),
+            "donors": dict(progress.bytes_by_donor),
+            "seconds": progress.took_s,
+        }
+        yield effects.Emit("heal", fields)
+        next_action = p.on_healed(progress.step, progress.window, progress.took_s, progress.work, progress.has_copied)
+        if p.rules.verifies:
+            p.state_hash = yield effects.HashState(always=self.at_end)
+        return replace(next_action, request=p.request()) if isinstance(next_action, AwaitQuorum) else next_action
+
+    def _replay_steps(self, action: Heal, progress: CatchUp) -> EffectGenerator:
+        """Fetch and apply the synchronous updates that this group missed. Return an error message, or ""."""
+        while (step := progress.step) < action.step:
+            result = yield effects.FetchUpdate(action.donors, step, progress.lineage)
+            if isinstance(result, Failed):
+                return result.reason
+            expected = _with_outcome(next_lineage(progress.lineage, result.gradient_hash), result.update_hash)
+            if expected != result.window[step + 1]:
+                return "the update fetched from a peer doesn't continue this group's history of committed steps"
+            progress.add_update(result)
+            applied: effects.UpdateApplied = yield effects.ApplyUpdate(progress.lineage)
+            progress.took_s += applied.took_s
+            if applied.update_hash != result.update_hash:
+                mismatch = difference_suffix(applied.values, result.values)
+                raise UserError(f"step {step + 1}: {IMPURE_UPDATE_MESSAGE}{mismatch}")
+        return ""
+
+    def _replay_rounds(self, action: Heal, progress: CatchUp) -> EffectGenerator:
+        """Fetch and apply the semi-synchronous updates that this group missed. Return an error message, or "".
+
+        Updates that the peers commit meanwhile are applied too if available, so that a state that took several rounds
+        to arrive is only one round old at the next quorum.
+        """
+        last_step = 2 * action.step - progress.step if self.protocol.rules.has_log else 0  # a log can be long too
+        while (is_required := progress.step < action.step) or (
+            action.away and (progress.is_worth_following or progress.step < last_step)
+        ):
+            if not is_required and (yield effects.PollStatus()).stopping:
+                break
+            target = action.lineage if is_required else ""
+            result = yield effects.ReplayRound(action.donors, progress.step, progress.lineage, action.unsharded, target)
+            if isinstance(result, Failed):
+                return result.reason if is_required else ""
+            progress.add_update(result)
+        return ""
+
+    # Reporting -------------------------------------------------------------------------------------
+
+    def _emit_retry(self, cause: str) -> EffectGenerator:
+        """Emit a `retry` event for a failed attempt at the current step."""
+        yield effects.Emit("retry", {"cause": cause, "held": to_ranges(self.protocol.held)})
+
+    def _emit_plan(self, plan: Attempt) -> EffectGenerator:
+        """Record whether this group is the leader, and emit events that describe the planned attempt at the step."""
+        self.is_leader = plan.leader == self.name
+        held = set() if plan.drop else self.protocol.held
+        fields = {
+            "key": self.protocol.key,
+            "active": list(plan.active),
+            "units": to_ranges(plan.assignment[self.name] - held),
+            "held": to_ranges(held),
+            "drop": plan.drop,
+            "connect": plan.connect and plan.exchange,
+            "exchange": plan.exchange,
+            "reason": plan.reason,
+        }
+        yield effects.Emit("plan", fields)
+        yield from self._log_rollbacks(self.protocol.step, plan.faulty)
+        if suspects := find_suspects(self.protocol.unchecked, self.protocol.rollbacks):
+            yield effects.ReportSuspects(suspects)
+
+
+def _with_outcome(lineage: str, update_hash: str) -> str:
+    """Return the hash chain of committed steps (`lineage`), extended by `update_hash` if that is set."""
+    return next_lineage(lineage, update_hash) if update_hash else lineage

@@ -1,0 +1,433 @@
+"""The step protocol of one replica group, as a state machine without I/O.
+
+Each method takes an outcome (a quorum, a finished all-reduce, an error) and returns the next action. `Replica` drives
+the state machine, both in real runs and in the simulator. `quorum.py` decides what a quorum leads to.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from outlast.events import to_ranges
+from outlast.events.suspect_steps import StepRange, merge
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.divergence import has_diverged_host
+from outlast.replication.protocol.leases import LeaseTable
+from outlast.replication.protocol.member_info import (
+    LINEAGE_WINDOW,
+    PROTOCOL_VERSION,
+    MemberInfo,
+    ProtocolRules,
+    conflicting_protocol_version,
+    parse_member,
+)
+from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
+from outlast.replication.protocol.quorum import (
+    MAX_HEALS,
+    START_WAIT_QUORUMS,
+    Attempt,
+    Finish,
+    Heal,
+    Leave,
+    Replay,
+    RollBack,
+    Verify,
+    Wait,
+    decide,
+    next_lineage,
+    process_group_id,
+)
+
+EXCLUSION_S = 2.0  # duration of a group's first exclusion; each further one lasts four times as long
+MAX_EXCLUSIONS = 3  # consecutive exclusions after which a group gives up
+MAX_FAILURES = 30  # consecutive failed attempts after which a group gives up
+LONG_PAUSE_S = 0.5  # seconds between quorum requests while a group waits for peers
+SEAL_MISMATCH = "the all-reduce mixed two attempts, or two groups computed different gradients for a microbatch"
+ROOT_LINEAGE = "0" * 16  # lineage of the initial weights
+
+
+@dataclass(frozen=True)
+class AwaitQuorum:
+    """The action of requesting a quorum from the lighthouse, after a pause of `pause_s`.
+
+    If `cancel` is set, the group leaves its process group first. If `away` is set, the lighthouse doesn't wait for the
+    group during the pause.
+    """
+
+    request: effects.Participant
+    cancel: bool
+    pause_s: float
+    reason: str
+    away: bool = False
+
+
+Action = (
+    AwaitQuorum
+    | effects.Connect
+    | effects.Compute
+    | effects.AllReduce
+    | effects.ApplyUpdate
+    | Heal
+    | Verify
+    | RollBack
+    | Finish
+    | Leave
+)
+"""The next thing for a replica to do."""
+
+
+@dataclass
+class StepStateMachine:
+    """The state machine that takes a replica group through each step: quorum, compute, all-reduce and commit.
+
+    Call `begin` for each step, perform the action that it returns, and report the outcome through the matching method,
+    which returns the next action. Fields that also exist in `MemberInfo` are documented there.
+    """
+
+    rules: ProtocolRules
+    step: int = 0  # number of committed steps
+    window: dict[int, str] = field(default_factory=lambda: {0: ROOT_LINEAGE})  # step -> lineage, up to `step`
+    held: set[int] = field(default_factory=set)
+    process_group: str | None = None
+    plan: Attempt | None = None  # the plan of the current attempt
+    heal: Heal | None = None  # the most recent heal
+    key: str = ""  # the key of the most recent quorum
+    nonce: int = 0
+    num_quorums: int = 0
+    heals: int = 0
+    failures: int = 0
+    catch_ups: int = 0
+    exclusions: int = 0
+    ran: bool = False
+    work: LeaseTable | None = None  # the work of the next step, if it varies by step
+    pace: int = 0
+    cached_from: int | None = None
+    unresponsive: dict[str, int] = field(default_factory=dict)
+    first_update: bool = False
+    values: Mapping[str, str] = field(default_factory=dict)
+    tensor_hashes: Sequence[tuple[str, str]] = ()  # name and short hash; only the hashes are sent
+    custom_loop: bool = False  # a custom loop applies the updates
+    has_updated: bool = False  # that loop has made an update since a start or a heal
+    gradient_hashes: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    verified_steps: dict[str, int] = field(default_factory=dict)
+    rollbacks: dict[str, int] = field(default_factory=dict)
+    unchecked: dict[str, StepRange] = field(default_factory=dict)
+    restorable: tuple[int, ...] = ()
+    changed_at: int = 0
+    step_us: int = 0  # as the groups of the last attempt agreed
+    measured_step_us: int = 0  # as this group has measured
+    state_hash: str = ""
+    verified: int = field(init=False)
+    checkpoint: int = 0
+    stopping: bool = False
+    needs_snapshot: bool = False
+    is_retry: bool = False  # a member of the last quorum had a failed attempt at this step
+
+    def __post_init__(self) -> None:
+        self.verified = self.step
+
+    def begin(self) -> Action:
+        """Return the first action of the next step, which is a quorum request."""
+        return self._await_quorum("next step", cancel=False)
+
+    def stop(self) -> AwaitQuorum:
+        """Return a stopping group's last quorum request, which lets peers verify its state before the checkpoint."""
+        self.stopping = True
+        return self._await_quorum("stopping", cancel=False)
+
+    def _await_quorum(self, reason: str, cancel: bool, pause_s: float = 0.0, away: bool = False) -> AwaitQuorum:
+        self.nonce += 1
+        self.plan = None
+        if cancel:
+            self.process_group = None
+        return AwaitQuorum(self.request(), cancel, pause_s, reason, away)
+
+    def request(self) -> effects.Participant:
+        """Return this group's description of itself for a quorum request."""
+        r = self.rules
+        data = {
+            "format": PROTOCOL_VERSION,
+            "nonce": self.nonce,
+            "fingerprint": dict(r.fingerprint),
+            "window": {str(s): h for s, h in self.window.items()},
+            "held": to_ranges(self.held),
+            "live": self.process_group,
+            "asks": self.num_quorums,
+            "heals": self.heals,
+            "failures": self.failures,
+            "benched": self.exclusions,
+            "ran": self.ran,
+            "floor": r.floor,
+            "pace": self.pace,
+            "kept": self.cached_from,
+            "passes": self.catch_ups,
+            "apart": self.unresponsive,
+            "young": self.first_update,
+            "values": dict(self.values),
+            "untried": self.custom_loop and not self.has_updated,
+            "ranks": r.ranks,
+            "kind": r.kind,
+            "trained": self.work.committed if self.work else 0,
+            "machine": r.machine,
+            "seen": {str(unit): list(hashes) for unit, hashes in self.gradient_hashes.items()},
+            "sound": dict(self.verified_steps),
+            "barred": dict(self.rollbacks),
+            "state_hash": self.state_hash,
+            "tensor_hashes": " ".join(value for _, value in self.tensor_hashes),
+            "verified": self.verified,
+            "checkpoint": self.checkpoint,
+            "stopping": self.stopping,
+            "needs_snapshot": self.needs_snapshot,
+            "step_us": self.measured_step_us or self.step_us,
+        }
+        if self.may_find_fault:
+            data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
+            data |= {"restorable": [*self.restorable], "changed_at": self.changed_at}
+        return effects.Participant(r.name, self.step, r.address, r.store, data)
+
+    @property
+    def may_find_fault(self) -> bool:
+        """Whether the next quorum may quarantine a machine, or follows a failed attempt that not all groups saw.
+
+        Only then do requests carry the unchecked work, whose size grows with the number of groups.
+        """
+        return not self.work and bool(self.gradient_hashes or self.failures or has_diverged_host(self.rollbacks))
+
+    @property
+    def rollback_targets(self) -> list[int]:
+        """The steps to which the run would roll back to remove all unchecked work of one of its machines."""
+        return [step for step in rollback_targets(self.unchecked, self.rollbacks) if step >= self.changed_at]
+
+    @property
+    def retained_ranges(self) -> list[StepRange]:
+        """The ranges of steps whose newest checkpoint such a rollback needs, if it fits the time budget."""
+        if self.work or self.step == self.rules.steps:
+            return []
+        return retained_ranges(self.rollback_targets, self.step, self.step_us, self.rules.max_rollback_s)
+
+    def on_failure(self, reason: str, unanswered: int = 0) -> Action:
+        """Return the action after a failed attempt at a step: retry with the gradients so far, or eventually exit.
+
+        `unanswered` is the number of connections to other members that stopped responding.
+        """
+        self.failures += 1
+        self.unresponsive = {process_group_id("", self.plan.active): unanswered} if self.plan and unanswered else {}
+        if self.failures > MAX_FAILURES:
+            return Leave(
+                f"{MAX_FAILURES} attempts in a row failed to complete a step; last error: {reason}", retryable=True
+            )
+        return self._await_quorum(reason, cancel=True, pause_s=min(0.02 * (2 ** (self.failures - 1) - 1), 1.0))
+
+    def on_quorum(self, quorum: effects.QuorumResult) -> Action:
+        """Decide what a quorum from the lighthouse means for this group, and return the next action."""
+        members: list[MemberInfo] = []
+        for p in quorum.participants:
+            try:
+                members.append(parse_member(p))
+            except ValueError:
+                continue  # not an outlast group; the lighthouse admits any client
+        me = next((m for m in members if m.name == self.rules.name), None)
+        if me is None or me.nonce != self.nonce:
+            return self.on_failure("the lighthouse's reply belongs to a different request")
+        if peer_version := conflicting_protocol_version(me, len(members), quorum.participants):
+            problem = (
+                f"outlast's protocol is {PROTOCOL_VERSION} here and {peer_version} there: use one version on all groups"
+            )
+            return Leave(f"rejected by the run: {problem}", retryable=False)
+        self.num_quorums += 1
+        self.unresponsive = {}  # reported only once, because the next attempt may succeed
+        self.key, self.is_retry = quorum.key, any(m.failures for m in members)
+        decision = decide(me, members, self.rules, self.work, [name for name, _ in self.tensor_hashes])
+        if isinstance(decision, Attempt | Heal | Finish):
+            self.checkpoint = max(m.checkpoint for m in members if _same_history(m, me))
+        match decision:
+            case Wait(reason, excluded=True):
+                self.exclusions += 1
+                if self.exclusions > MAX_EXCLUSIONS:
+                    return Leave(
+                        f"the other groups excluded this group {MAX_EXCLUSIONS} times in a row after failed "
+                        "all-reduces; check its network connection to them",
+                        retryable=True,
+                    )
+                return self._await_quorum(
+                    reason, cancel=True, pause_s=EXCLUSION_S * 4 ** (self.exclusions - 1), away=True
+                )
+            case Wait(reason):
+                return self._await_quorum(
+                    reason, cancel=True, pause_s=0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
+                )
+            case Heal():  # keep the held microbatches until the state arrives: the donors may be gone
+                self.process_group, self.heal = None, decision
+                return decision
+            case Attempt():
+                self.plan = decision
+                self.ran, self.needs_snapshot = True, False
+                self.rollbacks |= {**decision.rollbacks, **dict.fromkeys(decision.faulty.values(), self.step)}
+                self.unchecked, self.step_us = merge(self.unchecked, decision.unchecked), decision.step_us
+                if decision.verified:
+                    self.verified, self.state_hash = self.step, ""
+                for machine in decision.machines.values():
+                    self.verified_steps.setdefault(machine, self.step)  # it hasn't contributed to the current state
+                if decision.connect and decision.exchange:
+                    rank = decision.active.index(self.rules.name)
+                    return effects.Connect(quorum.key, decision.store, rank, decision.active)
+                return self._compute()
+            case _:
+                return decision
+
+    def on_quorum_failure(self, reason: str) -> Action:
+        """Return the action after a quorum request got no reply, which is to request again."""
+        return self._await_quorum(reason, cancel=True, pause_s=0.05)
+
+    def on_connected(self) -> Action:
+        """Record that the process group between replicas is connected, and return the action that computes the step."""
+        assert self.plan is not None
+        self.process_group = process_group_id(self.key, self.plan.active)
+        return self._compute()
+
+    def _compute(self) -> effects.Compute:
+        assert self.plan is not None
+        if self.plan.drop:  # not earlier: the same action clears the accumulator
+            self.held.clear()
+        me, checks = self.rules.name, self.plan.checks
+        units = sorted(self.plan.assignment[me] - self.held)
+        hashed = {check.unit for check in checks if check.owner == me}
+        if self.rules.recheck_after_heal and not self.plan.exchange and not self.gradient_hashes:
+            hashed.update(units[:1])  # for a peer that is healing now, which spares this group a second computation
+        missing = (hashed - {*units}) | {check.unit for check in checks if check.checker == me}
+        rechecks = sorted(self.plan.disputed | (missing - self.gradient_hashes.keys()))
+        # A chunk that is final can't be taken back, so rechecks must have passed before any is sent.
+        overlaps = self.plan.exchange and len(self.plan.active) > 1 and not checks
+        return effects.Compute(tuple(units), frozenset(hashed), tuple(rechecks), overlaps)
+
+    def record_hashes(self, hashes: Mapping[int, int]) -> None:
+        """Record the gradient hashes of this step's microbatches that another group also computes as a check."""
+        for unit, gradient_hash in hashes.items():
+            self.gradient_hashes[unit] = (*self.gradient_hashes.get(unit, ()), gradient_hash)
+
+    def record_update_outcome(self, lineage: str, values: Mapping[str, str]) -> None:
+        """Replace the last commit's history hash with `lineage`, which also covers a user loop's update."""
+        self.window[self.step], self.values = lineage, values
+        self.first_update, self.has_updated = not self.has_updated, True
+
+    def await_checkpoint(self) -> None:
+        """Extend the wait for peers, because a group that left is still writing a checkpoint."""
+        self.num_quorums = min(self.num_quorums, START_WAIT_QUORUMS)
+
+    def end_at(self, step: int) -> None:
+        """End the run early, at `step`."""
+        self.rules = replace(self.rules, steps=step)
+
+    def on_gradients_dropped(self) -> None:
+        """Record that the accumulated gradients were cleared, for example because a microbatch raised an exception."""
+        self.held.clear()
+
+    def on_units_done(self) -> Action:
+        """Return the action after this group has computed its microbatches: an all-reduce, or a new quorum request."""
+        if not self.plan or not self.plan.exchange:  # a member was healing or checkpointing, and may be done by now
+            pause_s = 0.0 if self.plan and self.plan.checkpoint else 0.01
+            return self._await_quorum("a peer was healing or writing a checkpoint", cancel=False, pause_s=pause_s)
+        return self.all_reduce()
+
+    def all_reduce(self) -> effects.AllReduce:
+        """Return the all-reduce of the current attempt, with a seal that covers the latest gradient hashes."""
+        assert self.plan is not None
+        return effects.AllReduce(self.seal + self._recheck_checksum(), self.plan.active)
+
+    @property
+    def trusted(self) -> int | None:
+        """The oldest step at which a participating machine last passed a recheck, or None."""
+        if not self.rules.recheck or not self.plan or self.step == self.rules.steps:
+            return None
+        return min(self.verified_steps.get(machine, 0) for machine in self.plan.machines.values())
+
+    @property
+    def seal(self) -> int:
+        """A checksum that identifies this attempt at the step.
+
+        Its all-reduced sum shows whether all groups share it.
+        """
+        return int.from_bytes(hashlib.sha256(self.key.encode()).digest()[:4], "big")
+
+    def _recheck_checksum(self) -> int:
+        """Return a signed sum of the gradient hashes of microbatches that this group and a peer both computed.
+
+        The two groups use opposite signs, so matching hashes cancel in the all-reduce.
+        """
+        assert self.plan is not None
+        me, hashes = self.rules.name, self.gradient_hashes
+        checks = [check for check in self.plan.checks if check.unit in hashes]
+        return sum(hashes[check.unit][-1] * ((check.owner == me) - (check.checker == me)) for check in checks)
+
+    def on_all_reduced(self, seal: int, commit_hash: str) -> Action:
+        """Return the action after an all-reduce: apply the update, or retry if the summed checksum `seal` is wrong."""
+        assert self.plan is not None
+        if seal != self.seal * len(self.plan.active):
+            return self.on_failure(SEAL_MISMATCH)
+        checked = {name for check in self.plan.checks for name in (check.owner, check.checker)}
+        for name, machine in self.plan.machines.items():
+            idle = not self.plan.assignment[name] and self.verified_steps.get(machine) == self.step
+            if name in checked or (idle and not self.is_retry):  # final chunks may hold its earlier microbatches
+                self.verified_steps[machine] = self.step + 1
+        if self.work:  # the hash doesn't cover unsent local progress
+            commit_hash = f"{self.key} {commit_hash}"
+        return effects.ApplyUpdate(next_lineage(self.window[self.step], commit_hash), self.key, self.plan.assignment)
+
+    def on_committed(self, lineage: str) -> None:
+        """Advance to the next step after a commit."""
+        self.step += 1
+        self.state_hash = ""
+        self.window[self.step] = lineage
+        for old in [s for s in self.window if s <= self.step - LINEAGE_WINDOW]:
+            del self.window[old]
+        self.held.clear()
+        self.gradient_hashes.clear()
+        self.failures = self.heals = self.catch_ups = self.exclusions = 0
+
+    def on_healed(
+        self,
+        step: int,
+        window: Mapping[int, str],
+        took_s: float,
+        work: LeaseTable | None = None,
+        full_state: bool = True,
+    ) -> Action:
+        """Record that this group has caught up to `step` from its peers, and return the next action.
+
+        `full_state` is false if it only replayed missed updates.
+        """
+        self.has_updated &= not full_state
+        self.catch_ups += 1
+        self.tensor_hashes = ()
+        self.cached_from = None  # the updates that led to this state aren't cached here
+        self.first_update = self.needs_snapshot = False
+        self.work = work
+        self.step = step
+        self.state_hash = ""
+        if full_state:
+            self.verified = step
+        self.window = dict(window)
+        self.held.clear()
+        self.gradient_hashes.clear()
+        if self.heal and self.heal.units and step == self.heal.step and took_s < self.heal.worthwhile_s:
+            hashed = self.heal.units if self.rules.recheck >= 1 else frozenset[int]()
+            return effects.Compute(tuple(sorted(self.heal.units)), hashed)
+        return self._await_quorum("healed", cancel=True)
+
+    def on_heal_failure(self, reason: str) -> Action:
+        """Return the action after a failure to fetch a peer's state: retry, or exit after `MAX_HEALS` failures."""
+        if self.rules.has_log and isinstance(self.heal, Replay):  # the log may just not reach back that far
+            self.needs_snapshot = True
+            return self._await_quorum(reason, cancel=True)
+        self.heals += 1
+        if self.heals >= MAX_HEALS:
+            return Leave(
+                f"{MAX_HEALS} heals failed (attempts to load the training state from a peer); last error: {reason}",
+                retryable=True,
+            )
+        return self._await_quorum(reason, cancel=True, pause_s=0.1)
+
+
+def _same_history(other: MemberInfo, me: MemberInfo) -> bool:
+    """Return whether `other` has the same run fingerprint as `me`, and knows of every rollback that `me` knows of."""
+    return other.fingerprint == me.fingerprint and other.rollbacks.keys() >= me.rollbacks.keys()

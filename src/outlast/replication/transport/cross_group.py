@@ -1,0 +1,322 @@
+"""The abortable process group that carries gradients between replica groups."""
+
+import gc
+import math
+import os
+import socket
+import statistics
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent import futures
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from functools import cache, partial
+
+import torch
+from torch.distributed import AllreduceOptions, AllToAllOptions, ReduceOp, Work
+
+from outlast.config import host_and_port
+from outlast.config.timeouts import Timeouts
+from outlast.gradients.accumulator import Wait
+from outlast.parallel import first_line
+from outlast.parallel.devices import set_thread_device
+from outlast.replication.transport.process_groups import Gloo, Nccl, PinnedCopies, connect_store
+from outlast.utils.cpu_cores import deprioritize_gloo_threads
+from outlast.utils.sockets import (
+    all_open,
+    any_open,
+    count_unanswered,
+    delivery_rate,
+    gloo_address,
+    has_peer,
+    hosts_sending_data,
+    open_sockets,
+    shut_down,
+)
+
+
+class TransportError(Exception):
+    """Communication between groups failed. `unanswered` is the number of connections that stopped responding."""
+
+    def __init__(self, reason: str, unanswered: int = 0) -> None:
+        super().__init__(reason)
+        self.unanswered = unanswered
+
+
+@cache
+def _protect_forked_children() -> None:
+    """Keep forked children, such as DataLoader workers, from collecting this process's garbage.
+
+    It may include an aborted process group, whose destructor would wait forever for threads that the child lacks.
+    """
+    os.register_at_fork(after_in_child=gc.freeze)
+
+
+class CrossGroupTransport:
+    """A process group across replica groups that can be aborted at any moment.
+
+    Gloo always connects all members, even if NCCL carries the data: Gloo reveals a dead peer, whereas NCCL would hang.
+
+    Args:
+        name: This member's name.
+        times: The job's timeouts.
+        kind: The value of `fault_tolerance.process_group`.
+        device: The device of the gradients.
+        host: The local address for Gloo's connections. If empty, torch chooses one.
+    """
+
+    def __init__(
+        self, name: str, times: Timeouts, kind: str = "gloo", device: torch.device | None = None, host: str = ""
+    ) -> None:
+        _protect_forked_children()
+        self._name, self._times, self._host = name, times, host
+        self._device = device or torch.device("cpu")
+        self.uses_nccl = kind == "nccl"
+        self._copies = PinnedCopies(self._device) if self._device.type == "cuda" else None
+        self._group: Gloo | None = None
+        self._nccl: Nccl | None = None
+        self._sockets: dict[int, str] = {}
+        self._joining: Callable[[], dict[int, str]] | None = None  # during a rendezvous: returns its sockets so far
+        self._connected = futures.Future[None]()
+        self._pending: list[futures.Future[None]] = []
+        self._swaps, self._rates = 0, deque[int](maxlen=3)
+        self.rank, self.size = 0, 1
+
+    def connect(
+        self, store: str, prefix: str, rank: int, size: int, others: set[int], missing: Callable[[], str] = str
+    ) -> None:
+        """Rendezvous with the other replica groups, and form a process group with them.
+
+        Args:
+            store: The host:port of the rendezvous store.
+            prefix: A key prefix that has never been used before.
+            rank: This member's rank.
+            size: The number of members. With 1, nothing is connected.
+            others: The ports of this process's connections that don't belong to the process group.
+            missing: Describes a member that has already left, or returns "". `interrupt` handles later departures.
+
+        Raises:
+            TransportError: Not all members joined in time.
+        """
+        self.cancel()
+        self.rank, self.size, self._swaps = rank, size, 0
+        if size == 1:
+            return
+        address = host_and_port(f"http://{store}")
+        try:  # otherwise the store's client would wait twice its timeout for a dead host
+            socket.create_connection(address, self._times.connect).close()
+        except OSError as e:
+            raise TransportError(
+                f"can't reach the first of {size} groups, which hosts the rendezvous store: {e.strerror or e}",
+                unanswered=1,
+            ) from None
+        before = open_sockets()
+
+        def new_sockets(others: set[int]) -> dict[int, str]:
+            return {fd: link for fd, link in open_sockets().items() if before.get(fd) != link and has_peer(fd, others)}
+
+        self._joining = partial(new_sockets, others - {address[1]})
+        group = Gloo(timedelta(seconds=self._times.connect), gloo_address(self._host) if self._host else "")
+        if departure := missing():
+            self._joining = None
+            raise TransportError(departure)
+        self._connected = self._rendezvous(group, address, prefix, rank, size)
+        try:
+            self._connected.result(self._times.connect)
+            self._group = group
+            deprioritize_gloo_threads()
+        except (TransportError, futures.TimeoutError) as e:
+            raise TransportError(
+                str(e) or f"not all {size} groups connected within {self._times.connect:g} s"
+            ) from None
+        finally:
+            self._sockets, self._joining = new_sockets(others | {address[1]}), None
+        if self.uses_nccl:
+            self._nccl = Nccl(timedelta(seconds=self._times.phase), self._device)
+            self._wait_for(self._rendezvous(self._nccl, address, f"{prefix}/nccl", rank, size))
+
+    def _rendezvous(
+        self, group: Gloo | Nccl, address: tuple[str, int], prefix: str, rank: int, size: int
+    ) -> futures.Future[None]:
+        """Start a rendezvous in a thread that can be abandoned.
+
+        If a member dies meanwhile, Gloo waits for several times its timeout and can't be interrupted. Whatever it
+        eventually connects is closed when the thread drops its last reference.
+        """
+        future = futures.Future[None]()
+
+        def rendezvous() -> None:
+            error = None
+            try:
+                group.connect(connect_store(address, prefix, group.timeout), rank, size)
+            except Exception as e:
+                error = TransportError(f"not all {size} groups connected: {first_line(e)}")
+            with suppress(futures.InvalidStateError):  # the rendezvous was abandoned
+                future.set_exception(error) if error else future.set_result(None)
+
+        threading.Thread(target=rendezvous, name=f"rendezvous of {self._name}", daemon=True).start()
+        return future
+
+    def add(self, tensor: torch.Tensor, timeout_s: float) -> None:
+        """All-reduce a tensor in place, summing it over the connected replica groups."""
+        if (group := self._group) is None:
+            return
+        options = AllreduceOptions()
+        options.reduceOp = ReduceOp(ReduceOp.SUM)
+        options.timeout = timedelta(seconds=timeout_s)
+        on_cpu = tensor.cpu()  # the same tensor if it is already on the CPU
+        self._start([lambda: group.backend.allreduce([on_cpu], options)], timeout_s)()
+        if on_cpu is not tensor:
+            tensor.copy_(on_cpu)
+
+    def swap(self, give: Sequence[torch.Tensor], take: Sequence[torch.Tensor], timeout_s: float) -> Wait:
+        """Start an all-to-all: send `give[r]` to each peer r, and receive `take[r]` from it. Return a wait function."""
+        group, nccl, me = self._group, self._nccl, self.rank
+        if group is None:  # another thread has seen a failure
+            raise TransportError("the process group was aborted")
+        peers = [(me + i) % self.size for i in range(1, self.size)]
+        ready = None
+        if nccl:  # point-to-point NCCL sends would wait for each other
+            sizes = [[0 if r == me else len(t) for r, t in enumerate(ts)] for ts in (take, give)]
+            out, outgoing = take[me].new_empty(sum(sizes[0])), torch.cat([t for r, t in enumerate(give) if r != me])
+            operations: list[Callable[[], Work]] = [
+                partial(nccl.backend.alltoall_base, out, outgoing, *sizes, AllToAllOptions())
+            ]
+            received = dict(enumerate(out.split(sizes[0])))
+        else:
+            # A unique tag, so that a late message can't be mistaken for another.
+            self._swaps = tag = self._swaps + 1
+            sent, received = [give[r] for r in peers], {r: take[r] for r in peers}
+            if self._copies:
+                sent, ready = self._copies.start_copies(sent)
+                received = {r: self._copies.buffer_for(t) for r, t in received.items()}
+            # Receive first, so that data lands in place.
+            operations = [partial(group.backend.recv, [received[r]], r, tag) for r in peers]
+            operations += [partial(group.backend.send, [t], r, tag) for r, t in zip(peers, sent, strict=True)]
+        wait = self._start(operations, timeout_s, ready)
+
+        def wait_and_copy() -> None:
+            wait()
+            for r in peers:
+                if received[r] is not take[r]:
+                    take[r].copy_(received[r], non_blocking=True)
+
+        return wait_and_copy
+
+    def _start(
+        self, operations: Sequence[Callable[[], Work]], timeout_s: float, ready: Callable[[], None] | None = None
+    ) -> Wait:
+        """Start communication operations, after `ready()` if it is given, and return a function that waits for them."""
+        pending = _PendingOperations(self._group, self._nccl, self._sockets, timedelta(seconds=timeout_s))
+        if not ready:
+            pending.begin(operations)
+        nccl = self._nccl
+        future = futures.Future[None]()
+
+        def run() -> None:
+            try:
+                set_thread_device(self._device)
+                if ready:
+                    ready()
+                    pending.begin(operations)
+                with nccl.waiting() if nccl else nullcontext():
+                    error = pending.wait()
+            except Exception as e:  # any error must reach the waiting thread
+                error = first_line(e)
+            future.set_exception(TransportError(error)) if error else future.set_result(None)
+
+        # Wait in a separate thread, so that this one can handle signals and abandon the operations.
+        threading.Thread(target=run, name="exchange", daemon=True).start()
+        self._pending.append(future)
+
+        def wait() -> None:
+            self._wait_for(future)
+            with suppress(ValueError):  # another thread has cancelled
+                self._pending.remove(future)
+
+        return wait
+
+    def _wait_for(self, future: futures.Future[None]) -> None:
+        """Wait for a future or a broken connection. Gloo doesn't report a break in the middle of a message."""
+        while not futures.wait([future], self._times.heartbeat_interval / 5).done:
+            if not all_open(self._sockets) and not futures.wait([future], self._times.heartbeat_interval / 2).done:
+                raise TransportError("a connection between groups was closed")
+            if count := count_unanswered(self._sockets, self._times.connect / 2):
+                raise TransportError("another group stopped responding", unanswered=count)
+        future.result()
+
+    def rate(self) -> float:
+        """Return the median of the last few measurements of the bytes per second sent to all peers. Call it per step.
+
+        The result is infinite for NCCL, which needs each message's exact size in advance, so packing is impossible.
+        Gloo accepts a message that is shorter than the receive buffer.
+        """
+        if not self.uses_nccl and (measured := delivery_rate(self._sockets)):
+            self._rates.append(measured)
+        return statistics.median_high(self._rates) if self._rates else math.inf
+
+    def sending(self, within_s: float) -> set[str]:
+        """Return the other hosts from which data arrived within the last `within_s` seconds. Thread-safe."""
+        return hosts_sending_data(self._sockets, within_s)
+
+    def interrupt(self, gone: bool = False) -> None:
+        """Make pending operations, and any started before the next `connect`, fail immediately. Thread-safe.
+
+        Args:
+            gone: Whether a member's process has exited. Its connections then close by themselves after delivering what
+                it sent, so only a pending rendezvous is interrupted.
+        """
+        if joining := self._joining:
+            with suppress(futures.InvalidStateError):
+                self._connected.set_exception(TransportError("a group left during the rendezvous"))
+            shut_down(joining())
+        elif not gone:
+            shut_down(self._sockets)
+
+    def cancel(self) -> None:
+        """Leave the process group immediately. Pending operations fail here and on the other members.
+
+        Gloo's own abort waits for a late peer, so this shuts down the connected sockets instead; the listener must stay
+        open. A buffer may be reused once its wait has returned or Gloo has closed all connections.
+        """
+        shut_down(self._sockets)  # the peers see this
+        if self._nccl:
+            self._nccl.abort()
+        while futures.wait(self._pending, 0.002).not_done and (self._nccl or any_open(self._sockets)):
+            pass
+        self._pending, self._sockets, self._group, self._nccl = [], {}, None, None
+        self.rank, self.size = 0, 1
+
+
+class _PendingOperations:
+    """Gloo or NCCL operations in flight.
+
+    This object keeps their process group alive, because its destructor would block on them.
+    """
+
+    def __init__(self, group: Gloo | None, nccl: Nccl | None, sockets: dict[int, str], limit: timedelta) -> None:
+        self._group, self._nccl, self._sockets, self._limit = group, nccl, sockets, limit
+        self._works: list[Work] = []
+        self._error = ""
+
+    def begin(self, operations: Sequence[Callable[[], Work]]) -> None:
+        """Start the operations, stopping at the first error."""
+        try:
+            for start in operations:
+                self._works.append(start())
+        except RuntimeError as e:
+            self._error = first_line(e)
+
+    def wait(self) -> str:
+        """Wait once for every operation, even after an error, and return the first error or ""."""
+        for work in self._works:
+            if self._error:
+                shut_down(self._sockets)
+            try:
+                work.wait(self._limit)
+            except RuntimeError as e:
+                self._error = self._error or first_line(e)
+        if self._nccl and self._nccl.aborted:
+            self._error = self._error or "the process group was aborted"
+        return self._error

@@ -1,0 +1,128 @@
+"""Preparation of a run directory for resuming: downloading a remote checkpoint and applying rollbacks, on rank 0."""
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from outlast.config import Config
+from outlast.config.skipped_batches import check_skip_change
+from outlast.errors import UserError
+from outlast.events import EventLog, rollback_log
+from outlast.state.checkpoint.store_sync import StoreSync
+from outlast.state.storage import checkpoint_files, rollback
+from outlast.state.storage.run_identity import NUMERICS_KEY, Metadata, numerics_version
+
+
+@dataclass(frozen=True)
+class ResumeRequest:
+    """The settings with which a run is to resume, used to select and validate its checkpoint.
+
+    Attributes:
+        config: The run's configuration.
+        fingerprint: The fingerprint with which the run is to continue.
+        uses_flags: Whether the run is configured by outlast's command-line flags rather than by a user's script.
+        events: The event log.
+        log: Prints a console line.
+    """
+
+    config: Config
+    fingerprint: Mapping[str, Any]
+    uses_flags: bool
+    events: EventLog
+    log: Callable[[str], None]
+
+    @property
+    def _run_dir(self) -> Path:
+        return Path(self.config.job.run_dir)
+
+    def changes(self, metadata: Metadata, where: str | Path) -> dict[str, list[Any]]:
+        """Check that the run may resume from a checkpoint, and return the changed settings as key -> [old, new].
+
+        Log a notice if the checkpoint comes from an older version of outlast whose results may differ.
+        """
+        changed = self._check(metadata, where)
+        is_older = numerics_version(metadata["trajectory"]) < numerics_version(self.fingerprint)
+        if is_older and metadata["step"] < self.config.training.steps:
+            step, old, new = metadata["step"], metadata["trajectory"].get(NUMERICS_KEY), self.fingerprint[NUMERICS_KEY]
+            self.events.emit("numerics", step=step, old=old, new=new)
+            self.log(
+                f"notice: this run was trained with outlast's numerics {old} up to step {step}, and this version of "
+                f"outlast has numerics {new}: further steps may compute different weights than the older version would"
+            )
+        return changed
+
+    def _check(self, metadata: Metadata, where: str | Path, elsewhere: str = "") -> dict[str, list[Any]]:
+        """Return the settings that differ from a checkpoint's. Raise if `checkpoint.allow_change` lacks any."""
+        allowed = self.config.checkpoint.allow_change
+        changed = checkpoint_files.check_changes(
+            metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere
+        )
+        if self.uses_flags:
+            check_skip_change(changed, metadata["step"])
+        return changed
+
+    def prepare(self, store: StoreSync | None, has_live_peers: Callable[[], bool]) -> None:
+        """Prepare the run directory so that its newest checkpoint is the one to resume from.
+
+        This downloads a checkpoint from the remote store if needed, and applies the rollback that
+        `checkpoint.load_step` requests.
+
+        Args:
+            store: The synchronizer of the run's store, if it has one.
+            has_live_peers: Returns whether live groups can provide the state if the store can't.
+
+        Raises:
+            UserError: The store belongs to another run, or `checkpoint.load_step` names no usable checkpoint.
+            StorageError: The store can't be read, and there is no other source for the state.
+        """
+        began, load_step = time.time(), self.config.checkpoint.load_step
+        for directory, name in checkpoint_files.misnamed_dirs(self._run_dir):
+            self.log(
+                f"ignoring {directory}: a checkpoint of that step must be named {name}; rename the directory to use it"
+            )
+        rollback.recover_log(self._run_dir)
+        if store:
+            store.fingerprint = self.fingerprint
+            store.download(
+                lambda metadata, where: self._check(metadata, where, "checkpoint.store"),
+                has_live_peers,
+                lambda: load_step if self._load_step_key() else None,
+            )
+        if key := self._load_step_key():
+            self._roll_back(rollback_log.Rollback(key, load_step, began))
+        elif load_step >= 0:
+            self.log(f"checkpoint.load_step = {load_step} was applied earlier: resuming from the newest checkpoint")
+        rollback.discard(self._run_dir)
+
+    def _load_step_key(self) -> str | None:
+        return rollback.load_step_key(
+            self.config.checkpoint.load_step, self.fingerprint, rollback_log.read_all(self._run_dir)
+        )
+
+    def _roll_back(self, request: rollback_log.Rollback) -> None:
+        run_dir, step = self._run_dir, request.step
+        steps, is_replicated = checkpoint_files.checkpoint_steps(run_dir), self.config.fault_tolerance.enable
+        if is_replicated and not steps:
+            return  # a group with a separate run directory heals from the groups that have the checkpoint
+        metadata = checkpoint_files.read_metadata(run_dir, step)
+        if not metadata or not checkpoint_files.is_valid(run_dir, step):
+            others = ", ".join(str(s) for s in reversed(steps) if s != step) or "none"
+            remedy = (
+                "; if another group's run directory has that checkpoint, start this group in an empty run directory"
+                if is_replicated
+                else ""
+            )
+            raise UserError(
+                f"checkpoint.load_step = {step}, but {run_dir} has no intact checkpoint of that step: expected one "
+                f"of its checkpoints ({others}), or -1 for the newest{remedy}"
+            )
+        if step > (last := self.config.training.steps):
+            raise UserError(f"checkpoint.load_step = {step}: expected at most {last}, the run's number of steps")
+        self._check(metadata, checkpoint_files.checkpoint_path(run_dir, step))
+        rollback_log.append(run_dir, request)
+        self.events.emit("undo", step=step, machine=request.machine, cause=rollback_log.cause_of(request.machine))
+        if any(s > step for s in steps):
+            archive = run_dir / str(rollback.archive_of(request.machine))
+            self.log(f"checkpoint.load_step = {step}: later checkpoints are moved to {archive}")

@@ -1,0 +1,363 @@
+"""Synchronization of checkpoints with a remote store: background uploads, and download on resume.
+
+Checkpoints are written to disk first, so a store outage never stops training; missing uploads are retried later.
+"""
+
+import fcntl
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Thread
+from typing import Any, Literal
+
+from outlast.config import Config
+from outlast.errors import ConfigError, StorageError, UserError
+from outlast.events import rollback_log, seconds_since
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
+from outlast.state.storage.event_sync import upload_events
+from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.state.storage.run_identity import Metadata, differences
+from outlast.state.storage.store_ownership import ForeignStoreError, StoreClaim
+from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.background import run_cancellable
+
+EVENTS_S = 30.0
+"""Interval between checks for new events to upload."""
+TRIES_S = (1, 2, 4, 8, 16, 32)
+"""Delays between retries. A blocking caller gives up after the last; background uploads retry indefinitely."""
+ROLLBACK_S = 15.0
+"""Seconds to wait for a rollback to be recorded in the remote store. After that, the next start records it."""
+
+Validator = Callable[[Metadata, str], object]
+"""Takes a stored checkpoint's metadata and URL, and raises `UserError` if the run can't resume from it."""
+
+
+class StoreSync:
+    """Uploads a run's checkpoints and events to its remote store, and downloads checkpoints. Used on rank 0 only.
+
+    Args:
+        config: The run's configuration.
+        damaged: Steps whose local checkpoints are known to be damaged. The caller keeps adding to it.
+        emit_event: Emits a `checkpoint` event.
+        log: Prints a console line.
+    """
+
+    def __init__(
+        self, config: Config, damaged: Collection[int], emit_event: Callable[..., None], log: Callable[[str], None]
+    ) -> None:
+        self.run_dir, self.settings = Path(config.job.run_dir), config.checkpoint
+        self.store = CheckpointStore(self.settings.store)
+        self.fingerprint: Mapping[str, Any] = {}
+        """The run fingerprint (the settings that affect the weights), which identifies a run without checkpoints."""
+        self.in_use: set[int] = set()
+        """Steps of the local checkpoints that are being uploaded, which must not be pruned."""
+        self.stored_steps = frozenset[int]()
+        """Steps of the valid checkpoints that the remote store had when it was last listed."""
+        self.error = ""
+        """The error message of the last upload attempt, or "" if it succeeded."""
+        self.is_foreign = False
+        """Whether the last upload attempt failed because the remote store belongs to another run."""
+        self._claim = StoreClaim(self.settings.store, self.run_dir)
+        self._outage = self._reachable = False
+        self._damaged, self._emit_event, self._log = damaged, emit_event, log
+        self._pending: set[Literal["checkpoints", "events"]] = set()
+        self._uploading = self._pending.copy()
+        self._retry_at, self._failures = 0.0, 0
+        self._uploaded_losses = b""
+        self._events_at, self._is_expedited = time.monotonic() + EVENTS_S, False
+        self._thread: Thread | None = None
+        self._uploaded: list[tuple[int, int, float]] = []
+
+    # Upload ----------------------------------------------------------------------------------------
+
+    def schedule_upload(self) -> None:
+        """Schedule an upload of any new local checkpoint, along with the events that led to it."""
+        self._pending |= {"checkpoints", "events"}
+
+    def expedite(self) -> None:
+        """Schedule an upload without delay and reset the retry count, because a caller is about to wait for it."""
+        self._pending.add("events")
+        self._is_expedited, self._retry_at, self._failures = True, 0.0, 0
+
+    @property
+    def retries_exhausted(self) -> bool:
+        """Whether to stop waiting for an upload: all retries failed, or the remote store belongs to another run."""
+        return self.is_foreign or self._failures > len(TRIES_S)
+
+    def poll(self) -> bool:
+        """Collect the result of a finished upload, and start the next one if due. Return whether any work remains."""
+        if self._thread and not self._thread.is_alive():
+            self._thread = None
+            self._report_result()
+        now = time.monotonic()
+        if now >= self._events_at:
+            self._pending.add("events")
+            self._events_at = now + EVENTS_S
+        if self._pending and not self._thread and now >= self._retry_at:
+            self._uploading, self._pending = self._pending, set()
+            self._thread = Thread(target=self._upload, name="store upload", daemon=True)
+            self._thread.start()
+        return bool(self._pending) or self._thread is not None
+
+    def _report_result(self) -> None:
+        while self._uploaded:
+            step, size, seconds = self._uploaded.pop(0)
+            self._emit_event("store", step, path=self.store.checkpoint_url(step), bytes=size, seconds=seconds)
+        if not self.error:
+            if self._outage:
+                self._log(f"remote store {self.store.address} works again, and all pending uploads are complete")
+                self._emit_status("store_recovered")
+            self._failures, self._outage = 0, False
+            return
+        if not self._outage:
+            what = " and ".join(sorted(self._uploading))
+            self._log(f"{what} can't be uploaded to {self.store.address}, will retry: {self.error}")
+        self._outage = True
+        self._emit_status("fail", why=self.error, store=True)
+        self._retry_at = time.monotonic() + TRIES_S[min(self._failures, len(TRIES_S) - 1)]
+        self._failures += 1
+        self._pending |= self._uploading
+
+    def _emit_status(self, action: str, **fields: Any) -> None:
+        step = checkpoint_files.newest_unverified_step(self.run_dir)
+        self._emit_event(action, step, path=self.store.address, **fields)
+
+    def _upload(self) -> None:
+        """Upload the events and checkpoints that the remote store lacks, and prune old ones. Runs in a thread.
+
+        Events go first, so that a stored checkpoint always has the events that led to it. Checkpoints go newest first.
+        """
+        try:
+            with _file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".sending.lock"):
+                self._acquire(self.store.steps())
+                now = self._is_expedited or "checkpoints" in self._uploading
+                upload_events(self.run_dir, self.store.address, 0.0 if now else EVENTS_S / 2)
+                while "checkpoints" in self._uploading and self._upload_one():
+                    pass
+                self._upload_losses()
+            self.error, self.is_foreign = "", False
+        except Exception as e:  # each storage backend has its own exception types
+            self.error, self.is_foreign = describe_error(e), isinstance(e, ForeignStoreError)
+
+    def _upload_losses(self) -> None:
+        """Upload the losses by which a resume is verified, if they have changed."""
+        file = self.run_dir / checkpoint_files.NEXT_LOSSES
+        if file.exists() and (data := file.read_bytes()) != self._uploaded_losses:
+            RemoteFS(self.store.address).write(file.name, data)
+            self._uploaded_losses = data
+
+    def _upload_one(self) -> bool:
+        """Prune the remote store, and upload the newest checkpoint that it lacks. Return False if there was none."""
+        local, steps = self._local(), self.store.steps()
+        rollbacks = self._acquire(steps)
+        stored = valid_checkpoints(steps, rollbacks)
+        if not local:
+            return False
+        if rollback := rollback_log.discarded_by(local[max(local)], rollbacks):
+            cause = rollback_log.cause_of(rollback.machine)
+            raise ForeignStoreError(self.store.address, f"it was rolled back to step {rollback.step}: {cause}")
+        self._claim.check_history(local[max(local)], stored)
+        for step, metadata in valid_checkpoints(steps).items():
+            if rollback := rollback_log.discarded_by(metadata, rollbacks):
+                self.store.discard(step, rollback)
+        for step in self._superseded(steps, stored):
+            self.store.remove(step)
+        replaced = self._superseded({*local, *stored}, local | stored)
+        step = max(local.keys() - stored.keys() - replaced, default=None)
+        if step is None:
+            return False
+        directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
+        self.in_use.add(step)
+        try:
+            self._uploaded.append((step, self.store.send(directory, step), seconds_since(started)))
+        except FileNotFoundError:
+            if directory.exists():  # otherwise it was pruned just before it was marked as in use
+                raise
+        finally:
+            self.in_use.discard(step)
+        return True
+
+    def _superseded(self, steps: Collection[int], valid: Mapping[int, Metadata]) -> set[int]:
+        """Return the steps of the checkpoints that the retention policy drops from the remote store.
+
+        The policy counts back from the newest valid checkpoint, whichever host uploaded it.
+        """
+        if not valid:
+            return set()
+        settings, newest = self.settings, max(valid)
+        best = checkpoint_files.best_step(valid) if settings.keep_best else None
+        trusted, retained = valid[newest].get("trusted"), valid[newest].get("retained", ())
+        keep, every = settings.keep_latest_k, settings.keep_every
+        return set(checkpoint_files.superseded(steps, valid, newest, keep, every, best, trusted, retained))
+
+    def _local(self) -> dict[int, Metadata]:
+        """Return step -> metadata of the valid checkpoints on disk."""
+        steps = checkpoint_files.complete_steps(self.run_dir, self._damaged)
+        metadata = {step: checkpoint_files.read_metadata(self.run_dir, step) for step in steps}
+        return valid_checkpoints(metadata, rollback_log.read_all(self.run_dir))
+
+    # Ownership -------------------------------------------------------------------------------------
+
+    def _identity(self, stored: Mapping[int, Metadata]) -> Metadata:
+        """Return the checkpoint metadata that identifies this run when the remote store's owner is checked.
+
+        It comes from the newest local checkpoint, else from a stored one with this run's fingerprint, else from the
+        fingerprint alone.
+        """
+        on_disk = (
+            checkpoint_files.read_metadata(self.run_dir, step)
+            for step in checkpoint_files.checkpoint_steps(self.run_dir)
+        )
+        same = (metadata for metadata in stored.values() if not differences(metadata["trajectory"], self.fingerprint))
+        metadata = next(filter(None, on_disk), None) or next(same, {"step": 0, "trajectory": self.fingerprint})
+        if metadata["trajectory"] == self.fingerprint and not metadata.get("changes"):
+            # only this process's fingerprint object can verify an older version's hashes
+            return {**metadata, "trajectory": self.fingerprint}
+        return metadata
+
+    def _acquire(self, steps: Mapping[int, Metadata | None]) -> list[rollback_log.Rollback]:
+        """Mark the remote store as this run's, upload the local rollback log, and return the store's rollback log."""
+        stored = valid_checkpoints(steps)
+        self._claim.acquire(self._identity(stored), stored)
+        rollbacks = self.store.log_rollbacks(rollback_log.read_all(self.run_dir))
+        self.stored_steps = frozenset(valid_checkpoints(steps, rollbacks))
+        return rollbacks
+
+    def claim(self) -> None:
+        """Mark the remote store as this run's before the first step, so that no other run writes to it.
+
+        If the store is unreachable, the first upload does this instead.
+
+        Raises:
+            ForeignStoreError: Another run has claimed the store.
+        """
+        try:
+            if self._reachable:
+                self._acquire(self.store.steps())
+        except ForeignStoreError:
+            raise
+        except Exception:  # each storage backend has its own exception types
+            self.schedule_upload()  # the upload reports the failure, and retries
+
+    def log_rollbacks(self) -> None:
+        """Record this run's rollbacks in the remote store now, so that no host resumes from a corrupt checkpoint."""
+        deadline = time.monotonic() + ROLLBACK_S
+
+        def timeout_error() -> Exception | None:
+            is_late = time.monotonic() > deadline
+            return TimeoutError(f"the remote store gave no answer within {ROLLBACK_S:g} s") if is_late else None
+
+        try:
+            run_cancellable(lambda: self._acquire(self.store.steps()), timeout_error)
+        except Exception as e:  # each storage backend has its own exception types
+            self._log(
+                f"the rollback can't be logged in {self.store.address} now ({describe_error(e)}); the next start of "
+                "the run will try again"
+            )
+
+    # Download --------------------------------------------------------------------------------------
+
+    def download(
+        self,
+        validate: Validator,
+        has_live_peers: Callable[[], bool] = lambda: False,
+        load_step: Callable[[], int | None] = lambda: None,
+    ) -> None:
+        """Download the remote store's rollback log, and its newest valid checkpoint if that is newer than local ones.
+
+        Args:
+            validate: Checks a checkpoint before it is downloaded.
+            has_live_peers: Returns whether other groups can provide the state if the store can't.
+            load_step: Returns the step to download instead of the newest, if a rollback to it is pending.
+
+        Raises:
+            ConfigError: The store can't be used, or belongs to another run.
+            StorageError: The store can't be read now, and there is no local checkpoint to resume from.
+        """
+        checkpoint_files.checkpoints_dir(self.run_dir).mkdir(parents=True, exist_ok=True)
+        error = ""
+        with _file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".fetching.lock"):
+            for wait_s in (*TRIES_S, None):
+                local, steps = checkpoint_files.newest_step(self.run_dir, None), None
+                try:
+                    steps = self.store.steps()
+                    self._download_first(self._candidates(steps, validate, load_step), validate)
+                    self._reachable = True
+                    return
+                except UserError:
+                    raise
+                except Exception as e:  # each storage backend has its own exception types
+                    error = describe_error(e)
+                    if steps is None and not local and is_permanent(e):
+                        raise ConfigError(
+                            f'checkpoint.store = "{self.store.address}" can\'t be read: {error}; '
+                            "check the URL and credentials"
+                        ) from None
+                if local or has_live_peers():
+                    what = "resuming from the local checkpoint" if local else "recovering the state from other groups"
+                    self._log(f"{self.store.address} can't be read; {what}: {error}")
+                    return
+                if wait_s is None:
+                    break
+                self._log(f"{self.store.address} can't be read, retrying in {wait_s} s: {error}")
+                time.sleep(wait_s)
+        raise StorageError(
+            f"{self.store.address} can't be read, and there is no checkpoint on disk to resume: {error}; check "
+            "checkpoint.store, the credentials and the network"
+        )
+
+    def _candidates(
+        self, steps: Mapping[int, Metadata | None], validate: Validator, load_step: Callable[[], int | None]
+    ) -> list[int]:
+        """Return the steps of the remote checkpoints that are worth downloading, best first.
+
+        This first checks that the store belongs to this run, and copies its rollback log into the run directory.
+        """
+        rollbacks = self.store.rollbacks()
+        stored, identity = valid_checkpoints(steps, rollbacks), self._identity(valid_checkpoints(steps))
+        if stored and not identity["step"]:  # an empty directory continues the stored run, if its settings allow
+            step = self.settings.load_step if self.settings.load_step in stored else max(stored)
+            identity = stored[step]
+            validate(identity, self.store.checkpoint_url(step))
+        self._claim.check(identity, valid_checkpoints(steps))
+        rollback_log.append_new(self.run_dir, rollbacks)
+        stored, local = valid_checkpoints(steps, rollback_log.read_all(self.run_dir)), self._local()
+        if (step := load_step()) is not None:
+            return [step] if step in stored and not checkpoint_files.is_valid(self.run_dir, step) else []
+        if local:
+            self._claim.check_history(local[max(local)], stored)
+        newest = max(local, default=0)
+        if newest == max(stored, default=0):  # the copy on disk may be damaged although its sizes are right
+            newest = checkpoint_files.newest_step(self.run_dir) or 0
+        for step, problem in [*self.store.unreadable.items()]:
+            if step > max([newest, *stored]):
+                self._report_damaged(step, problem)
+        return sorted((step for step in stored if step > newest), reverse=True)
+
+    def _download_first(self, steps: Sequence[int], validate: Validator) -> None:
+        for step in steps:
+            url, started = self.store.checkpoint_url(step), time.perf_counter()
+            found = self.store.fetch(self.run_dir, step, lambda metadata, url=url: validate(metadata, url))
+            if not found:
+                with suppress(FileNotFoundError):
+                    losses = RemoteFS(self.store.address).read(checkpoint_files.NEXT_LOSSES, 1 << 20)
+                    write_atomic(self.run_dir / checkpoint_files.NEXT_LOSSES, losses.decode(errors="replace"))
+                self._emit_event("fetch", step, path=url, seconds=seconds_since(started))
+                self._log(f"downloaded the checkpoint of step {step} from {self.store.address}")
+                return
+            self._report_damaged(step, "; ".join(found))
+
+    def _report_damaged(self, step: int, problem: str) -> None:
+        self._log(f"skipping the damaged checkpoint of step {step}: {problem}")
+        self._emit_event("skip", step, path=self.store.checkpoint_url(step), why=problem)
+
+
+@contextmanager
+def _file_lock(file: Path) -> Iterator[None]:
+    """Hold an exclusive lock, so that groups sharing a run directory take turns. A no-op on disks without locks."""
+    with file.open("w") as lock:
+        with suppress(OSError):
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield

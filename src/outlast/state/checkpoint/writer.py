@@ -1,0 +1,160 @@
+"""Atomic writing of one checkpoint, in which each rank writes its shards, and pruning of older checkpoints."""
+
+import json
+import math
+import os
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from threading import Thread
+from typing import Any
+
+from torch import Tensor
+from torch.distributed.checkpoint.api import CheckpointException
+
+from outlast.config import Config, kept_toml
+from outlast.errors import StorageError, UserError
+from outlast.events import seconds_since
+from outlast.parallel import Ranks, first_line
+from outlast.parallel.devices import set_thread_device
+from outlast.state.checkpoint.tensor_files import CheckpointTensors
+from outlast.state.storage import checkpoint_files
+from outlast.utils.atomic_fs import staging_dir
+
+
+class WriterThread(Thread):
+    """A daemon thread that writes this rank's part of one checkpoint. An interrupted write never becomes visible."""
+
+    def __init__(
+        self,
+        config: Config,
+        ranks: Ranks,
+        step: int,
+        state: CheckpointTensors,
+        metadata: Mapping[str, Any],
+        damaged: set[int],
+        in_use: set[int],
+    ) -> None:
+        super().__init__(name=f"checkpoint of step {step}", daemon=True)
+        self.config, self.ranks, self.step = config, ranks, step
+        self.state, self.metadata, self.damaged, self.in_use = state, metadata, damaged, in_use
+        self.blocked_s = self.duration_s = 0.0
+        """Seconds for which the checkpoint write blocked training, and seconds that it took in total."""
+        self.num_bytes = 0
+        self.error = ""
+        """The error message if the write failed, or ""."""
+
+    def run(self) -> None:
+        """Write this rank's part of the checkpoint, then delete the older checkpoints that are no longer kept."""
+        started, run_dir = time.perf_counter(), self.config.job.run_dir
+        try:
+            set_thread_device(self.ranks.device)  # the final state isn't staged, so it may be on the GPU
+            texts = {
+                "state.json": json.dumps(dict(self.metadata), indent=1, sort_keys=True) + "\n",
+                "config.toml": kept_toml(self.config),
+            }
+            self.num_bytes = write_checkpoint_files(run_dir, self.step, self.state, texts, self.ranks)
+            if self.ranks.rank == 0:
+                self._prune(self.step, self.config.checkpoint.keep_latest_k, self.metadata.get("retained", ()))
+        except Exception as e:  # training continues after any failure, which the manager reports
+            self.error = error_message(e)
+            with suppress(OSError, UserError):
+                if self.ranks.rank == 0 and self._free_disk_space():
+                    self.error += "; older checkpoints were removed to free disk space"
+        self.state.release()
+        self.duration_s = seconds_since(started)
+
+    def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:
+        """Remove the checkpoints that the retention policy drops. See `checkpoint_files.superseded`."""
+        settings, run_dir = self.config.checkpoint, self.config.job.run_dir
+        best = None
+        if settings.keep_best:
+            steps = checkpoint_files.complete_steps(run_dir, self.damaged)
+            checkpoints = {step: checkpoint_files.read_metadata(run_dir, step) or {} for step in steps}
+            best = checkpoint_files.best_step(checkpoints, self.metadata["losses"])
+        trusted = self.metadata.get("trusted")
+        checkpoint_files.prune(
+            run_dir, newest, keep, settings.keep_every, best, self.damaged, self.in_use, trusted, retained
+        )
+
+    def _free_disk_space(self) -> bool:
+        """If the disk is full, prune checkpoints as if `keep_latest_k` were 1. Return whether any was removed."""
+        run_dir, size = self.config.job.run_dir, sum(self.state.sizes.values())
+        if not self.config.checkpoint.keep_latest_k or free_bytes(run_dir) > 1.05 * size + _METADATA_BYTES:
+            return False
+        steps = checkpoint_files.checkpoint_steps(run_dir)
+        newest = next(checkpoint_files.complete_steps(run_dir, self.damaged), None)
+        if newest is not None:
+            self._prune(newest, 1)
+        return len(checkpoint_files.checkpoint_steps(run_dir)) < len(steps)
+
+
+_METADATA_BYTES = 1 << 16
+"""Approximate size in bytes of a checkpoint's metadata files."""
+
+
+def free_bytes(directory: str | Path) -> float:
+    """Return the free bytes on a directory's file system, or infinity if it reports no size, as network disks may."""
+    stats = os.statvfs(directory)
+    return stats.f_bavail * stats.f_frsize if stats.f_blocks else math.inf
+
+
+def write_checkpoint_files(
+    run_dir: str | Path,
+    step: int,
+    state: Mapping[str, Tensor] | CheckpointTensors,
+    texts: Mapping[str, str],
+    ranks: Ranks,
+) -> int:
+    """Write a checkpoint atomically. All ranks of a group call this together, and each writes its shards.
+
+    Args:
+        run_dir: The run directory, the same on all ranks.
+        step: The number of committed steps.
+        state: The tensors from `named_state`, which must not change during the write, or a staged copy of them.
+        texts: The contents of the small files beside the tensors, by file name.
+        ranks: The ranks of this group, with a process group that no other thread uses.
+
+    Returns:
+        The number of bytes written.
+
+    Raises:
+        StorageError: The checkpoint can't be written. Existing checkpoints are untouched.
+    """
+    final, directory, error = checkpoint_files.checkpoint_path(run_dir, step), "", ""
+    files: dict[str, dict[str, Any]] = {}
+    with ExitStack() as cleanup:  # on exit, removes an unfinished staging directory
+        if ranks.rank == 0:
+            try:
+                directory = str(cleanup.enter_context(staging_dir(final)))
+            except OSError as e:
+                error = error_message(e)
+        if directory := ranks.first(directory):
+            try:
+                tensors = state if isinstance(state, CheckpointTensors) else CheckpointTensors(state)
+                paths = tensors.write(Path(directory), ranks)
+                files = {path.name: checkpoint_files.manifest_entry(path) for path in paths}
+            except (Exception, CheckpointException) as e:
+                error = error_message(e)
+        error = ranks.error(error)
+        files = {name: entry for rank_files in ranks.all(files) for name, entry in rank_files.items()}
+        if ranks.rank == 0 and not error:
+            try:
+                for name, text in texts.items():
+                    (Path(directory) / name).write_text(text, encoding="utf-8")
+                    files[name] = checkpoint_files.manifest_entry(Path(directory) / name)
+                checkpoint_files.install(Path(directory), run_dir, step, files)
+            except OSError as e:
+                error = error_message(e)
+        error = ranks.first(error)
+    if error:
+        raise StorageError(f"{final} can't be written: {error}")
+    return sum(f["bytes"] for f in files.values())
+
+
+def error_message(error: BaseException) -> str:
+    """Return a one-line message for an error, unwrapping a `CheckpointException`."""
+    if isinstance(error, CheckpointException):
+        error = next(iter(error.failures.values()))[0]
+    return getattr(error, "strerror", None) or first_line(error)

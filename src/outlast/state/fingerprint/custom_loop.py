@@ -1,0 +1,158 @@
+"""The fingerprint of a script's run: all known settings that determine the trained weights.
+
+The keys are stored in checkpoints and compared on resume, so their wording is a format.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from outlast.config import Config, trajectory_fields
+from outlast.data.private_generators import PrivateGenerators
+from outlast.gradients.rank_accumulator import is_sharded
+from outlast.parallel import Ranks
+from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
+from outlast.state.fingerprint.entries import FingerprintEntries, has_integration
+from outlast.state.fingerprint.hyperparameters import (
+    abbreviate,
+    describe,
+    is_timestamp,
+    is_volatile,
+    module_entries,
+    short_hash,
+    unique_labels,
+)
+from outlast.state.fingerprint.initial_state import initial_digests, leaves, parameter_groups_digest, wrapped_digests
+from outlast.state.object_keys import object_label
+from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.storage.run_identity import BATCH_KEYS, FROZEN, INITIAL_STATE, NUMERICS_KEY, REDEFINED, ScriptVersion
+from outlast.utils.module_wrappers import unwrap, unwrapped_name
+
+FUSED_RANKS = "ranks a group, on which optimizers with fused=True depend"
+HOST_ENTRIES = ("threads", "torch", FUSED_RANKS)
+"""Entries that affect rounding, but don't make a run a different experiment."""
+
+_IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")
+"""Optimizer options that choose a kernel. Scripts often derive them from the device."""
+
+
+def script_fingerprint(config: Config, objects: StatefulObjects, ranks: Ranks) -> dict[str, Any]:
+    """Return the settings and hashes that peers and resumed runs of a custom training loop must match.
+
+    All ranks call this together, while the stateful objects are still in their initial state.
+    """
+    out = experiment_fingerprint(config, objects.model, objects.others)
+    if ranks.layout:
+        version = out[NUMERICS_KEY]
+        known = {key: value for key, value in version.previous.items() if value}
+        merged = _merge_stages(ranks.by_stage(out | known))
+        version.previous = {key: merged.get(key) if version.previous.get(key, True) else None for key in REDEFINED}
+        out = {"mesh": str(ranks.layout)} | _merge_stages(ranks.by_stage(out)) | {NUMERICS_KEY: out[NUMERICS_KEY]}
+    elif ranks.size > 1:  # a module may store its rank in an attribute
+        out = ranks.first(out) | {NUMERICS_KEY: out[NUMERICS_KEY]}
+    if config.fault_tolerance.semi_sync_method:  # heterogeneous hosts may take part
+        return out
+    out |= {"threads": torch.get_num_threads(), "torch": str(torch.__version__)}
+    if not ranks.layout and is_sharded(objects.model) and ranks.device.type == "cpu" and objects.is_fused():
+        out[FUSED_RANKS] = ranks.size
+    return out
+
+
+def stage_prefix(stage: int) -> str:
+    """Return the prefix of the entries in which a pipeline stage differs from the first."""
+    return f"stage {stage}: "
+
+
+def _merge_stages(stages: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return one fingerprint for all pipeline stages. Their hashes are combined under the usual keys."""
+    out = dict(stages[0])
+    for stage, entries in enumerate(stages[1:], 1):
+        for key, value in entries.items():
+            if key in (INITIAL_STATE, FROZEN) or str(value).startswith("#"):
+                out[key] = f"#{short_hash([out.get(key, ''), value])}"
+            elif value != stages[0].get(key):
+                out[stage_prefix(stage) + key] = value
+    return out
+
+
+def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[Any]) -> dict[str, Any]:
+    """Return the settings and hashes that identify an experiment, without host details such as the thread count.
+
+    Readable entries come first, and hashes last.
+    """
+    t, integration_entries = config.training, [o for o in others if isinstance(o, FingerprintEntries)]
+    modules = [model, *(o for o in others if isinstance(o, nn.Module))]
+    optimizers = [o for o in others if isinstance(o, Optimizer)]
+    semi_sync = ("fault_tolerance.", "outer_optimizer.")
+    state, required = _state_entries([*map(unwrap, others)])
+    digests = initial_digests(unwrap(model), [*map(unwrap, others)], unwrapped_name)
+    previous: dict[str, Any] = {key: value for each in integration_entries for key, value in each.previous.items()}
+    if any(unwrap(layer) is not layer for module in modules for layer in module.modules()):
+        previous |= initial_digests(model, others) | {"parameter groups": parameter_groups_digest(modules, optimizers)}
+    released: dict[str, Collection[str]] = {key: {state[key]} for key in required}
+    wrapped = wrapped_digests(model, others) if has_integration(others) else {}
+    released |= {key: {previous.get(key, value), *wrapped.get(key, ())} for key, value in digests.items()}
+    released |= {key: {value} for each in integration_entries for key, value in each.released.items()}
+    if PrivateGenerators.were_found:
+        previous |= dict.fromkeys(BATCH_KEYS)
+        released.pop("Given.the first batch, hashed", None)
+    if config.fault_tolerance.semi_sync_method:  # all groups start from one group's weights
+        del digests[INITIAL_STATE], released[INITIAL_STATE]
+    entries = {
+        **{key: value for each in integration_entries for key, value in each.entries.items()},
+        "optimizers": ", ".join(map(_describe_classes, optimizers)),
+        "schedulers": ", ".join(_describe_classes(o) for o in others if _is_scheduler(o)) or "none",
+        **{key: value for key, value in module_entries(modules).items() if key not in state},
+        **state,
+    }
+    if INITIAL_STATE in digests:
+        entries["parameter groups"] = parameter_groups_digest(modules, optimizers, unwrapped_name)
+    sizes = {"steps": t.steps, "units": t.global_batch_size, "seed": t.seed, "accumulation": t.accumulation}
+    return {
+        **sizes,
+        **{key: value for key, value in trajectory_fields(config).items() if key.startswith(semi_sync)},
+        **{key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes},
+        **{key: value for key, value in entries.items() if value.startswith("#")},
+        **digests,
+        NUMERICS_KEY: ScriptVersion(SCRIPT_NUMERICS, released, previous),
+    }
+
+
+def _state_entries(others: Sequence[Any]) -> tuple[dict[str, str], list[str]]:
+    """Return fingerprint entries for the non-tensor values in the state dicts of `others`.
+
+    Also return the keys of the numeric optimizer and scheduler entries, which runs of every release have stored.
+    """
+    entries, required = dict[str, str](), list[str]()
+    for label, o in zip(unique_labels([object_label(o) for o in others]), others, strict=True):
+        is_hyperparameter = isinstance(o, Optimizer) or _is_scheduler(o)
+        is_built_in = type(o).__module__.startswith("outlast.") and not is_hyperparameter
+        if is_built_in or not getattr(o, "compared", True):
+            continue
+        for path, value in leaves(o.state_dict(), label):
+            name = unwrapped_name(path)
+            if isinstance(value, int | float) and not isinstance(value, bool):
+                if not is_timestamp(value):
+                    entries[name] = repr(value)
+                    required += [name] if is_hyperparameter and "#" not in label else []
+            elif name.rpartition(".")[2] in _IMPLEMENTATION or ".param_names." in name or is_volatile(name, value):
+                continue
+            elif (text := describe(value)) is not None:
+                entries[name] = abbreviate(text)
+    return entries, required
+
+
+def _is_scheduler(o: Any) -> bool:
+    return isinstance(o, LRScheduler) or isinstance(getattr(o, "__dict__", {}).get("scheduler"), LRScheduler)
+
+
+def _describe_classes(o: Any, depth: int = 0) -> str:
+    """Return the class of an optimizer or scheduler, with those that it wraps: `SequentialLR(LinearLR, StepLR)`."""
+    kind = Optimizer if isinstance(o, Optimizer) else LRScheduler
+    values = (v for value in vars(o).values() for v in (value if isinstance(value, list | tuple) else [value]))
+    inner = [_describe_classes(v, depth + 1) for v in values if isinstance(v, kind) and v is not o and depth < 4]
+    return type(o).__name__ + (f"({', '.join(inner)})" if inner else "")

@@ -1,0 +1,160 @@
+"""Fingerprint entries that an integration adds to a run: its hyperparameters, and hashes of its model and data."""
+
+import inspect
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import xxhash
+from torch import Tensor, nn
+
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.state.fingerprint.hyperparameters import (
+    NOT_SETTINGS,
+    class_name,
+    describe,
+    is_timestamp,
+    is_volatile,
+    module_entries,
+    settings_entries,
+    short_hash,
+)
+from outlast.state.fingerprint.initial_state import leaves
+from outlast.utils.module_wrappers import unwrapped_repr
+
+_RELEASED = ("the model", "the module", "the first batch")
+"""The names of the fingerprint entries that runs with numerics version 0.1.0 stored as hashes."""
+
+
+class FingerprintEntries:
+    """Extra settings and hashes, passed to `outlast.run`, that peers and resumed runs must match.
+
+    Args:
+        hashed: Name -> a module, whose layers are hashed, or data of any structure, whose contents are hashed.
+        settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
+            `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
+        is_integration: Whether the entries come from a trainer's integration, and not from a custom loop.
+    """
+
+    _outlast_label = "Given"
+
+    def __init__(
+        self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None, is_integration: bool = True
+    ) -> None:
+        self.is_integration = is_integration
+        self.entries: dict[str, str] = {}
+        self.left_out: dict[str, Any] = {}
+        for name, value in (settings or {}).items():
+            self.entries |= settings_entries(name, value, left_out=self.left_out)
+        for name, value in hashed.items():
+            self.entries[name] = f"#{short_hash(_contents(value, set()))}"
+        self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
+        """The hashes of modules before numerics version 0.3.0, which included their wrappers."""
+        self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
+        """The same hashes in the format of numerics version 0.1.0, so that runs of that version can resume."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return an empty dict. This object has no state, but its argument position affects later checkpoint keys."""
+        return {}
+
+    def load_state_dict(self, values: Mapping[str, Any]) -> None:
+        """Ignore the hashes that older checkpoints hold."""
+
+
+def has_integration(objects: Sequence[Any]) -> bool:
+    """Return whether the objects passed to `outlast.run` come from a trainer's integration."""
+    return any(isinstance(o, FingerprintEntries) and o.is_integration for o in objects)
+
+
+def omitted_settings(objects: Sequence[Any]) -> list[str]:
+    """Return the names of the settings of a run's objects that have a value, but no fingerprint entry."""
+    left_out: dict[str, Any] = {}
+    module_entries([o for o in objects if isinstance(o, nn.Module)], left_out)
+    for o in objects:
+        if isinstance(o, FingerprintEntries):
+            left_out |= o.left_out
+        elif not isinstance(o, nn.Module) and not type(o).__module__.startswith("outlast."):
+            state = leaves(o.state_dict(), class_name(o))
+            left_out |= {k: v for k, v in state if (isinstance(v, str) and is_volatile(k, v)) or is_timestamp(v)}
+    names = {name for name in left_out if name.rpartition(".")[2] not in NOT_SETTINGS}
+    return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
+
+
+def _contents(value: Any, ancestors: set[int]) -> Iterator[str | bytes | memoryview]:
+    """Yield a value's contents for hashing, independent of addresses, directories and set or mapping order."""
+    if id(value) in ancestors:
+        return
+    ancestors = ancestors | {id(value)}
+    match value:
+        case Tensor() if value.is_nested:
+            yield from _contents(value.unbind(), ancestors)
+        case Tensor() if value.is_sparse or value.is_sparse_csr:
+            sparse = value.to_sparse_coo().coalesce()
+            yield from _contents([[*sparse.shape], sparse.indices(), sparse.values()], ancestors)
+        case Tensor():
+            yield from (f"{value.dtype} {[*value.shape]}", tensor_bytes(value.resolve_conj()))
+        case nn.Module():
+            yield _layers(unwrapped_repr(value))
+        case PurePath():
+            yield value.name
+        case str():
+            yield re.sub(r"^/\S*/(?=\S*$)", "", value)
+        case bytes() | bytearray():
+            yield bytes(value)
+        case Mapping():
+            yield from sorted(short_hash(_contents(item, ancestors)) for item in value.items())
+        case set() | frozenset():
+            yield from sorted(short_hash(_contents(item, ancestors)) for item in value)
+        case Sequence():
+            yield from (short_hash(_contents(item, ancestors)) for item in value)
+        case _ if (text := describe(value)) is not None:
+            yield text
+        case _ if hasattr(value, "__array__") or hasattr(value, "__array_interface__"):
+            array = np.asarray(value)
+            yield f"{array.dtype} {array.shape}"
+            yield from _contents(array.tolist() if array.dtype.hasobject else array.tobytes(), ancestors)
+        case _:
+            yield class_name(value)
+            yield from _contents(_attributes(value), ancestors)
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    if inspect.ismodule(value) or type(value).__module__ == "logging":
+        return {}
+    names = [*getattr(value, "__dict__", ())]
+    for cls in type(value).__mro__:
+        names += [name for name, member in vars(cls).items() if inspect.ismemberdescriptor(member)]
+    found = {name: getattr(value, name, None) for name in names if not name.startswith("__")}
+    return {name: v for name, v in found.items() if not is_volatile(name, "" if isinstance(v, str) else v)}
+
+
+def _layers(text: str) -> str:
+    return re.sub(r"0x[0-9a-f]+|\bFSDP(?=[A-Z])", "", text)  # fully_shard renames classes
+
+
+def _released_hash(value: Any) -> str:
+    h = xxhash.xxh3_64()
+    for part in _released_parts(value):
+        h.update(part)
+    return repr(h.intdigest() >> 11)
+
+
+def _released_parts(value: Any) -> Iterator[bytes | memoryview]:
+    match value:
+        case Tensor() if not (value.is_nested or value.is_sparse or value.is_sparse_csr):
+            yield tensor_bytes(value.resolve_conj())
+        case Mapping():
+            for name, item in value.items():
+                yield str(name).encode()
+                yield from _released_parts(item)
+        case list() | tuple():
+            for item in value:
+                yield from _released_parts(item)
+        case bool() | int() | float() | str():
+            yield repr(value).encode()
+        case _ if hasattr(value, "named_parameters"):
+            yield _layers(repr(value)).encode()
+        case _:
+            return

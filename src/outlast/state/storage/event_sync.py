@@ -1,0 +1,77 @@
+"""Copying of a run's event logs to and from its remote store, so that the run can be audited from the store alone.
+
+    STORE/events/SOURCE.00000000.jsonl    the chunk of `RUN/events/SOURCE.jsonl` that starts at this byte offset
+
+Object stores can't append, so a file is split into chunks, and the last chunk is replaced as it grows. Chunk boundaries
+depend only on the file's contents, so two hosts that upload the same file write the same chunks. Imports no torch.
+"""
+
+import mmap
+import re
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
+
+PART = 1 << 20
+"""Maximum size in bytes of one uploaded chunk of an event log."""
+
+
+def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0) -> None:
+    """Upload the parts of a run's event logs that its remote store lacks. Errors of the fsspec driver propagate.
+
+    Args:
+        run_dir: The local run directory.
+        address: The URL of the store.
+        min_interval_s: Skip the upload if any process uploaded from this directory within this many seconds.
+    """
+    directory, remote = run_dir / "events", RemoteFS(address)
+    files, marker = sorted(directory.glob("*.jsonl")), directory / ".sent"
+    if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
+        return
+    stored = remote.files("events")
+    for file in files:
+        for start, end in _chunks(file):
+            name = f"events/{file.stem}.{start:08}.jsonl"
+            if stored.get(name) != end - start:
+                with file.open("rb") as f:
+                    f.seek(start)
+                    remote.write(name, f.read(end - start))
+    marker.touch()
+
+
+def source_of(file: Path) -> str:
+    """Return the name of the process that wrote an event log, or the log that an uploaded chunk belongs to."""
+    chunk = re.fullmatch(r"(.+\..+)\.[0-9]{8,}", file.stem)  # an incarnation's id may be all digits too
+    return chunk[1] if chunk else file.stem
+
+
+def _chunks(file: Path) -> Iterator[tuple[int, int]]:
+    """Yield the start and end byte offsets of the chunks in which an event log is uploaded, split at line ends."""
+    if not file.stat().st_size:
+        return
+    with file.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as text:
+        start = 0
+        while end := text.rfind(b"\n", start, start + PART) + 1:
+            yield start, end
+            start = end
+
+
+def download_events(address: str, run_dir: Path) -> None:
+    """Mirror a store's events into a local run directory, deleting any other event files in it.
+
+    Raises:
+        StorageError: The store can't be read.
+    """
+    directory, remote = run_dir / "events", RemoteFS(address)
+    directory.mkdir(parents=True, exist_ok=True)
+    with explain_read_errors(address):
+        stored = {Path(name).name: size for name, size in remote.files("events").items()}
+        for file in directory.iterdir():
+            if file.name not in stored:
+                file.unlink()
+        for name, size in stored.items():
+            file = directory / name
+            if not file.exists() or file.stat().st_size != size:
+                remote.get(f"events/{name}", file)

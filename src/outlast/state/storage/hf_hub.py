@@ -1,0 +1,131 @@
+"""Downloads of models and tokenizers by Hugging Face Hub id: `distilbert/distilgpt2`, or `NAME@REVISION`.
+
+An existing path takes precedence over an id. Downloads go to the cache that transformers and `hf download` use, whose
+locks ensure that concurrent processes fetch each file once. If the locks don't reach other hosts, each host downloads
+to its own temporary file (since huggingface_hub 1.18). Imports no torch.
+"""
+
+import dataclasses
+import sys
+from pathlib import Path
+from typing import TypeVar
+
+from outlast.config import Config
+from outlast.config.hub_ids import is_hub_id
+from outlast.errors import ConfigError
+from outlast.utils import bounded_json
+from outlast.utils.log import STDERR, logger
+
+C = TypeVar("C", bound=Config)
+
+_METADATA_FILES = ["*.json", "*.jinja", "*.model", "*.txt"]
+"""Patterns for the config and tokenizer files."""
+_REQUIRED_METADATA = ["config.json", "tokenizer.json"]
+"""Files of which a cached download of a model's config and tokenizer must have at least one."""
+_INDEX, _SINGLE = "model.safetensors.index.json", "model.safetensors"
+
+
+def local_path(given: str | Path, weights: bool = True) -> Path:
+    """Return the local path for a path or Hub id, downloading the files if necessary.
+
+    Args:
+        given: A path or a Hub id.
+        weights: Whether to download the model's weights too.
+
+    Raises:
+        ConfigError: The model doesn't exist, can't be downloaded, or has only pickled weights.
+    """
+    if not is_hub_id(given):
+        return Path(given).expanduser()
+    name, _, revision = str(given).partition("@")
+    directory = _fetch(name, revision or "main", _METADATA_FILES)
+    if weights:
+        directory = _fetch(name, directory.name, _weight_files(directory))
+        if not any(directory.glob("*.safetensors")):
+            raise ConfigError(
+                f"{name}: no safetensors weights on the Hugging Face Hub, and loading pickled weights can run "
+                "arbitrary code; choose another revision (NAME@REVISION) or model"
+            )
+    return directory
+
+
+def with_downloads(config: C) -> C:
+    """Download the models and tokenizer that a config names by Hub id, and return the config with pinned revisions.
+
+    Pinning ensures that all processes of a run, and later resumes, read the same files.
+    """
+    m, d = config.model, config.data
+    return dataclasses.replace(
+        config,
+        model=dataclasses.replace(m, path=_pin_revision(m.path), weights=_pin_revision(m.weights)),
+        data=dataclasses.replace(d, tokenizer=_pin_revision(d.tokenizer, weights=False)),
+    )
+
+
+def _pin_revision(given: str, weights: bool = True) -> str:
+    return f"{given.partition('@')[0]}@{local_path(given, weights).name}" if given and is_hub_id(given) else given
+
+
+def _weight_files(directory: Path) -> list[str]:
+    """Return the names of a model's safetensors files, excluding other copies of the same weights."""
+    if not (directory / _INDEX).is_file():
+        return [_SINGLE]
+    try:
+        return sorted(set(bounded_json.load_user_file(directory / _INDEX)["weight_map"].values()))
+    except (ValueError, KeyError, TypeError, AttributeError) as e:
+        raise ConfigError(
+            f"{directory / _INDEX}: not an index of weights ({e}); choose another revision (NAME@REVISION) or model"
+        ) from None
+
+
+def _fetch(name: str, revision: str, files: list[str]) -> Path:
+    from huggingface_hub import snapshot_download
+    from huggingface_hub.errors import LocalEntryNotFoundError
+    from huggingface_hub.utils import disable_progress_bars, enable_progress_bars
+
+    (enable_progress_bars if sys.stderr.isatty() and files is not _METADATA_FILES else disable_progress_bars)()
+    if files is not _METADATA_FILES and not _find_cached(name, revision, files):
+        logger.info(f"{name}: downloading weights from the Hugging Face Hub; they will be cached", extra=STDERR)
+    try:  # for a commit hash, cached files need no request
+        return Path(snapshot_download(name, revision=revision, allow_patterns=files, ignore_patterns=["*/*"]))
+    except Exception as e:  # from huggingface_hub, its HTTP client or the OS
+        snapshot = _find_cached(name, revision, files) if isinstance(e, LocalEntryNotFoundError) else None
+        if snapshot is None:
+            raise ConfigError(f"{name}: {_describe_error(e, revision)}") from None
+        return snapshot
+
+
+def _find_cached(name: str, revision: str, files: list[str]) -> Path | None:
+    """Return a model's directory in the Hugging Face cache if it has the required files, else None.
+
+    The directory counts even if another library downloaded only part of the repository.
+    """
+    from huggingface_hub import try_to_load_from_cache
+
+    required = _REQUIRED_METADATA if files is _METADATA_FILES else files
+    found = [try_to_load_from_cache(name, file, revision=revision) for file in required]
+    snapshot = [Path(file).parent for file in found if isinstance(file, str)]
+    return snapshot[0] if len(snapshot) == len(found) or (snapshot and files is _METADATA_FILES) else None
+
+
+def _describe_error(error: Exception, revision: str) -> str:
+    from huggingface_hub import constants
+    from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, LocalEntryNotFoundError
+
+    http_error = next((e for e in (error, error.__cause__) if isinstance(e, HfHubHTTPError)), None)
+    if isinstance(http_error, GatedRepoError):
+        return "the model is gated; request access on its Hugging Face Hub page, then run `hf auth login`"
+    if http_error is not None and getattr(http_error.response, "status_code", None) in (401, 404):
+        which = "" if revision == "main" else f" with revision {revision}"
+        return (
+            f"no such file or directory, and no such model{which} on the Hugging Face Hub; correct the name, or "
+            "run `hf auth login` for a private model"
+        )
+    if isinstance(error, LocalEntryNotFoundError):
+        if constants.HF_HUB_OFFLINE:
+            return (
+                "no such file or directory, and not in the cache of the Hugging Face Hub; HF_HUB_OFFLINE is set: "
+                "unset it, or pass a local path"
+            )
+        return "no such file or directory, and the Hugging Face Hub can't be reached; pass a local path"
+    return f"download failed: {' '.join(str(error).split())[:200] or type(error).__name__}"

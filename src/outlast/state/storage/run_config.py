@@ -1,0 +1,67 @@
+"""The copies of a run's config that are stored in its run directory and its checkpoints. Imports no torch.
+
+Each checkpoint holds the settings that it was trained with, and those are authoritative. `RUN/config.toml` is a
+convenience for resuming, and may be left over from a start that trained nothing.
+"""
+
+import dataclasses
+import tomllib
+from pathlib import Path
+from typing import Any, TypeVar
+
+from outlast.config import UNSAID, Config, bounded_toml, kept_toml, trajectory_fields
+from outlast.state.storage import checkpoint_files
+from outlast.utils.atomic_fs import write_atomic
+
+CONFIG = "config.toml"
+
+_INPUTS = {"model": ("path", "weights"), "data": ("path", "mix", "tokenizer")}
+"""Section -> the settings that name files which may be moved after training."""
+
+C = TypeVar("C", bound=Config)
+
+
+def trained_config_file(run_dir: Path, step: int = -1) -> Path:
+    """Return the config file of a step's checkpoint, else of the newest checkpoint, else of the run directory."""
+    has_step = step > 0 and checkpoint_files.is_complete(run_dir, step)
+    found = step if has_step else checkpoint_files.newest_step(run_dir, None)
+    return (run_dir if found is None else checkpoint_files.checkpoint_path(run_dir, found)) / CONFIG
+
+
+def refresh_config(config: Config) -> None:
+    """Write the run directory's `config.toml`, unless it already has the same training settings and input paths."""
+    file, text = Path(config.job.run_dir) / CONFIG, kept_toml(config)
+    old, new = _read(file), tomllib.loads(text)
+    names = {*trajectory_fields(config), *UNSAID, *(f"{part}.{key}" for part, keys in _INPUTS.items() for key in keys)}
+    if not old or any(_value(old, name) != _value(new, name) for name in names):
+        write_atomic(file, text)
+
+
+def with_moved_inputs(config: C, run_dir: Path) -> C:
+    """Return a checkpoint's config with updated paths for model and data files that have moved since.
+
+    A path that no longer exists is replaced by the one in the run directory's `config.toml`.
+    """
+    current = _read(run_dir / CONFIG)
+    for section, keys in _INPUTS.items():
+        part = getattr(config, section)
+        for key in keys:
+            old, new = getattr(part, key), _value(current, f"{section}.{key}")
+            paths = [entry.rpartition("=")[0] for entry in old] if isinstance(old, tuple) else [old]
+            if new and any(Path(path).is_absolute() and not Path(path).exists() for path in paths):
+                part = dataclasses.replace(part, **{key: tuple(new) if isinstance(old, tuple) else str(new)})
+        config = dataclasses.replace(config, **{section: part})
+    return config
+
+
+def _read(file: Path) -> dict[str, Any]:
+    try:
+        return bounded_toml.load(file)
+    except (OSError, ValueError):
+        return {}
+
+
+def _value(table: dict[str, Any], name: str) -> Any:
+    section, _, key = name.partition(".")
+    part = table.get(section)
+    return part.get(key) if isinstance(part, dict) else None

@@ -1,0 +1,123 @@
+"""The values with which every process of a launched script starts, in any group and after any restart.
+
+RUN/start/values.json     written by the first process of the run
+RUN/hash_seed/values.json the run's PYTHONHASHSEED
+"""
+
+import contextlib
+import dataclasses
+import json
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from outlast.config.script_options import ScriptOptions, flag_of
+from outlast.errors import ConfigError, StorageError
+from outlast.events import last_commit
+from outlast.state.storage import checkpoint_files
+from outlast.utils import bounded_json
+from outlast.utils.atomic_fs import move, staging_dir, write_atomic
+from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.log import STDERR, logger
+
+HASH_SEED = "PYTHONHASHSEED"
+_FIXED = ("batch_multiplier", "default_seed")
+"""The options that can't change once a run has trained."""
+
+
+@dataclass(frozen=True)
+class ScriptStart:
+    """The stored values. `time_s` is the Unix time of the run's first start; the others are `ScriptOptions`."""
+
+    batch_multiplier: int
+    default_seed: int
+    time_s: float
+
+
+def first_value(run_dir: Path, name: str, value: object) -> object:
+    """Return the JSON value that the first process stored under a name in a run directory, storing `value` if none has.
+
+    Raises:
+        UserError: The value can't be written or read.
+    """
+    file = run_dir / name / "values.json"
+    try:
+        if not file.parent.exists():
+            with staging_dir(file.parent) as staged:
+                (staged / file.name).write_text(json.dumps(value))
+                with contextlib.suppress(OSError):  # another process was first
+                    move(staged, file.parent)
+        return bounded_json.load(file)
+    except (ValueError, FileNotFoundError) as e:
+        raise _damaged(file, e) from None
+    except OSError as e:
+        raise StorageError(f"cannot write {file}: {e.strerror}") from None
+
+
+def fix_options(run_dir: Path, given: ScriptOptions, new_seed: int, *, is_only_user: bool) -> ScriptOptions:
+    """Return the options with the values that are fixed for a run, and store those if the run is new.
+
+    Args:
+        run_dir: The run directory.
+        given: The options on the command line.
+        new_seed: The seed of a new run, unless one is given.
+        is_only_user: Whether no other process uses the directory, so that a run that hasn't trained may be changed.
+
+    Raises:
+        UserError: A given value differs from the run's, or the directory can't be used.
+    """
+    if given.batch_multiplier is None and batch_multiplier() > 1:
+        given = dataclasses.replace(given, batch_multiplier=batch_multiplier())
+    asked = {name: value for name, value in given.to_dict().items() if name in _FIXED}
+    has_trained = bool(last_commit(run_dir) or checkpoint_files.checkpoint_steps(run_dir))
+    new = dataclasses.replace(ScriptStart(1, new_seed, time.time()), **asked)
+    if has_trained:  # without these values: the run began in a single process, or in an earlier version
+        new = dataclasses.replace(new, batch_multiplier=1)
+    start = _parse(run_dir, first_value(run_dir, "start", dataclasses.asdict(new)))
+    if changed := [name for name, value in asked.items() if value != getattr(start, name)]:
+        if has_trained or not is_only_user:
+            flag, old = flag_of(changed[0]), getattr(start, changed[0])
+            raise ConfigError(
+                f"{flag} {asked[changed[0]]}, but the run in {run_dir} was started with {flag} {old}, which is fixed "
+                "for the run: omit the flag, or start a new run in another directory"
+            )
+        start = dataclasses.replace(start, **asked)
+        write_atomic(run_dir / "start" / "values.json", json.dumps(dataclasses.asdict(start)))
+    return dataclasses.replace(given, batch_multiplier=start.batch_multiplier, default_seed=start.default_seed)
+
+
+def fix_hash_seed(run_dir: Path) -> dict[str, str]:
+    """Return the environment that gives sets the same order in all of a run's processes, and store it if it is new.
+
+    The default is a constant, so that hosts without a shared directory agree, as do two launches of one program.
+
+    Raises:
+        UserError: The directory can't be used.
+    """
+    given = os.environ.get(HASH_SEED)
+    stored = str(first_value(run_dir, "hash_seed", given or "0"))
+    if given and given != stored:
+        logger.warning(
+            f"warning: {HASH_SEED} is {given}, but the run began with {stored}, so sets of strings have another order: "
+            f"unset it, or remove {run_dir / 'hash_seed'} to store the new value",
+            extra=STDERR,
+        )
+    return {HASH_SEED: given or stored}
+
+
+def stored_hash_seed(run_dir: Path) -> dict[str, str]:
+    """Return the result of `fix_hash_seed` without writing anything. It is empty if no launcher has stored a value."""
+    return fix_hash_seed(run_dir) if (run_dir / "hash_seed").exists() else {}
+
+
+def _parse(run_dir: Path, values: object) -> ScriptStart:
+    match values:
+        case {"batch_multiplier": int(multiplier), "default_seed": int(seed), "time_s": float(time_s)}:
+            return ScriptStart(multiplier, seed, time_s)
+        case _:
+            raise _damaged(run_dir / "start" / "values.json", "a value is missing")
+
+
+def _damaged(file: Path, reason: object) -> ConfigError:
+    return ConfigError(f"{file} is damaged ({reason}): remove {file.parent}, and give the run's original options")

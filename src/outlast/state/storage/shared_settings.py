@@ -1,0 +1,146 @@
+"""The settings that a run's first site leaves in the bucket, so that other sites need no config. Imports no torch.
+
+    BUCKET/settings    signed JSON: the kind of program, the run directory that wrote it, and `section.key` -> value
+
+Only settings on a fixed list are written or read. None of them names a class, a module or a command.
+"""
+
+import dataclasses
+import time
+import tomllib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from outlast.config import Config, is_folder, job_token, kept_toml
+from outlast.config.script_settings import applies_to_scripts
+from outlast.config.sections import leaf_values
+from outlast.errors import ConfigError, StorageError
+from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.state.storage.signed_json import SignatureError, sign, verify
+from outlast.utils import bounded_json
+from outlast.utils.log import logger
+
+NAME = "settings"
+SCRIPT = "script"
+"""The `program` of a run that trains with a user's script or module."""
+OUTAGE_S = 600.0
+"""How long a starting site waits for an unavailable bucket."""
+RETRY_INTERVAL_S = 2.0
+
+_SECTIONS = {"model", "lora", "data", "optimizer", "lr_scheduler", "validation", "outer_optimizer"}
+_OTHERS = {
+    "training": ("min_unit_ms",),
+    "checkpoint": ("enable", "interval", "keep_latest_k", "keep_every", "keep_best", "store", "max_unsaved_steps"),
+    "fault_tolerance": ("group_size", "min_replica_size", "detection", "process_group_timeout_ms", "join_timeout_ms"),
+    "metrics": ("log_freq", "digest_every", "evaluate_every"),
+}
+SHARED_KEYS = frozenset(
+    f"{section.name}.{f.name}"
+    for section in dataclasses.fields(Config)
+    for f in dataclasses.fields(getattr(Config(), section.name))
+    if section.name != "job"
+    and (section.name in _SECTIONS or f.metadata.get("trajectory") or f.name in _OTHERS.get(section.name, ()))
+)
+"""The settings that belong to the run. The others describe one site, or name code."""
+_ALWAYS_SHARED = ("fault_tolerance.group_size", "fault_tolerance.detection", "optimizer.lr")
+"""The settings that have another default at launch than in `Config`."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class SharedSettings:
+    """What a bucket says about its run.
+
+    Attributes:
+        program: `SCRIPT`, or `job.trainer`. It is only compared with what a site runs, and never loaded.
+        origin: The host and run directory that wrote the settings.
+        values: The settings that differ from their defaults.
+    """
+
+    program: str
+    origin: str
+    values: Mapping[str, Any]
+
+
+def settings_to_share(config: Config, program: str, origin: str) -> SharedSettings:
+    """Return the part of a site's config that applies to all sites."""
+    defaults, tables = dict(leaf_values(Config())), tomllib.loads(kept_toml(config))
+    values = {
+        key: tables[key.partition(".")[0]][key.partition(".")[2]]
+        for key, value in leaf_values(config)
+        if key in SHARED_KEYS
+        and (key in _ALWAYS_SHARED or value != defaults[key])
+        and (program != SCRIPT or applies_to_scripts(key))
+    }
+    store = config.checkpoint.store
+    if store == config.fault_tolerance.bucket or is_folder(store):  # a site may mount these elsewhere
+        values.pop("checkpoint.store", None)
+    return SharedSettings(program, origin, values)
+
+
+def read_settings(bucket: str) -> SharedSettings | None:
+    """Return the settings in a bucket, or None if no run has begun there.
+
+    Raises:
+        ConfigError: They belong to a run with another token, or the bucket can't be used.
+        StorageError: The bucket stays unavailable.
+    """
+
+    def read() -> bytes | None:
+        try:
+            return RemoteFS(bucket).read(NAME, bounded_json.MAX_BYTES)
+        except FileNotFoundError:
+            return None
+
+    if (data := _retrying(bucket, read)) is None:
+        return None
+    try:
+        found = verify(job_token(), NAME, data)
+    except SignatureError as e:
+        raise ConfigError(
+            f"rejected {bucket}/{NAME}: {e}; set the token of the run in that bucket, or use another --bucket"
+        ) from None
+    if unknown := sorted(found["values"].keys() - SHARED_KEYS):
+        raise ConfigError(
+            f"{bucket}/{NAME} sets {unknown[0]}, which this version of outlast doesn't take from a bucket: install the "
+            "same version at all sites"
+        )
+    return SharedSettings(found["program"], found["origin"], found["values"])
+
+
+def write_settings(bucket: str, settings: SharedSettings, should_replace: Callable[[SharedSettings], bool]) -> None:
+    """Store a run's settings in a bucket, unless it has some already and `should_replace` returns false for them.
+
+    Raises:
+        UserError: See `read_settings`.
+    """
+    remote, data = RemoteFS(bucket), sign(job_token(), NAME, dataclasses.asdict(settings))
+    if _retrying(bucket, lambda: remote.create(NAME, data)):
+        return
+    if (stored := read_settings(bucket)) and stored != settings and should_replace(stored):
+        _retrying(bucket, lambda: remote.write(NAME, data))
+
+
+def _retrying(bucket: str, request: Callable[[], T]) -> T:
+    deadline, logged = time.monotonic() + OUTAGE_S, False
+    while True:
+        try:
+            return request()
+        except Exception as e:  # each driver has its own types
+            problem = describe_error(e)
+            if is_permanent(e) or isinstance(e, NotADirectoryError | FileExistsError):
+                raise ConfigError(
+                    f"the bucket {bucket} can't be used: {problem}; expected an existing bucket, and credentials that "
+                    "may read, write, list and delete"
+                ) from None
+        if time.monotonic() > deadline:
+            raise StorageError(
+                f"the bucket {bucket} has been unavailable for {OUTAGE_S:g} s: {problem}; check the URL, credentials "
+                "and network"
+            )
+        if not logged:
+            logger.info(f"outlast launch: waiting for the bucket {bucket}: {problem}")
+        logged = True
+        time.sleep(RETRY_INTERVAL_S)

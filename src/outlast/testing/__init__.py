@@ -1,1 +1,0 @@
-"""In-process harnesses for tests and benchmarks."""

@@ -1,0 +1,1 @@
+"""The commands that prepare, watch and examine a run without training it."""

@@ -1,0 +1,193 @@
+"""The rules that turn events and elapsed time into alerts. Does no I/O and reads no clock."""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
+from outlast.events import describe_exclusion, describe_outage
+from outlast.events.suspect_steps import SuspectTracker
+from outlast.state.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
+from outlast.utils.formatting import format_duration
+
+MAX_NONFINITE_STEPS = 5
+"""The number of consecutive non-finite losses that triggers an alert. An isolated one only skips an update."""
+MAX_MISSED_CHECKPOINTS = 3
+"""The number of checkpoint intervals without a checkpoint that triggers an alert."""
+_EXITS_WITHOUT_RESTART = (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING)
+
+
+@dataclass(frozen=True)
+class Alert:
+    """A notification about a run.
+
+    Attributes:
+        cause: A machine-readable category: `stalled`, `given up`, `unsaved`, `store`, `loss`, `wrong`, `suspect`,
+            `excluded`, `bucket`, `failed` or `finished`.
+        text: A one-line description.
+        needs_you: Whether the run needs attention. False if it has recovered or finished.
+        key: Identifies the alert within the run, and is equal in the launches on all hosts.
+    """
+
+    cause: str
+    text: str
+    needs_you: bool
+    key: str
+
+    @property
+    def spans_launches(self) -> bool:
+        """Whether a launcher that starts later gives this problem the same `key`, and so must not alert again.
+
+        No other problem gets that key. This holds only for outages of the remote checkpoint store.
+        """
+        return self.cause == "store"
+
+
+class AlertRules:
+    """Turns a run's events into alerts: one when a problem begins, and one when it is resolved.
+
+    Args:
+        no_step_s: The time without a committed step after which the run counts as stalled.
+        save_every: The checkpoint interval in steps, or 0 if unknown.
+        now: The Unix time at which the launch started.
+        run_dir: The run directory, for the commands that alerts suggest.
+    """
+
+    def __init__(self, no_step_s: float, save_every: int, now: float, run_dir: str = "RUN") -> None:
+        self._no_step_s, self._save_every, self._run_dir = no_step_s, save_every, run_dir
+        self._suspect_steps, self._suspect_hosts = SuspectTracker(), set[str]()
+        self._step, self._steps, self._checkpoint_step, self._num_nonfinite = 0, 0, 0, 0
+        self._committed_at = now
+        self._retry_suffix = ""
+        self._last_nonfinite_step = 0
+        self._excluded_in: dict[str, int] = {}
+        self._outage = StoreOutage()
+        self._bucket_problems: dict[str | None, str] = {}
+        """Why each incarnation can't use the bucket, or "" if it can again."""
+        self._open: dict[str, str] = {}
+        """The alert key of each unresolved problem, by its cause and, where it has one, its subject."""
+
+    def on_past_event(self, event: Mapping[str, Any]) -> None:
+        """Record an event from before this launch, so that an ongoing remote store outage isn't reported again."""
+        self._outage.close_if_over(event["t"])
+        self._outage.observe(event)
+        if event["kind"] == "end":
+            self._outage = StoreOutage()
+
+    def on_event(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+        """Yield the alerts that an event triggers."""
+        yield from self._store_recovery(event["t"], 0.0 if event["kind"] == "end" else SETTLE_S)
+        self._outage.observe(event)
+        match event["kind"]:
+            case "start":
+                self._steps = event["steps"]
+                self._checkpoint_step = max(self._checkpoint_step, event["step"])
+            case "commit":
+                yield from self._on_commit(event)
+            case "retry":
+                self._retry_suffix = f": {event['cause']}"
+            case "died" if event["restart_in"] is None and event["code"] not in _EXITS_WITHOUT_RESTART:
+                group = f"g{event['group']}"
+                text = f"{group} will not be restarted: {event['reason']}"
+                yield from self._open_problem("given up", text, event["t"], group)
+            case "spawn":
+                group = f"g{event['group']}"
+                yield from self._resolve_problem("given up", f"{group} was restarted", group)
+            case "checkpoint" if is_store_failure(event):
+                text = f"uploads to {event['path']} are failing and being retried: {event['why']}"
+                yield from self._open_problem("store", text, self._outage.began or event["t"])
+            case "checkpoint" if event["action"] == "fail":
+                text = f"saving the checkpoint of step {event['step']} failed: {event['why']}"
+                yield from self._open_problem("unsaved", text, event["step"])
+            case "checkpoint" if event["action"] == "save":
+                self._checkpoint_step = max(self._checkpoint_step, event["step"])
+                yield from self._resolve_problem("unsaved", f"checkpointing works again: saved step {event['step']}")
+            case "bucket":
+                self._bucket_problems[event["life"]] = event["why"]
+                if event["why"]:
+                    yield from self._open_problem("bucket", describe_outage(event), event["t"])
+            case "wrong":
+                text = (
+                    f"{event['machine']} was quarantined for silent data corruption: run `outlast check` on that host"
+                )
+                yield from self._open_problem("wrong", text, event["t"], event["machine"])
+            case "excluded" if event["round"] != self._excluded_in.get(group := event["member"].partition(":")[0]):
+                self._excluded_in[group] = event["round"]
+                yield from self._open_problem("excluded", describe_exclusion(event), event["round"], group)
+            case "suspect" | "undo":
+                yield from self._on_suspect_steps(event)
+            case "end" if event["code"] != EXIT_STOPPED:
+                done = event["code"] == EXIT_OK
+                outcome = "finished" if done else f"failed: {event['reason']}"
+                suspects = [suspect.describe(self._run_dir) for suspect in self._suspect_steps.suspects()]
+                text = "; ".join([f"{outcome}, {self._progress()}", *suspects])
+                yield self._message("finished" if done else "failed", text, not done or bool(suspects), self._step)
+
+    def on_tick(self, now: float) -> Iterator[Alert]:
+        """Yield the alerts that depend on elapsed time: training has stalled, or checkpoint uploads work again."""
+        yield from self._store_recovery(now, SETTLE_S)
+        stalled_s = now - self._committed_at
+        if stalled_s > self._no_step_s:
+            text = f"no step committed for {format_duration(stalled_s)}, {self._progress()}{self._retry_suffix}"
+            yield from self._open_problem("stalled", text, self._committed_at)
+
+    def on_launcher_killed(self) -> Alert:
+        """Return the alert for a launcher that exited without a clean shutdown."""
+        text = f"the launcher was killed, {self._progress()}; none of its groups is running on this host any more"
+        return self._message("failed", text, True, self._committed_at)
+
+    def _store_recovery(self, now: float, settle_s: float) -> Iterator[Alert]:
+        if self._outage.close_if_over(now, settle_s):
+            yield from self._resolve_problem("store", "uploads to the checkpoint store work again")
+
+    def _on_suspect_steps(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+        self._suspect_steps.add(event)
+        suspects = {suspect.machine: suspect for suspect in self._suspect_steps.suspects()}
+        for host in sorted(self._suspect_hosts - suspects.keys()):
+            yield from self._resolve_problem("suspect", f"the suspect steps of {host} were rolled back", host)
+        for host, suspect in suspects.items():
+            yield from self._open_problem("suspect", suspect.describe(self._run_dir), suspect.first, host)
+        self._suspect_hosts = set(suspects)
+
+    def _on_commit(self, event: Mapping[str, Any]) -> Iterator[Alert]:
+        self._committed_at, self._retry_suffix = max(self._committed_at, event["t"]), ""
+        yield from self._resolve_problem("stalled", f"training continues: step {event['step']} was committed")
+        if not self._bucket_problems.get(event.get("life")):
+            yield from self._resolve_problem("bucket", f"the bucket works again: step {event['step']} was committed")
+        for member, weight in event.get("weights", {}).items() if "round" in event else ():
+            if weight and event["round"] > self._excluded_in.get(group := member.partition(":")[0], math.inf):
+                yield from self._resolve_problem("excluded", f"{group or 'the group'} contributes again", group)
+        if event["step"] == self._step:  # every group reports the same commit
+            return
+        self._step = event["step"]
+        loss = event["loss"]
+        if event["tokens"]:
+            self._num_nonfinite = 0 if loss is not None and math.isfinite(loss) else self._num_nonfinite + 1
+        if self._num_nonfinite >= MAX_NONFINITE_STEPS:
+            self._last_nonfinite_step = self._step
+            text = f"the loss has been NaN or infinite since step {self._step - MAX_NONFINITE_STEPS + 1}"
+            yield from self._open_problem("loss", text, self._step)
+        # A restart replays steps that were finite before, which is no recovery.
+        elif not self._num_nonfinite and self._step >= self._last_nonfinite_step:
+            yield from self._resolve_problem("loss", f"the loss is finite again at step {self._step}: {loss}")
+        if self._save_every and self._step >= self._checkpoint_step + MAX_MISSED_CHECKPOINTS * self._save_every:
+            text = f"no checkpoint since step {self._checkpoint_step}, {self._progress()}"
+            yield from self._open_problem("unsaved", text, self._checkpoint_step)
+
+    def _progress(self) -> str:
+        return f"at step {self._step} of {self._steps or '?'}"
+
+    def _open_problem(self, cause: str, text: str, marker: float, subject: str = "") -> Iterator[Alert]:
+        if cause + subject not in self._open:
+            message = self._message(cause, text, True, marker, subject)
+            self._open[cause + subject] = message.key
+            yield message
+
+    def _resolve_problem(self, cause: str, text: str, subject: str = "") -> Iterator[Alert]:
+        if key := self._open.pop(cause + subject, ""):
+            yield Alert(cause, text, False, f"{key} over")
+
+    def _message(self, cause: str, text: str, needs_you: bool, marker: float, subject: str = "") -> Alert:
+        key = " ".join(filter(None, (cause, subject, f"{marker:.3f}".rstrip("0").rstrip("."))))
+        return Alert(cause, text, needs_you, key)

@@ -1,0 +1,188 @@
+"""Decides where a branch leaves its parent run, and with which settings. Imports torch only for a custom trainer."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from outlast.audit.records import Commit, Start
+from outlast.audit.run_model import RecordedRun, run_changes, split_at_changes
+from outlast.audit.suspects import find_suspect_steps
+from outlast.audit.trainer_kind import trainer_kind
+from outlast.config import DEFAULT_TRAINER, UNSAID, Config, FaultTolerance, asked_trainer, load_config
+from outlast.config.sections import with_values
+from outlast.config.skipped_batches import SKIP_BATCHES, SkippedBatches, format_spans
+from outlast.errors import UserError
+from outlast.events import first_event
+from outlast.events.suspect_steps import SuspectSteps
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_config import CONFIG, trained_config_file, with_moved_inputs
+from outlast.state.storage.run_identity import differences
+from outlast.trainer.loader import load_run_config
+from outlast.utils.sockets import is_local_host
+
+_DATA_KEYS = ("corpus", "tokenizer", "samples held out")
+"""The fingerprint entries that follow from settings which are not in the fingerprint, such as `data.path`."""
+
+
+@dataclass(frozen=True)
+class BranchPlan:
+    """What a branch shares with its parent, and how it continues.
+
+    Attributes:
+        step: The last shared step.
+        skip: The parent's steps whose data is left out.
+        last_commit: The parent's commit of `step`, or None for step 0.
+        fingerprint: The branch's run fingerprint.
+        changes: How it differs from the fingerprint of the last shared step, as key -> [old, new].
+        later_changes: The fingerprint entries that the parent changed later, which the branch doesn't adopt.
+        ranks: The number of ranks per group.
+        is_script: Whether a user's script trained the parent, rather than a `Trainer`.
+        is_replicated: Whether the parent was trained with fault tolerance.
+        suspect: The shared steps to which a faulty host contributed unchecked work.
+    """
+
+    step: int
+    skip: tuple[range, ...]
+    last_commit: Commit | None
+    fingerprint: Mapping[str, Any]
+    changes: Mapping[str, list[Any]]
+    later_changes: tuple[str, ...]
+    ranks: int
+    is_script: bool
+    is_replicated: bool
+    suspect: tuple[SuspectSteps, ...]
+
+
+def plan_branch(name: str, run: RecordedRun, skip: Sequence[range], step: int) -> BranchPlan:
+    """Plan a branch that continues as its parent did right after `step`, except for the skipped data.
+
+    Args:
+        name: The parent's name, for messages.
+        run: The parent's records.
+        skip: The parent's steps whose data to leave out, ascending and all after `step`.
+        step: The last shared step.
+
+    Raises:
+        UserError: The run can't be branched, or not at this step.
+    """
+    _check_kind(name, run.reference, bool(skip))
+    kept = RecordedRun(tuple(x for part in split_at_changes(run) for x in part.incarnations))
+
+    def commit_of(step: int) -> Commit | None:
+        return kept.commits[step][-1] if step in kept.commits else None
+
+    def start_of(commit: Commit | None) -> Start | None:
+        return run.by_name[commit.life].start if commit else None
+
+    last = max(kept.commits, default=0)
+    if not last:
+        raise UserError(f"{name} has no committed step: expected a run that has trained")
+    if step > last:
+        raise UserError(
+            f"the branch would share {step} steps, but {name} has committed only {last}: expected at most --step {last}"
+        )
+    # The parent's next step counts, because the parent may have been extended or changed exactly here.
+    following = commit_of(min(step + 1, last))
+    shared, start, latest = start_of(commit_of(max(step, 1))), start_of(following), start_of(commit_of(last))
+    if not (shared and start and latest and following):
+        raise UserError(f"{name} lacks events of step {step} or {step + 1}: `outlast audit` shows what is missing")
+    if step >= start.steps:
+        raise UserError(f"step {step} is the last of {name}, which leaves nothing to train: expected an earlier --step")
+    if skip and skip[-1].start > start.steps:
+        raise UserError(f"--skip has {format_spans(skip[-1:])}: expected steps up to {start.steps}, the run's last")
+    fingerprint = dict(start.trajectory)
+    fingerprint[SKIP_BATCHES] = str(_current_skips(run, latest).with_steps(skip))
+    if not fingerprint[SKIP_BATCHES]:
+        del fingerprint[SKIP_BATCHES]
+    suspect = find_suspect_steps(kept)
+    return BranchPlan(
+        step=step,
+        skip=tuple(skip),
+        last_commit=commit_of(step),
+        fingerprint=fingerprint,
+        changes=differences(shared.trajectory, fingerprint),
+        later_changes=tuple(key for key in differences(fingerprint, latest.trajectory) if key != SKIP_BATCHES),
+        ranks=start.ranks,
+        is_script=_is_script(start),
+        is_replicated=following.by is not None,
+        suspect=tuple(dataclasses.replace(s, last=min(s.last, step)) for s in suspect if s.first <= step),
+    )
+
+
+def _current_skips(run: RecordedRun, latest: Start) -> SkippedBatches:
+    """Return the batches that a run skips now, given the start of the process that committed its last step.
+
+    This value holds for all of the run's steps, since a change never affects trained ones. The last change may not have
+    been trained yet, as in a new branch.
+    """
+    newer = [c.changes[SKIP_BATCHES][1] for c in run_changes(run) if c.t > latest.t and SKIP_BATCHES in c.changes]
+    return SkippedBatches.parse(str(newer[-1])) if newer else SkippedBatches.of_run(latest.trajectory)
+
+
+def _is_script(start: Start) -> bool:
+    return trainer_kind(start.trainer, start.trajectory) == "program"
+
+
+def _check_kind(name: str, start: Start | None, skips: bool) -> None:
+    if start and skips and _is_script(start):
+        raise UserError(
+            f"{name} was trained by a script, which chooses its own data, so --skip can't apply: branch with --step, "
+            "and leave the data out in the script"
+        )
+    if start and start.trajectory.get("fault_tolerance.semi_sync_method"):
+        raise UserError(
+            f"{name} is semi-synchronous, so its steps have no fixed data: expected a synchronous run; to go back, use "
+            "--checkpoint.load_step"
+        )
+
+
+def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
+    """Return the branch's config: the parent's with the planned settings, and without its store and lighthouse.
+
+    Raises:
+        UserError: The parent's config or trainer can't be loaded.
+    """
+    config = _load(run_dir / CONFIG if (run_dir / CONFIG).exists() else trained_config_file(run_dir))
+    if any(key in _DATA_KEYS for key in plan.later_changes):
+        earlier = with_moved_inputs(_load(_config_with_same_data(run_dir, plan)), run_dir)
+        config = dataclasses.replace(config, data=earlier.data, validation=earlier.validation)
+    recorded, host = {**UNSAID, **plan.fingerprint}, config.fault_tolerance.host
+    is_launched = plan.is_replicated or plan.ranks > 1
+    groups = _num_groups(run_dir, config) if plan.is_replicated else 1
+    values = recorded | {
+        "checkpoint.enable": config.checkpoint.enable or plan.step > 0,
+        "checkpoint.store": "",
+        "fault_tolerance.enable": is_launched,
+        "fault_tolerance.group_size": groups if is_launched else FaultTolerance.group_size,
+        "fault_tolerance.min_replica_size": min(groups, config.fault_tolerance.min_replica_size),
+        "fault_tolerance.replica_id": 0,
+        "fault_tolerance.lighthouse": "",
+        "fault_tolerance.host": host if is_local_host(host) else FaultTolerance.host,
+        "parallelism.data_parallel_shard_degree": plan.ranks if is_launched else -1,
+    }
+    return with_values(config, values)
+
+
+def _load(file: Path) -> Config:
+    return load_config(file, check=False) if asked_trainer(file, ()) == DEFAULT_TRAINER else load_run_config(file)
+
+
+def _config_with_same_data(run_dir: Path, plan: BranchPlan) -> Path:
+    """Return the config file of a checkpoint that was trained on the branch's corpus."""
+    for step in checkpoint_files.checkpoint_steps(run_dir):
+        stored = (checkpoint_files.read_metadata(run_dir, step) or {}).get("trajectory", {})
+        if all(stored.get(key) == plan.fingerprint.get(key) for key in _DATA_KEYS):
+            return checkpoint_files.checkpoint_path(run_dir, step) / CONFIG
+    raise UserError(
+        f"{run_dir} switched to another corpus after step {plan.step}, and no checkpoint records the earlier one's "
+        "path: expected a --step at or after the switch"
+    )
+
+
+def _num_groups(run_dir: Path, config: Config) -> int:
+    """Return the parent's number of groups. With several hosts, its config has only the minimum."""
+    launches = filter(None, (first_event(file, "launch") for file in (run_dir / "events").glob("launch*.jsonl")))
+    groups = max(launches, key=lambda event: event["t"], default={}).get("groups")
+    return max(config.fault_tolerance.group_size, groups if type(groups) is int else 1)

@@ -1,0 +1,160 @@
+"""Builds the dashboard's chart data for a range of steps, downsampled to screen resolution."""
+
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from operator import itemgetter
+from typing import Any
+
+import numpy as np
+
+from outlast.events.checks import group_number
+from outlast.tools.dashboard import timeline
+from outlast.tools.dashboard.incidents import NEAR_S, SETTLED_S, TimedIncident, incidents_between
+from outlast.tools.dashboard.run_model import DisruptionKey, RunFollower, RunState
+from outlast.tools.dashboard.status import display_end_time, run_status
+from outlast.tools.dashboard.step_series import Column, downsample
+from outlast.tools.plot import smooth
+
+MAX_POINTS = 600
+"""The maximum number of points in a curve."""
+NUM_TIME_BINS = 400
+"""The number of time bins in a group's lane of the timeline."""
+MAX_INCIDENTS = 50
+"""The maximum number of incidents listed with their cost. The newest ones in the displayed range are kept."""
+
+
+@dataclass(frozen=True)
+class StepRange:
+    """The displayed range of steps, inclusive. A `last` of 0 means the newest step."""
+
+    first: int = 0
+    last: int = 0
+
+
+def build_charts(state: RunState, step_range: StepRange, now: float) -> dict[str, Any]:
+    """Return the data for the metric curves and the group timeline over a range of steps, as of Unix time `now`."""
+    steps = state.steps.between(step_range.first, step_range.last or state.steps.last)
+    return {
+        "part": [step_range.first or 1, step_range.last or state.steps.last],
+        "curves": build_curves(state, steps),
+        "lanes": build_lanes(state, steps, step_range, display_end_time(state, now)),
+        "prompts": sorted(state.prompts),
+    }
+
+
+class RunView:
+    """Builds the responses to the browser's requests about one run."""
+
+    def __init__(self, run: RunFollower) -> None:
+        self.run = run
+        self._settled: dict[DisruptionKey, list[TimedIncident]] = {}
+        """A cache of the incidents whose cost is final, by the disruption that caused them."""
+        self._num_incarnations = 0
+
+    def full_update(self, step_range: StepRange) -> dict[str, Any]:
+        """Return everything that the dashboard displays, as JSON-compatible data."""
+        now = time.time()
+        with self.run.lock:
+            state = self.run.state
+            out = {"name": self.run.run_dir.name, "version": self.run.version, "read": self.run.fraction_read}
+            out |= build_charts(state, step_range, now) | {"now": self._status(now)}
+            edges = out["lanes"]["edges"] or [0.0]
+            lost = [(t, group_number(name)) for (name, _), t in state.timeline.unexplained_absences().items()]
+            disruptions = sorted(
+                (x for x in state.disruptions + lost if edges[0] <= x[0] <= edges[-1]), key=itemgetter(0)
+            )
+            steps = state.steps
+            newest = [(x, steps.time_before(x[0], 3), steps.time_after(x[0])) for x in disruptions[-MAX_INCIDENTS:]]
+            if self._num_incarnations != len(state.timeline.incarnations):  # another site's events may have arrived
+                self._num_incarnations, self._settled = len(state.timeline.incarnations), {}
+        return out | {"troubles": len(disruptions), "incidents": self._incidents(newest, now)}
+
+    def status_update(self) -> dict[str, Any]:
+        """Return only the run's current status, without chart data, for when there are no new events."""
+        with self.run.lock:
+            return {"version": self.run.version, "now": self._status(time.time())}
+
+    def _status(self, t: float) -> dict[str, Any]:
+        out = run_status(self.run.state, t, self.run.run_dir)
+        if save := out["save"]:
+            save["path"] = save["path"].removeprefix(f"{self.run.run_dir}/")
+        # The state depends on the latest events, so it is unknown until all files are loaded.
+        return out if self.run.fraction_read >= 1 else out | {"state": "reading", "why": ""}
+
+    def steps_between(self, since: float, until: float) -> tuple[int, int]:
+        """Return the first and last step that were in progress between two Unix times."""
+        with self.run.lock:
+            state = self.run.state
+            steps = state.steps.between(1, state.steps.last)
+            if not len(steps):
+                return 1, 1
+            first, last = np.searchsorted(state.steps.times(steps), (since, until))
+        return int(steps[min(first, len(steps) - 1)]), int(steps[min(last, len(steps) - 1)])
+
+    def _incidents(self, disruptions: Sequence[tuple[DisruptionKey, float, float]], now: float) -> list[dict[str, Any]]:
+        """Return the incident list for the dashboard: each given fault, join or leave with its cost, in time order.
+
+        Args:
+            disruptions: Each disruption, with a time a few steps before it, and that of the next commit.
+            now: The current Unix time.
+        """
+        found: dict[tuple[str, int | None, int], dict[str, Any]] = {}
+        for disruption, before, after in disruptions:
+            t, group = disruption
+            near = self._settled.get(disruption)
+            if near is None:
+                candidates = incidents_between(self.run.run_dir, before, min(now, after + SETTLED_S))
+                near = [i for i in candidates if abs(i.t - t) < NEAR_S and i.incident.group == group]
+                if now > after + 3 * SETTLED_S:  # other sites' events arrive late
+                    self._settled[disruption] = near
+            for i in near:
+                found[i.incident.kind, group, round(i.t)] = asdict(i.incident) | {"t": i.t}
+        return sorted(found.values(), key=lambda i: i["t"])
+
+
+def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -> dict[str, Any]:
+    """Return the loss, validation loss, learning rate, throughput and gradient norm at the given steps."""
+    tokens, seconds = state.steps.column("tokens", steps), state.steps.column("seconds", steps)
+    loss = downsample(steps, state.steps.column("loss", steps), max_points, tokens)
+    speed = np.where((tokens > 0) & (seconds > 0), tokens / np.maximum(seconds, 1e-9), math.nan)
+    first, last = (steps[0] - 1, steps[-1]) if len(steps) else (0, 0)
+    losses = [(step, loss) for step, loss in sorted(state.validation.items()) if first <= step <= last]
+    stride = max(1, math.ceil(len(losses) / max_points))
+    norm_steps, norm_means, _, norm_maxima = downsample(steps, state.steps.column("grad_norm", steps), max_points)
+    return {
+        "loss": loss,
+        "smooth": _smooth(loss[1]),
+        "validation": [list(x) for x in zip(*losses[::-stride][::-1], strict=True)] or [[], []],
+        "lr": [*(lr := downsample(steps, state.steps.column("lr", steps), max_points)[:2]), lr[1]],
+        "speed": [*(speeds := downsample(steps, speed, max_points, seconds)[:2]), _smooth(speeds[1])],
+        "grad_norm": [norm_steps, norm_maxima, _smooth(norm_means)],  # maxima, so that spikes stay visible
+    }
+
+
+def _smooth(values: Sequence[float]) -> list[float]:
+    return smooth(values, max(1, len(values) // 50))
+
+
+def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: float) -> dict[str, Any]:
+    """Return the timeline chart's data: each group's state and share of the work over time.
+
+    It covers the given steps, up to the Unix time `last`.
+    """
+    if not state.timeline.incarnations:
+        return {"edges": [], "groups": {}}
+    times = state.steps.times(steps)
+    began = min(x.began for x in state.timeline.incarnations.values())
+    begin = float(times[0]) if step_range.first > 1 and len(times) else began
+    end = float(times[-1]) if step_range.last and step_range.last < state.steps.last and len(times) else last
+    edges = np.linspace(begin, max(end, begin + 1), NUM_TIME_BINS + 1)
+    states = {g: timeline.bin_states(state.timeline.spans(g, last), edges.tolist()) for g in state.timeline.groups()}
+    shares = state.steps.shares(steps, edges)
+    timeline.mark_stragglers(states, shares)
+    return {
+        "states": timeline.STATES,
+        "edges": [round(t, 3) for t in edges.tolist()],
+        "groups": {f"g{group}": timeline.run_length_encode(bins) for group, bins in states.items()},
+        "shares": {f"g{g}": [None if s != s else round(float(s), 3) for s in share] for g, share in shares.items()},
+    }

@@ -1,0 +1,84 @@
+"""The command `outlast watch`, which shows a run's progress in the terminal and serves its dashboard."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from outlast.errors import EXIT_OK, ConfigError, DataError
+from outlast.launch.console import Screen
+from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at
+from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
+from outlast.tools.dashboard.server import DashboardApp, serve
+from outlast.tools.dashboard.status import run_status
+from outlast.utils.cli_args import Parser
+from outlast.utils.formatting import format_duration
+
+
+class StatusLine:
+    """A run's status as one line for the terminal."""
+
+    def __init__(self, run: RunFollower) -> None:
+        self._run = run
+
+    def line(self, now: float) -> str:
+        """Return the status line as of the Unix time `now`."""
+        with self._run.lock:
+            status = run_status(self._run.state, now, self._run.run_dir)
+        alive = sum(state not in ("gone", "paused") for state in status["groups"].values())
+        parts = [
+            f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
+            f"step {status['step']}/{status['steps'] or '?'}",
+            f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
+            f"{status['tokens_s']:,.0f} {status['target_name']}s/s" if status["tokens_s"] else "",
+            f"groups {alive}/{len(status['groups'])}" if status["groups"] else "",
+            f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
+            status["why"],
+            *status["suspect"],
+            status["damaged"],
+        ]
+        return "  ".join(p for p in parts if p)
+
+    def mark(self) -> str:
+        """Return a value that changes whenever new events have been read, so that the status is printed again."""
+        return f"{self._run.version}"
+
+
+def watch_command(args: Sequence[str]) -> int:
+    """Run `outlast watch RUN [--at HOST:PORT]` until Ctrl-C, and return the exit code.
+
+    Raises:
+        UserError: The run has no events, or the address can't be bound.
+    """
+    parser = Parser(
+        "outlast watch",
+        description="Show a live or finished run in the terminal and on a web dashboard.",
+        allow_abbrev=False,
+    )
+    parser.add_argument("run", metavar="RUN", type=Path, help="run directory")
+    parser.add_argument(
+        "--at",
+        metavar="HOST:PORT",
+        default=DEFAULT_ADDRESS,
+        help=f"address of the dashboard (default: {DEFAULT_ADDRESS}, or a free port if that is in use); "
+        "a non-loopback address requires an access token",
+    )
+    options = parser.parse_args(args)
+    run_dir = options.run.absolute()
+    if not (run_dir / "events").is_dir():
+        raise DataError(f"{options.run}: no events found; pass the run directory that `train` or `launch` printed")
+    try:
+        listener, token, address = listen_at(options.at)
+    except OSError as e:
+        raise ConfigError(f"--at {options.at}: {e.strerror or e}; expected an address of this host") from None
+    app = DashboardApp(run_dir, token)
+    server = serve(app, listener)
+    threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
+    with contextlib.closing(Screen()) as screen, contextlib.suppress(KeyboardInterrupt):
+        screen.print_line(f"outlast watch: dashboard: {address} (press Ctrl-C to quit)")
+        status_line = StatusLine(app.run)
+        while True:
+            screen.show(status_line)
+            time.sleep(POLL_INTERVAL_S)
+    return EXIT_OK

@@ -1,0 +1,26 @@
+"""The dashboard process of a launch. It starts on the first connection and exits with the launcher.
+
+Usage: python -m outlast.tools.dashboard.process PARENT_PID LISTENING_SOCKET RUN
+"""
+
+import os
+import socket
+import sys
+from pathlib import Path
+
+from outlast.launch.dashboard import TOKEN_ENV
+from outlast.utils.parent_death import die_with_parent
+
+
+def main(args: list[str]) -> None:
+    """Serve the dashboard until the launcher exits."""
+    die_with_parent(int(args[0]))
+    os.nice(10)  # training has priority
+    from outlast.tools.dashboard.server import DashboardApp, serve
+
+    with socket.socket(fileno=int(args[1])) as listener:
+        serve(DashboardApp(Path(args[2]), os.environ.pop(TOKEN_ENV, "")), listener).serve_forever()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

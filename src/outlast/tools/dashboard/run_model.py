@@ -1,0 +1,236 @@
+"""The dashboard's model of a run, updated incrementally as events are written."""
+
+import math
+import threading
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from outlast.audit.trainer_kind import TrainerKind, trainer_kind
+from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.events import parse_event
+from outlast.events.checks import EventChecker, count_microbatches, describe_damage, group_number
+from outlast.events.suspect_steps import SuspectTracker
+from outlast.state.storage.store_outage import is_store_failure
+from outlast.tools.dashboard import other_sites
+from outlast.tools.dashboard.event_reader import EventChunkReader, peek_int, peek_kind, peek_string, peek_time
+from outlast.tools.dashboard.step_series import MAX_STEPS, StepSeries
+from outlast.tools.dashboard.timeline import GroupTimeline, IncarnationSpan
+
+POLL_INTERVAL_S = 0.5
+"""The interval at which the event files are polled."""
+_TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot", b"evaluation"))
+"""Event kinds of which only the timestamp is used. They make up most of a run's events."""
+_NEWEST_ONLY = frozenset((b"quorum", b"plan", b"retry"))
+"""Event kinds of which only the newest is used."""
+
+Event = Mapping[str, Any]
+DisruptionKey = tuple[float, int | None]
+"""The Unix time of a fault or membership change, and the affected group, if any."""
+
+
+class RunState:
+    """Everything that the dashboard shows about a run.
+
+    Files may be added in any order, but each file's lines must be added in order.
+    """
+
+    def __init__(self) -> None:
+        self.steps = StepSeries()
+        self.timeline = GroupTimeline()
+        self.total_steps = 0
+        """The run's total number of steps."""
+        self.trainer_kind: TrainerKind = "program"
+        """Decides the labels of loss and throughput. Nothing is assumed before the first `start` event."""
+        self.last_event_at = 0.0
+        """The Unix time of the latest event."""
+        self.validation: dict[int, float] = {}
+        self.prompts: dict[int, dict[str, str]] = {}
+        """The completion of each prompt, by step."""
+        self.checkpoint_events: dict[str, Event] = {}
+        """The newest `checkpoint` event of each action. Upload failures are under `store_fail`."""
+        self.launches: dict[str, tuple[float, Event | None]] = {}
+        """Each launch's start time and, once written, its `end` event."""
+        self.lost_launches: set[str] = set()
+        """The launches whose hosts were lost, and which therefore write no `end` event."""
+        self.disruptions: list[DisruptionKey] = []
+        self.newest: dict[str, Event] = {}
+        """The newest event of each kind in `_NEWEST_ONLY`, and the newest `bucket` event."""
+        self.rounds: list[Event] = []
+        """The most recent commits of a semi-synchronous run."""
+        self.suspect_steps = SuspectTracker()
+        self.num_damaged = 0
+        """The number of events that were skipped as damaged."""
+        self.first_damage = ""
+        self.download_error = ""
+        """Why the events of other sites are out of date, if they are."""
+        self._last_round: dict[str, Event] = {}
+        self._checker = EventChecker()
+
+    def add_lines(self, source: str, lines: list[bytes]) -> None:
+        """Update the run's state with new lines from one process's event file."""
+        last: dict[bytes, bytes] = {}
+        for line in lines:
+            kind = peek_kind(line)
+            if kind == b"commit":
+                self._add_commit(source, line)
+            elif kind in _NEWEST_ONLY:
+                last[kind] = line
+            elif kind not in _TIMESTAMP_ONLY and (event := self._parse(source, line)):
+                self._add_event(source, event, line)
+        for line in last.values():
+            if (event := self._parse(source, line)) and event["t"] >= self.newest.get(event["kind"], {"t": 0.0})["t"]:
+                self.newest[event["kind"]] = event
+        last_event_at = next((t for line in reversed(lines) if (t := peek_time(line)) == t), 0.0)
+        self.last_event_at = max(self.last_event_at, last_event_at)
+        if incarnation := self._incarnation(source, lines[0]):
+            incarnation.last_event_at = max(incarnation.last_event_at, last_event_at)
+
+    def _parse(self, source: str, line: bytes) -> Event | None:
+        """Return the event in a line. If it is damaged, record that and return None."""
+        try:
+            event = parse_event(line)
+            self._checker.check(event)
+            if event["kind"] == "commit" and event["step"] > MAX_STEPS:
+                raise ValueError(f"commits step {event['step']}; the dashboard shows at most {MAX_STEPS:,} steps")
+        except ValueError as e:
+            if line.strip():
+                self.num_damaged += 1
+                self.first_damage = self.first_damage or describe_damage(Path(f"{source}.jsonl"), str(e))
+            return None
+        return event
+
+    def _incarnation(self, source: str, line: bytes) -> IncarnationSpan | None:
+        """Return the incarnation that writes a file, or None for a launcher. A new one begins with `line`."""
+        if known := self.timeline.incarnations.get(source):
+            return known
+        group, began = peek_int(line, b"group"), peek_time(line)
+        if group < 0 or not peek_string(line, b"life") or began != began:
+            return None
+        return self.timeline.incarnations.setdefault(source, IncarnationSpan(group, began, began))
+
+    def _add_commit(self, source: str, line: bytes) -> None:
+        """Record a `commit` event line. Most duplicate another group's, and are skipped without parsing their JSON."""
+        incarnation = self._incarnation(source, line)
+        step, t = peek_int(line, b"step"), peek_time(line)
+        attempt = hash(peek_string(line, b"key") or source)
+        known = self.steps.is_known(step, attempt, t)
+        if known and incarnation and incarnation.training_since < math.inf and b'"round"' not in line:
+            return
+        if not (event := self._parse(source, line)) or event["kind"] != "commit":
+            return
+        by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
+        counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items() if held}
+        if not known:
+            self.steps.put(event["step"], attempt, event["t"], event, counts)
+        if incarnation and incarnation.group in counts:
+            incarnation.training_since = min(incarnation.training_since, event["t"])
+        if "round" in event:
+            self.rounds = [*self.rounds[-63:], event]
+            self._add_absences(self._last_round.get(source, event), event)
+            self._last_round[source] = event
+
+    def _add_absences(self, before: Event, after: Event) -> None:
+        """Record the members that took part in one round, but not in the next."""
+        absences, missed_at = self.timeline.absences, self.timeline.missed_at
+        if after["round"] == before["round"] + 1:
+            for name in {*(before.get("by") or ())} - {*(after.get("by") or ())}:
+                absences[name, before["round"]] = max(before["t"], absences.get((name, before["round"]), 0.0))
+                missed_at[group_number(name)] = max(after["t"], missed_at.get(group_number(name), 0.0))
+
+    def _add_event(self, source: str, event: Event, line: bytes) -> None:
+        match event["kind"]:
+            case "start":
+                self.total_steps = event["steps"]
+                self.trainer_kind = trainer_kind(event.get("trainer", ""), event.get("trajectory", {}))
+                if incarnation := self._incarnation(source, line):
+                    incarnation.pid = event.get("pid", 0)
+            case "exit" if incarnation := self.timeline.incarnations.get(source):
+                incarnation.exited_at = event["t"]
+            case "validation" if event["loss"] is not None:
+                self.validation[event["step"]] = event["loss"]
+            case "prompts":
+                self.prompts[event["step"]] = event["texts"]
+            case "checkpoint":
+                action = "store_fail" if is_store_failure(event) else event["action"]
+                if event["t"] >= self.checkpoint_events.get(action, {"t": 0.0})["t"]:
+                    self.checkpoint_events[action] = event
+            case "suspect" | "undo":
+                self.suspect_steps.add(event)
+            case "launch":
+                self.launches[source] = event["t"], None
+            case "end" if source in self.launches:
+                self.launches[source] = self.launches[source][0], event
+            case "lost":
+                self.lost_launches.add(event["launch"])
+            case "spawn":
+                self.timeline.spawns.setdefault(event["group"], []).append(event["t"])
+            case _:
+                self._add_disruption(event)
+
+    def _add_disruption(self, event: Event) -> None:
+        t = event["t"]
+        match event["kind"]:
+            case "died":
+                self.timeline.deaths.setdefault(event["group"], []).append((t, event["pid"]))
+                if event["code"] not in (EXIT_OK, EXIT_STOPPED):
+                    self.disruptions.append((t, event["group"]))
+            case "chaos" if event["action"] in ("stop", "continue"):
+                if (number := group_number(event["target"])) is None:
+                    return
+                self.timeline.pauses.setdefault(number, []).append((t, event["action"] == "stop"))
+                if event["action"] == "stop":
+                    self.disruptions.append((t, number))
+            case "lighthouse" if event["action"] == "died":
+                self.disruptions.append((t, None))
+            case "bucket":
+                self.newest["bucket"] = max(event, self.newest.get("bucket", event), key=lambda e: e["t"])
+                self.disruptions += [(t, event["group"])] if event["why"] else []
+            case "join" | "leave":
+                self.disruptions += [(t, number) for number in event["groups"]]
+
+    @property
+    def end(self) -> Event | None:
+        """The event with which the run's last launcher exited, or None if one is still running or there was none."""
+        ends = [end for source, (_, end) in self.launches.items() if end or source not in self.lost_launches]
+        return None if not ends or None in ends else max(filter(None, ends), key=lambda e: e["t"])
+
+
+def _group_of(name: str, commit: Event) -> int:
+    number = group_number(name)
+    return commit["group"] if number is None else number
+
+
+class RunFollower:
+    """Follows a run's event files in background threads for the lifetime of the process."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self.run_dir = run_dir
+        self.state = RunState()
+        self.lock = threading.Lock()
+        """Held while `state` is read or updated."""
+        self.version = 0
+        """Incremented after each update."""
+        self.fraction_read = 0.0
+        """The fraction of the existing events that has been loaded."""
+        for target in (self._follow, self._download):
+            threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
+
+    def _download(self) -> None:
+        while True:
+            self.state.download_error = other_sites.download_new_events(self.run_dir)
+            time.sleep(other_sites.INTERVAL_S)
+
+    def _follow(self) -> None:
+        reader = EventChunkReader(self.run_dir)
+        while True:
+            for source, lines, fraction in reader.read():
+                with self.lock:
+                    self.state.add_lines(source, lines)
+                    self.version += 1
+                    self.fraction_read = max(self.fraction_read, min(fraction, 0.999))
+            if self.fraction_read < 1.0:
+                self.fraction_read = 1.0
+                self.version += 1
+            time.sleep(POLL_INTERVAL_S)

@@ -1,0 +1,167 @@
+"""Summarizes a run's current state and metrics."""
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from outlast.audit.trainer_kind import loss_unit, target_name
+from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.events import describe_outage
+from outlast.state.storage.store_outage import SILENT_S
+from outlast.tools.dashboard.run_model import Event, RunState
+from outlast.tools.dashboard.step_series import Column
+from outlast.tools.dashboard.timeline import STATES, GroupTimeline
+
+WINDOW_S = 20.0
+"""The window for rates. It is short enough that a loss of groups is visible."""
+MIN_WAITING_S = 3.0
+"""The minimum time without a commit before a run is shown as waiting."""
+MIN_WAITING_STEPS = 4.0
+"""The same minimum, in typical step times. Both must have passed."""
+DEAD_S = 120.0
+"""A run without an `end` event is presumed dead after this long without events, and at least ten step times."""
+
+
+RUNNING_STATES = ("training", "waiting", "starting")
+"""The states of a run that is still in progress."""
+
+
+def display_end_time(run: RunState, now: float) -> float:
+    """Return the end of the timeline: now if the run is in progress, or else the time of its last event."""
+    return now if run_status(run, now)["state"] in RUNNING_STATES else run.last_event_at
+
+
+def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[str, Any]:
+    """Return a run's status at a Unix time, as JSON-compatible data. `run_dir` appears in suggested commands."""
+    steps = run.steps.between(max(1, run.steps.last - 10_000), run.steps.last)
+    times = run.steps.times(steps)
+    step_s = _step_s(times, steps)
+    state, reason = _state(run, now, step_s)
+    running = state in RUNNING_STATES
+    since = now - WINDOW_S if running else (float(times[-1]) - WINDOW_S if len(times) else 0.0)
+    recent = steps[times >= since]
+    tokens, seconds = run.steps.column("tokens", recent)[1:], math.nan
+    if len(recent) > 1:
+        until = now if running else float(times[-1])
+        seconds = max(until - float(run.steps.times(recent)[0]), 1e-3)
+    rate = (recent[-1] - recent[0]) / seconds if len(recent) > 1 else 1 / step_s if step_s else math.nan
+    left_s = (run.total_steps - run.steps.last) / rate if running and run.total_steps and rate > 0 else math.nan
+    losses = run.steps.column("loss", steps)
+    finite_losses = losses[np.isfinite(losses)]
+    return {
+        "state": state,
+        "why": reason,
+        "step": run.steps.last,
+        "steps": run.total_steps,
+        "loss": _number(finite_losses[-1]) if len(finite_losses) else None,
+        "loss_unit": loss_unit(run.trainer_kind),
+        "target_name": target_name(run.trainer_kind),
+        "tokens_s": _number(float(np.nansum(tokens)) / seconds) if len(recent) > 1 else None,
+        "left_s": _number(left_s),
+        "groups": group_states(run.timeline, now) if running else {},
+        "save": _checkpoint_status(run.checkpoint_events),
+        "rounds": _round_status(run.rounds, run.last_event_at),
+        "damaged": run.download_error
+        or run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
+        "suspect": [suspect.describe(run_dir) for suspect in run.suspect_steps.suspects()],
+        "heard": run.last_event_at,
+        "now": now,
+    }
+
+
+def _number(value: float) -> float | None:
+    return float(f"{value:.6g}") if math.isfinite(value) else None
+
+
+def _step_s(times: Column, steps: Column) -> float:
+    """Return the median duration of the recent steps in seconds, or 0 if there are too few."""
+    if len(times) < 2:
+        return 0.0
+    return float(np.median(np.diff(times[-50:]) / np.diff(steps[-50:])))
+
+
+def group_states(lanes: GroupTimeline, now: float) -> dict[str, str]:
+    """Return each group's current state, such as "training" or "paused", omitting groups that have left."""
+    out: dict[str, str] = {}
+    for group in lanes.groups():
+        states = [state for state, _, end in lanes.spans(group, now) if end >= now]
+        if states:
+            out[f"g{group}"] = max(states, key=STATES.index)
+    return out
+
+
+def _state(run: RunState, now: float, step_s: float) -> tuple[str, str]:
+    """Return the run's state as one word, such as "training" or "waiting", and an explanation."""
+    if end := run.end:
+        state = {EXIT_OK: "finished", EXIT_STOPPED: "stopped"}.get(end["code"], "failed")
+        return state, end["reason"]
+    if run.total_steps and run.steps.last >= run.total_steps:
+        return "finished", ""
+    silent = now - run.last_event_at
+    incarnations = run.timeline.incarnations.values()
+    if not run.launches and incarnations and all(x.exited_at < math.inf for x in incarnations):
+        return "stopped", ""
+    outage = run.newest.get("bucket")
+    if outage and outage["why"] and silent < SILENT_S and run.steps.time_after(outage["t"]) == math.inf:
+        return "waiting", describe_outage(outage)
+    if silent > max(DEAD_S, 10 * step_s):
+        return "silent", "no recent events: the run was killed, or all of its processes hang"
+    if not run.steps.last:
+        return "starting", "the groups are starting up"
+    last = run.steps.between(run.steps.last, run.steps.last)
+    since = float(run.steps.times(last)[0])
+    if now - since < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):
+        return "training", ""
+    return "waiting", _waiting_reason(run, now, since)
+
+
+def _waiting_reason(run: RunState, now: float, since: float) -> str:
+    """Explain why no step has been committed since the given time."""
+    groups = group_states(run.timeline, now)
+    missing = [f"{group} is {state}" for group, state in groups.items() if state in ("gone", "paused")]
+    healing = [f"{group} is healing" for group, state in groups.items() if state == "healing"]
+    for kind, field in (("retry", "cause"), ("plan", "reason")):
+        event = run.newest.get(kind)
+        if event and event["t"] > since and (kind == "retry" or not event["exchange"]):
+            return ", ".join([str(event[field]), *missing, *healing])
+    return ", ".join([*missing, *healing]) or "the groups are computing or waiting for communication"
+
+
+def _checkpoint_status(events: Mapping[str, Event]) -> dict[str, Any] | None:
+    """Return the newest checkpoint's step and path, and any later failures."""
+    done = [event for action, event in events.items() if action in ("save", "store")]
+    if not done:
+        return None
+    newest = max(done, key=lambda e: (e["step"], e["t"]))
+    return {
+        "step": newest["step"],
+        "path": newest["path"],
+        "t": newest["t"],
+        "failed": _failure(events, "fail", ("save",)),
+        "store_failed": _failure(events, "store_fail", ("store", "store_recovered")),
+    }
+
+
+def _failure(events: Mapping[str, Event], action: str, successes: tuple[str, ...]) -> str:
+    """Return why the checkpoint operation `action` last failed, or "" if it never did or has succeeded since."""
+    failed = events.get(action)
+    worked_at = max((events[success]["t"] for success in successes if success in events), default=0.0)
+    return str(failed["why"]) if failed and failed["t"] > worked_at else ""
+
+
+def _round_status(rounds: list[Event], last_event_at: float) -> dict[str, Any] | None:
+    """Return a semi-synchronous run's latest round, mean bytes sent per group and round, and compute utilization."""
+    recent = [e for e in rounds if e["t"] > last_event_at - 10 * WINDOW_S]
+    if not recent:
+        return None
+    seconds = max(sum(e["seconds"] for e in recent), 1e-3)
+    last = max(recent, key=lambda e: e["t"])
+    return {
+        "round": last["round"],
+        "fragment": last["fragment"],
+        "sent_bytes": sum(e.get("sent_bytes", 0) for e in recent) / len(recent),
+        "computing": min(sum(e.get("steps_seconds", 0) for e in recent) / seconds, 1.0),
+    }

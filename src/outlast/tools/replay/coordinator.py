@@ -1,0 +1,106 @@
+"""The coordinator of a replay: it computes every microbatch, never leads, and ends the process after a given step."""
+
+import json
+import os
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from typing import NoReturn
+
+import torch
+
+from outlast.api.resume_verification import DATA
+from outlast.config import Checkpoint, Config
+from outlast.engine.core import Engine
+from outlast.engine.local_coordinator import LocalCoordinator
+from outlast.engine.rescaling import accumulate_locally
+from outlast.engine.step_plan import StepPlan
+from outlast.engine.tasks import Task
+from outlast.errors import EXIT_OK, UserError
+from outlast.gradients.accumulator import mean_gradient_hash
+from outlast.state.checkpoint.writer import write_checkpoint_files
+from outlast.state.storage import checkpoint_files
+from outlast.tools.replay.inspection import StepInspector, single_rank_accumulators
+from outlast.tools.replay.request import DONE, READY, ReplayRequest
+from outlast.trainer.code_check import CODE
+
+
+def recorded_fault_tolerance(config: Config, request: ReplayRequest) -> Config:
+    """Return a config with the run's number of groups, which decides whether microbatches may write buffers."""
+    settings = replace(config.fault_tolerance, enable=request.groups > 0, group_size=request.groups or 1)
+    return replace(config, fault_tolerance=settings)
+
+
+class ReplayCoordinator(LocalCoordinator):
+    """A `Coordinator` that recomputes recorded steps, for any front end.
+
+    Args:
+        engine: The engine, which is not attached yet.
+        request: What to compute.
+        config_text: The `config.toml` of the checkpoint, if one is written.
+    """
+
+    is_leader = False
+
+    def __init__(self, engine: Engine, request: ReplayRequest, config_text: str) -> None:
+        super().__init__(engine)
+        self._request, self._config_text = request, config_text
+        if request.threads:  # a script may have chosen a number that `outlast.run` then replaced
+            torch.set_num_threads(request.threads)
+        # A script's own store and load_step must not take effect. Changed code and data show in the results.
+        checkpoint = Checkpoint(allow_change=(*request.allow_change, CODE, DATA))
+        engine.config = replace(recorded_fault_tolerance(engine.config, request), checkpoint=checkpoint)
+
+    def __enter__(self) -> "ReplayCoordinator":
+        engine = self.engine
+        engine.events.emit(READY, trajectory=engine.fingerprint())
+        engine.pinned_fingerprint, engine.checkpoints.is_read_only = self._request.trajectory, True
+        training = replace(engine.config.training, max_skipped_steps=sys.maxsize)  # the run may have ended by it
+        engine.config = replace(engine.config, training=training)
+        return self
+
+    def __iter__(self) -> Iterator[StepPlan]:
+        engine, request = self.engine, self._request
+        if request.checks_start:
+            engine.events.emit("digest", step=engine.step, sha256=engine.digest())
+        while engine.step < request.end:
+            if not engine.has_next_step():
+                raise UserError(f"the program ends at step {engine.step}, but the run continued")
+            is_inspected = request.inspects and engine.step + 1 == request.end
+            yield StepPlan(partial(self._tasks, is_inspected), engine.step + 1)
+        if request.output:
+            self._write_checkpoint()
+        self._exit()
+
+    def _tasks(self, is_inspected: bool, plan: StepPlan) -> Iterator[Task]:
+        engine = self.engine
+        for accumulator in single_rank_accumulators(engine):
+            accumulator.always_hashes = True
+        if is_inspected:
+            inspector = StepInspector(engine, self._request.tokenizer)
+            yield from accumulate_locally(engine, plan, inspector.tasks, engine.reduce_gradients)
+            assert plan.totals is not None
+            found = inspector.findings(plan.totals)
+            if engine.ranks.rank == 0:
+                self._request.inspection_file.write_text(json.dumps(found))
+        else:
+            yield from next(engine.sync.local_steps()).tasks(plan)
+        assert plan.totals is not None
+        plan.commit_fields = {"gradient": mean_gradient_hash(engine.ranks.all(plan.totals.hash))}
+
+    def _write_checkpoint(self) -> None:
+        engine, request = self.engine, self._request
+        tensors, metadata = engine.checkpoint_state()
+        state = json.dumps({**metadata, **request.metadata}, indent=1, sort_keys=True) + "\n"
+        texts = {"state.json": state, "config.toml": self._config_text}
+        checkpoint_files.checkpoints_dir(request.output).mkdir(parents=True, exist_ok=True)
+        write_checkpoint_files(request.output, engine.step, tensors, texts, engine.ranks.apart())
+
+    def _exit(self) -> NoReturn:
+        """End the process at once, because the rest of the program and its `finally` blocks may save the model."""
+        self.engine.ranks.any(False)  # a barrier
+        for stream in (sys.stdout, sys.stderr):
+            stream.flush()
+        self.engine.events.emit(DONE)
+        os._exit(EXIT_OK)

@@ -1,0 +1,156 @@
+"""Examines one step while it is recomputed: each microbatch's loss, gradient norm and samples."""
+
+import math
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from outlast.api.loss_scaling import LossScaling
+from outlast.api.step import OWN_MEAN
+from outlast.api.workload import CustomLoop
+from outlast.engine.core import Engine
+from outlast.engine.tasks import Task, TaskKind
+from outlast.gradients import side_values
+from outlast.gradients.accumulator import GradientAccumulator, Totals
+from outlast.gradients.microbatch_stats import TOKENS
+from outlast.gradients.optimizer import norm_by_rows, sum_of_squares
+from outlast.gradients.rank_accumulator import PerRankAccumulator
+from outlast.tools.replay.module_trace import ModuleTrace
+from outlast.tools.replay.samples import Sample, describe_inputs, find_decoder, trainer_samples
+from outlast.trainer.workload import TrainerWorkload
+from outlast.utils.patching import replaced
+
+
+def single_rank_accumulators(engine: Engine) -> list[GradientAccumulator]:
+    """Return the accumulators that hold this rank's sums. The last one takes part in the all-reduce."""
+    accumulator = engine.workload.accumulator
+    return [accumulator.rank_sums, accumulator.group] if isinstance(accumulator, PerRankAccumulator) else [accumulator]
+
+
+class StepInspector:
+    """Yields the tasks of the next step, and measures them. All ranks use it together.
+
+    Microbatches are accumulated one at a time, which doesn't change an exact sum. Module hooks would change what
+    `torch.compile` generates, so they are installed only for a second, discarded computation.
+
+    Args:
+        engine: The engine, before the step's first microbatch.
+        tokenizer: The path of a tokenizer for the samples, or "" to use the program's.
+    """
+
+    def __init__(self, engine: Engine, tokenizer: str) -> None:
+        self._engine, self._accumulator = engine, engine.workload.accumulator
+        self._indices = range(engine.workload.spec.microbatches)
+        self._is_script = engine.workload.spec.is_user_program
+        self._names = [self._short(name) for name in self._accumulator.ranges.names]
+        trainer = engine.workload.trainer if isinstance(engine.workload, TrainerWorkload) else None
+        self._decode = find_decoder(tokenizer, getattr(trainer, "corpus", None))
+        self._loss_scale = 1.0
+        if isinstance(loop := engine.workload, CustomLoop):
+            loop.is_inspected, self._loss_scale = True, LossScaling(loop).scale
+        self._squares: dict[int, list[float]] = {}
+        """For each microbatch, the squared norm of each parameter's gradient."""
+        self._samples: dict[int, list[Sample]] = {}
+        self._non_finite: dict[int, dict[str, str] | None] = {}
+        for index in self._indices if trainer else ():
+            with _eager():
+                samples = trainer_samples(trainer, engine.sync.samples(engine.step + 1, index)[1], self._decode)
+            if samples is not None:
+                self._samples[index] = [sample for each in engine.ranks.all(samples) for sample in each]
+
+    def tasks(self) -> Iterator[Task]:
+        """Yield this rank's tasks. They are yielded again if the fixed-point range changes."""
+        engine = self._engine
+        for index in engine.microbatch_order():
+            squares = torch.zeros(len(self._names), dtype=torch.float64)
+            with ExitStack() as stack:
+                for accumulator in single_rank_accumulators(engine):
+                    observe = partial(self._observe, squares, accumulator.params)
+                    stack.enter_context(replaced(accumulator, "on_gradient", observe))
+                yield from engine.rank_tasks([index])
+                self._accumulator.join()
+            engine.ranks.sum_(squares)
+            self._squares[index] = squares.tolist()
+        counters = single_rank_accumulators(engine)[-1].ledger
+        losses = counters.losses.tolist()
+        for index in self._indices:
+            values = side_values.decode(counters.values.get(index, b""))
+            for param in values.get(LossScaling.key, {}).get("parameters", ()):  # the sums have zeros in their place
+                self._squares[index][param] = math.inf
+            is_finite = math.isfinite(sum(self._squares[index]) + losses[index])
+            if index not in self._non_finite and not (is_finite and index in self._samples):
+                yield from self._trace(index, is_finite)
+
+    def _observe(self, squares: Tensor, params: Sequence[Tensor], index: int, grad: Tensor, factor: float) -> None:
+        layout = self._engine.ranks.layout
+        if factor and grad.numel() and (not layout or layout.is_primary(params[index])):
+            flat = grad.to(torch.promote_types(grad.dtype, torch.float32)).contiguous()
+            squares[index] += (sum_of_squares(flat) if flat.isfinite().all() else math.nan) * factor**2
+
+    def _trace(self, index: int, is_finite: bool) -> Iterator[Task]:
+        """Yield a microbatch once more, to see the model's inputs and where a non-finite value first appears."""
+        ranks, trace = self._engine.ranks, ModuleTrace(self._modules(), finds_non_finite=not is_finite)
+        with _eager(), trace.installed():
+            yield Task(index, TaskKind.RECHECK)
+        found = [each for each in ranks.all(trace.non_finite) if each]
+        self._non_finite[index] = min(found, key=lambda each: each["pass"] != "forward", default=None)
+        if index not in self._samples:
+            has_inputs = not (ranks.layout and ranks.layout.stage)
+            by_rank = ranks.all(describe_inputs(trace.inputs, self._decode) if has_inputs else [])
+            distinct = [each for rank, each in enumerate(by_rank) if each not in by_rank[:rank]]
+            self._samples[index] = [sample for each in distinct for sample in each]
+
+    def _modules(self) -> dict[nn.Module, str]:
+        """Return the name of each of the program's modules."""
+        workload = self._engine.workload
+        if isinstance(workload, TrainerWorkload):
+            roots = {"": workload.trainer.model}
+        else:
+            assert isinstance(workload, CustomLoop)
+            roots = workload.objects.named_modules
+        named = (pair for key, root in roots.items() for pair in root.named_modules(prefix=key))
+        return {module: self._short(name) for name, module in named}
+
+    def _short(self, name: str) -> str:
+        """Return a name without the key under which `outlast.run` keeps a script's model."""
+        return f"{name}.".removeprefix("model.").removesuffix(".") if self._is_script else name
+
+    def findings(self, totals: Totals) -> dict[str, Any]:
+        """Return what was found, as JSON, once the step is all-reduced."""
+        accumulator, ranks = self._accumulator, self._engine.ranks
+        microbatches = [*map(self._describe, self._indices, accumulator.mean_losses(), accumulator.side_values())]
+        layers: list[dict[str, Any]] = []
+        if not totals.bad_units and not any(math.inf in squares for squares in self._squares.values()):
+            accumulator.spread()
+            norms = (norm_by_rows([mean], ranks) / self._loss_scale for mean in accumulator.means)
+            layers = [{"name": name, "grad_norm": norm} for name, norm in zip(self._names, norms, strict=True)]
+        layers.sort(key=lambda layer: -layer["grad_norm"])
+        origins = ({"microbatch": index, **found} for index, found in self._non_finite.items() if found)
+        return {"microbatches": microbatches, "layers": layers, "non_finite": next(origins, None)}
+
+    def _describe(self, index: int, loss: float, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Describe a microbatch. Its gradient norm is that of its mean loss, as if it were a step of its own."""
+        engine, squares = self._engine, self._squares[index]
+        counted = int(self._accumulator.settled.slots[index, TOKENS])
+        weight, factor = values.get(OWN_MEAN, (counted, 1.0))
+        norm = math.sqrt(sum(squares)) / self._accumulator.scale / max(counted, 1) / self._loss_scale
+        largest = max(range(len(squares)), key=lambda i: (math.isnan(squares[i]), squares[i]), default=0)
+        return {
+            "index": index,
+            "number": engine.sync.microbatch_number(engine.step + 1, index),
+            "loss": loss * factor,
+            "weight": weight,
+            "grad_norm": norm * factor,
+            "largest_gradient": self._names[largest] if any(squares) else None,
+            "samples": self._samples[index],
+        }
+
+
+def _eager() -> AbstractContextManager[Any]:
+    """Return a context manager in which compiled modules run their Python code."""
+    return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()

@@ -1,0 +1,124 @@
+"""The main function of a replay's rank process: `python -m outlast.tools.replay.rank REQUEST PARENT_PID`."""
+
+import json
+import multiprocessing
+import os
+import re
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from outlast.api.run import Run
+from outlast.config import UNSAID, Config, FaultTolerance, Profiling, asked_trainer, kept_toml, load_config
+from outlast.config.script_options import ScriptOptions
+from outlast.config.sections import with_values
+from outlast.engine import factory as engine_factory
+from outlast.launch.unmodified.after_training import AfterTraining
+from outlast.launch.unmodified.supervision import prepare_script
+from outlast.launch.worker import run_rank
+from outlast.script import run_program
+from outlast.state.fingerprint.random_init import first_seed
+from outlast.state.storage.run_config import with_moved_inputs
+from outlast.tools.replay.coordinator import ReplayCoordinator, recorded_fault_tolerance
+from outlast.tools.replay.mirror import Mirror
+from outlast.tools.replay.request import ReplayRequest
+from outlast.trainer.loader import config_class, load_trainer
+from outlast.utils.entry_point import run_command
+from outlast.utils.parent_death import die_with_parent
+from outlast.utils.safe_stdout import fast_exit
+from outlast.utils.user_program import Program
+
+INCARNATION = "replay"
+_NEVER = 2**31 - 1
+_MAX_NOTED_INPUTS = 10
+_NOT_AN_INPUT = re.compile(r"^/(dev|proc|sys|etc|run)/|/(site-packages|dist-packages|\.cache)/|\.(pyc?|lock)$")
+
+
+def main(args: list[str]) -> int:
+    """Recompute the requested steps. On success the coordinator ends the process, so this returns only an error."""
+    die_with_parent(int(args[1]))
+    request = ReplayRequest.read(args[0])
+    # Loader workers create sockets there, and the view of TMPDIR may exceed the 107 bytes of a socket's path.
+    short_path = f"/proc/{os.getpid()}/fd/{os.open(request.scratch, os.O_PATH)}"
+    vars(multiprocessing.current_process())["_config"]["tempdir"] = short_path
+    if not request.allows_network:
+        sys.addaudithook(partial(_note_connection, request))
+    mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)
+    mirror.on_read = partial(_note_if_modified, request, mirror, set())
+    mirror.enter(request.directory)
+    return _run_script(request) if request.program else _run_trainer(request)
+
+
+def _note_connection(request: ReplayRequest, event: str, args: tuple[Any, ...]) -> None:
+    """Report the address of a connection, because its error omits it, and the program may ignore that error."""
+    address = args[1] if event == "socket.connect" else args if event == "socket.getaddrinfo" else None
+    if isinstance(address, tuple) and all(address[:2]):
+        request.connection_file.write_text(f"{address[0]}:{address[1]}")
+
+
+def _note_if_modified(request: ReplayRequest, mirror: Mirror, noted: set[Path], path: Path) -> None:
+    """Report a file that the program reads if it is newer than the run, because it may hold other data or settings."""
+    if path in noted or len(noted) >= _MAX_NOTED_INPUTS or path in mirror.written or _NOT_AN_INPUT.search(str(path)):
+        return
+    with suppress(OSError):
+        is_own = any(map(path.is_relative_to, (request.run_dir, Path(request.scratch).parent)))
+        if not is_own and path.is_file() and request.trained_at < path.stat().st_mtime < request.replayed_at:
+            noted.add(path)
+            with request.modified_inputs_file.open("a") as file:
+                print(json.dumps(str(path)), file=file)
+
+
+def _run_trainer(request: ReplayRequest) -> int:
+    (file := Path(request.scratch, f"config.{os.getpid()}.toml")).write_text(request.config_text, encoding="utf-8")
+    cls = config_class(load_trainer(asked_trainer(file, ())))
+    stored = load_config(file, request.overrides, cls=cls, check=False)
+    recorded = with_values(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
+    saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run
+    engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
+    quiet = replace(
+        recorded,
+        job=replace(recorded.job, callbacks=()),
+        training=replace(recorded.training, min_unit_ms=0.0),
+        parallelism=replace(recorded.parallelism, data_parallel_shard_degree=-1),
+        validation=replace(recorded.validation, interval=_NEVER, prompts=()),
+        metrics=replace(recorded.metrics, enable_tensorboard=False, enable_wandb=False, backends=()),
+        profiling=Profiling(),
+    )
+    return run_rank(_on_this_host(quiet, request), INCARNATION)
+
+
+def _run_script(request: ReplayRequest) -> int:
+    assert request.program
+    program, config = Program.from_dict(request.program), load_config(None, request.overrides, check=False)
+    accumulation = request.trajectory.get("accumulation", config.training.accumulation)
+    training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
+    config = replace(config, training=training)
+    engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text="")
+
+    def prepare() -> AfterTraining:
+        if seed := first_seed(Path(request.run_dir)):
+            torch.manual_seed(seed)
+        return prepare_script(program, recorded_fault_tolerance(config, request), ScriptOptions.from_env())
+
+    Run.occupied = True
+    return run_program(_on_this_host(config, request), INCARNATION, program, prepare)
+
+
+def _on_this_host(config: Config, request: ReplayRequest) -> Config:
+    """Return a config that trains in the scratch directory, without peers."""
+    return replace(
+        config,
+        job=replace(config.job, run_dir=str(request.scratch_run_dir)),
+        training=replace(config.training, threads=request.threads or config.training.threads),
+        checkpoint=replace(config.checkpoint, enable=True),
+        fault_tolerance=FaultTolerance(),
+    )
+
+
+if __name__ == "__main__":
+    fast_exit(run_command(main, sys.argv[1:]))

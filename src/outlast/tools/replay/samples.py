@@ -1,0 +1,95 @@
+"""Describes the samples of a microbatch: as text if there is a tokenizer, and otherwise by their values."""
+
+import gc
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+from torch import Tensor
+
+from outlast.data import marks
+from outlast.data.corpus.tokenizer.load import load_tokenizer
+from outlast.trainer import Trainer
+
+Sample = dict[str, Any]
+"""JSON: the `text`, or else the `token_ids` or a `summary`. The built-in trainer adds the `index` and the `loss`."""
+Decoder = Callable[[list[int]], str]
+
+END_OF_DOCUMENT = "<|end of document|>"
+_TOKENIZER_CLASSES = {
+    ("transformers", "PreTrainedTokenizerBase"),
+    ("torchtitan", "BaseTokenizer"),
+    ("tokenizers", "Tokenizer"),
+    ("tiktoken", "Encoding"),
+}
+"""The packages and base classes of tokenizers with a method `decode(ids)`."""
+
+
+def find_decoder(path: str, corpus: Any) -> Decoder | None:
+    """Return a function that turns token ids into text, if there is a tokenizer.
+
+    Args:
+        path: A tokenizer that the user has named, or "".
+        corpus: The trainer's corpus, or None. Without either, the program's objects are searched for a tokenizer.
+    """
+    if path:
+        return load_tokenizer(path).vocabulary().decode
+    if hasattr(corpus, "end_of_text"):
+        return partial(_decode_documents, corpus)
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if _TOKENIZER_CLASSES & set(map(_identify, kind.__mro__))}
+    found = [each for each in objects if type(each) in kinds]
+    # A wrapper comes before the `tokenizers.Tokenizer` inside it.
+    return next((each.decode for each in sorted(found, key=lambda each: type(each).__name__ == "Tokenizer")), None)
+
+
+def _identify(kind: type) -> tuple[str, str]:
+    return str(kind.__module__).partition(".")[0], kind.__name__
+
+
+def _decode_documents(corpus: Any, ids: list[int]) -> str:
+    parts = groupby(ids, lambda token: token == corpus.end_of_text)
+    return "".join(END_OF_DOCUMENT if is_end else corpus.decode(tokens) for is_end, tokens in parts)
+
+
+def trainer_samples(trainer: Any, indices: range, decode: Decoder | None) -> list[Sample] | None:
+    """Describe this rank's samples of a `Trainer`'s microbatch, or return None if their format is a subclass's own."""
+    cls = type(trainer)
+    if cls.batch is not Trainer.batch and cls.loss is not Trainer.loss:
+        return None
+    samples: list[Sample] = []
+    for index, row in zip(indices, trainer.batch(indices), strict=True):
+        samples.append({"index": index, **_describe_tokens(marks.token(row), decode)})
+        if cls.loss is Trainer.loss:
+            with trainer.evaluator.evaluating():
+                loss, targets = trainer.loss_of(row[None])
+            samples[-1]["loss"] = float(loss) / max(int(targets), 1)
+    return samples
+
+
+def describe_inputs(inputs: Mapping[str, Tensor], decode: Decoder | None) -> list[Sample]:
+    """Describe each row of the main tensor among a model's inputs."""
+    batch = inputs.get("input_ids", next((t for t in inputs.values() if t.dim() and t.numel()), None))
+    if batch is None:
+        return []
+    if batch.is_floating_point() or batch.is_complex() or batch.dim() > 2 or batch.is_sparse:
+        return [{"summary": _summarize(row)} for row in batch]
+    rows, mask = [*batch.reshape(-1, batch.shape[-1])], inputs.get("attention_mask")
+    if mask is not None and mask.shape == batch.shape:
+        rows = [row[keep.bool()] for row, keep in zip(rows, mask.reshape(len(rows), -1), strict=True)]
+    return [_describe_tokens(row, decode) for row in rows]
+
+
+def _describe_tokens(row: Tensor, decode: Decoder | None) -> Sample:
+    ids = row.long().tolist()
+    try:
+        return {"text": decode(ids)} if decode else {"token_ids": ids}
+    except Exception:  # the ids aren't this tokenizer's, and each library has its own error for that
+        return {"token_ids": ids}
+
+
+def _summarize(row: Tensor) -> str:
+    values = (row.abs() if row.is_complex() else row).to_dense().double()
+    text = f"{str(row.dtype).removeprefix('torch.')} {list(row.shape)}"
+    return f"{text}: min {values.min():.4g}, mean {values.mean():.4g}, max {values.max():.4g}"

@@ -1,0 +1,58 @@
+"""Carries the buffer writes of a `Trainer`'s microbatches, such as BatchNorm's statistics, into the update."""
+
+import base64
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch import nn
+
+from outlast.engine.core import Engine
+from outlast.gradients import side_values
+from outlast.state.forward_buffers import BufferRecorder
+from outlast.state.tensor_inventory import buffers, submodules
+
+_KEY = "outlast.buffers"
+
+
+class BufferSync:
+    """Records each rank's share of a microbatch, and applies the records in the order of the samples.
+
+    Args:
+        engine: The trainer's engine.
+        model: The initialized model.
+        is_custom: Whether a subclass defines the model or the loss. The built-in ones write no buffers, and recording
+            would make them wait for the device.
+    """
+
+    def __init__(self, engine: Engine, model: nn.Module, is_custom: bool) -> None:
+        self._engine, roots = engine, {"model": model}
+        persistent, others = buffers(submodules(roots))
+        self._is_active, self._has_persistent = is_custom and bool(persistent or others), bool(persistent)
+        self._recorder = BufferRecorder(roots, engine.ranks.size, engine.log)
+        self._recorder.records_writes = engine.sync.shares_steps
+
+    @contextmanager
+    def recording(self, is_discarded: bool = False) -> Iterator[dict[str, Any]]:
+        """Context manager for a forward and backward pass on all ranks, which leaves the recorded buffers unchanged.
+
+        By its exit, the dictionary that it yields holds the microbatch's side values.
+        """
+        values, record, ranks = dict[str, Any](), dict[str, Any](), self._engine.ranks
+        if not self._is_active:
+            yield values
+            return
+        with self._recorder.recording(record):
+            yield values
+        records = [{} if is_discarded else record]
+        if ranks.size > 1 and self._has_persistent:
+            encoded = ranks.all(base64.b64encode(side_values.encode(records[0])).decode())
+            records = [side_values.decode(base64.b64decode(text)) for text in encoded]
+        if any(records):
+            values[_KEY] = records
+
+    def apply(self) -> None:
+        """Apply the records of the step that was all-reduced last."""
+        if self._is_active:
+            by_microbatch = self._engine.workload.accumulator.side_values()
+            self._recorder.apply([record for values in by_microbatch for record in values.get(_KEY, ())])

@@ -1,1 +1,0 @@
-"""Parts of the built-in trainer: evaluation, text generation, metrics and profiling."""

@@ -1,0 +1,28 @@
+"""The `outlast` logger, through which all diagnostics go.
+
+By default each record is printed as a bare line, and doesn't propagate to the root logger. To route records elsewhere,
+replace the handlers of `logging.getLogger("outlast")` or set its `propagate`.
+"""
+
+import logging
+import sys
+
+from outlast.utils.plain_text import escape_controls
+
+STDERR = {"outlast_stderr": True}
+"""Pass as `extra=` to print a record on stderr, for commands whose stdout is their result."""
+
+
+class _ConsoleHandler(logging.Handler):
+    """Prints to the current `sys.stdout` or `sys.stderr`, which the launcher and notebooks replace after import."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        is_stderr = record.levelno >= logging.ERROR or getattr(record, "outlast_stderr", False)
+        print(escape_controls(self.format(record)), file=sys.stderr if is_stderr else sys.stdout, flush=True)
+
+
+logger = logging.getLogger("outlast")
+logger.addHandler(_ConsoleHandler())
+logger.propagate = False
+if logger.level == logging.NOTSET:
+    logger.setLevel(logging.INFO)

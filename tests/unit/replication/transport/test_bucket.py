@@ -1,0 +1,179 @@
+"""The bucket transport: verified objects, collectives, outages, and the log of rounds."""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from remote_stores import address, bucket, server  # noqa: F401
+from runs import eventually
+
+from outlast.config import FaultTolerance
+from outlast.config.timeouts import Timeouts
+from outlast.errors import ConfigError
+from outlast.replication import round_log
+from outlast.replication.round_log import Commit
+from outlast.replication.transport.bucket import BucketExchange, BucketTransport
+from outlast.replication.transport.bucket_store import ROOT, BucketStore, RejectedObjectError
+from outlast.replication.transport.cross_group import TransportError
+from outlast.semisync import average
+from outlast.semisync.codec import CODECS
+from outlast.state.storage.remote_fs import RemoteFS
+
+TIMEOUTS = Timeouts.from_config(FaultTolerance(semi_sync_method="diloco"))
+DAMAGE: dict[str, Callable[[bytes], bytes]] = {
+    "empty": lambda data: b"",
+    "truncated": lambda data: data[:-1],
+    "oversized": lambda data: data + bytes(100_000),
+    "altered": lambda data: data[:-2] + bytes([data[-2] ^ 1]) + data[-1:],
+}
+
+
+def never() -> None:
+    pass
+
+
+def open_store(location: str | Path, token: str = "secret", lines: list[str] | None = None) -> BucketStore:
+    return BucketStore(str(location), token, 60.0, ([] if lines is None else lines).append)
+
+
+def join(store: BucketStore, rank: int, size: int, missing: Callable[[], str] = str) -> BucketTransport:
+    transport = BucketTransport(store, lambda: 3, lambda: False)
+    transport.connect("", "1.2.3/r0", rank, size, set(), missing)
+    return transport
+
+
+def exchange_of(transport: BucketTransport) -> BucketExchange:
+    return BucketExchange(transport, None, TIMEOUTS, 60.0)
+
+
+def test_a_damaged_object_is_rejected(address: str) -> None:  # noqa: F811
+    store, files = open_store(address), RemoteFS(address)
+    part = store.put_part("a", b"some bytes", never)
+    store.put_message("a/message", {"step": 12}, never)
+    assert store.get_part(part, never) == b"some bytes" and store.get_message("a/message", never) == {"step": 12}
+    with pytest.raises(RejectedObjectError, match="another OUTLAST_TOKEN"):
+        open_store(address, "other").get_message("a/message", never)
+    files.write(f"{ROOT}/a/renamed", files.read(f"{ROOT}/a/message"))
+    with pytest.raises(RejectedObjectError):
+        store.get_message("a/renamed", never)
+    for name, read in ((part.name, lambda: store.get_part(part, never)), ("a/message", None)):
+        original = files.read(f"{ROOT}/{name}")
+        for damage in DAMAGE.values():
+            files.write(f"{ROOT}/{name}", damage(original))
+            before = store.traffic()[1]
+            with pytest.raises(RejectedObjectError, match=name):
+                read() if read else store.get_message(name, never)
+            assert not read or store.traffic()[1] - before <= part.size + 1
+
+
+def test_a_missing_bucket_is_rejected_at_the_start(server: Any) -> None:  # noqa: F811
+    with pytest.raises(ConfigError, match=r"s3://absent/run.*expected an existing bucket"):
+        open_store("s3://absent/run").check_access("g0")
+
+
+@pytest.mark.parametrize("codec", ["fp32", "int4"])
+def test_all_groups_get_the_same_weighted_mean(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, codec: str) -> None:
+    monkeypatch.setattr(average, "PART_BYTES", 200)
+    weights, values = [3, 0, 5], torch.randn(3, 1000, generator=torch.Generator().manual_seed(0))
+    stores = [open_store(tmp_path) for _ in weights]
+
+    def run(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
+        exchange, flat, counter = exchange_of(join(stores[rank], rank, 3)), values[rank].clone(), torch.tensor([rank])
+        average.average_in_bucket_(
+            flat, average.UpdateSize(weights[rank], 1.0, 1.0), (), [(len(flat), CODECS[codec])], exchange
+        )
+        exchange.add(counter)
+        return flat, counter
+
+    with ThreadPoolExecutor(3) as pool:
+        results = list(pool.map(run, range(3)))
+    decoded = torch.stack([CODECS[codec].decode(CODECS[codec].encode(row), 1000) for row in values])
+    expected = (torch.tensor(weights).double() @ decoded.double() / 8).float()
+    assert all(torch.equal(flat, expected) and counter == 3 for flat, counter in results)
+    assert stores[1].traffic()[0] < 200, "a group without weight uploads no update"
+
+
+def test_a_wait_ends_when_a_peer_leaves_unless_its_message_is_there(tmp_path: Path) -> None:
+    store, one = open_store(tmp_path), torch.ones(1, dtype=torch.int64)
+    first = exchange_of(join(store, 0, 2, lambda: "g1: exited"))
+    with pytest.raises(TransportError, match="g1: exited"):
+        first.add(one.clone())
+    exchange_of(join(store, 1, 2, lambda: "g0: exited")).add(total := one.clone())
+    assert total == 2
+
+    join(store := open_store(tmp_path / "other"), 1, 2).cancel()
+    with pytest.raises(TransportError, match="abandoned"):
+        exchange_of(join(store, 0, 2)).add(one.clone())
+    with pytest.raises(TransportError, match="1 of 2 groups uploaded nothing"):
+        silent = join(open_store(tmp_path / "silent"), 0, 2)
+        BucketExchange(silent, None, replace(TIMEOUTS, exchange=0.01), 0.01).add(one.clone())
+
+
+def test_an_outage_delays_an_upload_for_a_limited_time(tmp_path: Path) -> None:
+    (obstacle := tmp_path / ROOT).touch()
+    with pytest.raises(TransportError, match="has been unavailable") as error:
+        BucketStore(str(tmp_path), "", 0.05, lambda _: None).put_message("a/b", 1, never)
+    assert error.value.unanswered, "so that the others continue without this group if only its access is broken"
+
+    store = open_store(tmp_path, lines=(lines := []))
+    (upload := threading.Thread(target=store.put_message, args=("a/b", 1, never))).start()
+    eventually(lambda: lines, "a warning")
+    obstacle.unlink()
+    upload.join()
+    assert store.get_message("a/b", never) == 1
+    assert len(lines) == 2 and ROOT in lines[0] and lines[1] == ""
+
+
+def test_a_store_that_does_not_answer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.replication.transport.bucket_store.SILENCE_S", 0.0)
+    answer = threading.Event()
+    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.rm_file", lambda *_: answer.wait(60))
+    store = open_store(tmp_path, lines=(lines := []))
+    (request := threading.Thread(target=store.remove, args=("a/b", never))).start()
+    eventually(lambda: lines, "a warning")
+    store.names("a", never)
+    assert len(lines) == 1 and "no answer" in lines[0], "another request's success doesn't end the outage"
+    answer.set()
+    request.join()
+    assert lines[1:] == [""]
+
+
+def test_a_group_logs_a_round_that_the_one_before_it_has_not(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    store.create_message("log/a", "second", never, wait_s=0.01)
+    store.create_message("log/a", "third", never, wait_s=3600)
+    assert store.get_message("log/a", never) == "second"
+
+
+@settings(max_examples=60, derandomize=True, deadline=None)
+@given(st.lists(st.integers(0, 100), min_size=1, max_size=12), st.integers(0, 100), st.integers(0, 100))
+def test_the_log_leads_from_a_state_to_exactly_its_descendants(parents: list[int], start: int, target: int) -> None:
+    parent, depth = {i + 1: p % (i + 1) for i, p in enumerate(parents)}, {0: 0}
+    for node, above in parent.items():
+        depth[node] = depth[above] + 1
+    names = [Commit(depth[above], f"h{above}", f"h{node}", 2).name(r) for node, above in parent.items() for r in (0, 1)]
+    log, start, target = (
+        round_log.commits([*names, "log/.staged", "00000001.x/0.g0"]),
+        start % len(depth),
+        target % len(depth),
+    )
+
+    def from_start(node: int) -> list[str] | None:
+        above = None if node in (start, 0) else from_start(parent[node])
+        return [] if node == start else None if above is None else [*above, f"h{node}"]
+
+    found = round_log.path(log, depth[start], f"h{start}", f"h{target}")
+    assert [commit.lineage for commit in found] == (from_start(target) or [])
+    assert len(round_log.path(log, depth[start], f"h{start}")) == max(len(from_start(node) or []) for node in depth)
+
+
+def test_only_old_rounds_expire_and_records_go_first() -> None:
+    old = [Commit(4, "a", "b", 1).name(0), "00000003.key.r0/part", "00000004.state.a.g0.r0/manifest"]
+    assert round_log.expired([*old[::-1], Commit(5, "b", "c", 1).name(0), "00000005.key.r0/part", "notes"], 5) == old
