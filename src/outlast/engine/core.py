@@ -23,6 +23,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from outlast.config import DEFAULT_TRAINER, Config
@@ -44,6 +45,7 @@ from outlast.state.storage import checkpoint_files
 from outlast.state.storage.program_record import record_program
 from outlast.utils.log import logger
 from outlast.utils.stop_token import StopToken
+from outlast.utils.tested_versions import warn_if_untested
 
 
 class Engine:
@@ -120,6 +122,7 @@ class Engine:
 
     def emit_start(self, trainer_name: str, seq_len: int, num_parameters: int, total_steps: int) -> None:
         """Emit the `start` event, and start timing the first step."""
+        warn_if_untested("torch", torch.__version__)
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
         has_user_code = self.workload.spec.is_user_program or self.config.job.trainer != DEFAULT_TRAINER

@@ -18,12 +18,12 @@ from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
 from outlast.api.integrations.semi_sync import is_semi_sync
-from outlast.api.integrations.tested_versions import warn_if_untested
 from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
+from outlast.utils.tested_versions import warn_if_untested
 
 METHODS = (
     *("_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),

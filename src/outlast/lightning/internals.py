@@ -5,8 +5,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.tested_versions import warn_if_untested
 from outlast.errors import ConfigError
+from outlast.utils.tested_versions import warn_if_untested
 
 Mixin: Any = object
 """The base of mixins for Lightning's classes. Its type lets them use the attributes of the class that they extend."""

@@ -12,9 +12,9 @@ import torchtitan
 from torch import Tensor, nn
 from torchtitan.components.loss import IGNORE_INDEX
 
-from outlast.api.integrations.tested_versions import warn_if_untested
 from outlast.errors import ConfigError
 from outlast.utils.patching import replaced
+from outlast.utils.tested_versions import warn_if_untested
 
 VERSION: str = torchtitan.__version__
 IS_03 = not hasattr(import_module("torchtitan.trainer"), "TrainingEngine")

@@ -1,4 +1,4 @@
-"""The warning about a framework that is newer than any tested release."""
+"""The warning about a library that is newer than any tested release."""
 
 import re
 
@@ -6,15 +6,15 @@ import pytest
 from packaging.version import Version
 from paths import ROOT
 
-from outlast.api.integrations.tested_versions import NEWEST_TESTED, warn_if_untested
 from outlast.utils.startup_notices import is_startup_notice
+from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
 
 @pytest.mark.parametrize("library", NEWEST_TESTED)
-def test_the_newest_tested_version_is_the_newest_pin(library: str) -> None:
+def test_no_pinned_version_counts_as_untested(library: str) -> None:
     pins = "\n".join(file.read_text() for file in (ROOT / "constraints.txt", *ROOT.glob("scripts/titan-*.txt")))
     newest = max(map(Version, re.findall(rf"^{library}==(\S+)", pins, re.M)))
-    assert NEWEST_TESTED[library] == f"{newest.major}.{newest.minor}"
+    assert Version(NEWEST_TESTED[library]).release >= newest.release[:2]
 
 
 @pytest.mark.parametrize(

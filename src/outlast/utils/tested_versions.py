@@ -1,4 +1,4 @@
-"""The newest releases of the frameworks with which the integrations, which use their private names, were tested."""
+"""The newest tested releases of the libraries whose private names outlast uses."""
 
 import re
 from functools import cache
@@ -6,7 +6,8 @@ from functools import cache
 from outlast.utils.log import logger
 from outlast.utils.startup_notices import UNTESTED_VERSION
 
-NEWEST_TESTED = {"lightning": "2.6", "transformers": "5.25", "torchtitan": "0.4"}
+NEWEST_TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "torchtitan": "0.4"}
+"""Raise these once `scripts/newest`, or for torchtitan `scripts/check --full`, passes with a newer release."""
 
 
 @cache
