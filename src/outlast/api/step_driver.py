@@ -280,6 +280,12 @@ class StepDriver:
         loop.gradients.fill_flat_buffers(bool(step.skipped))
         step.settled = True
         self._unapplied.begin_update(loop.objects, bool(step.skipped))
+        if not step.skipped and step.weight and self._unapplied.maybe_zeroed(loop.objects, loop.gradients.clearable):
+            loop.log_once(
+                "warning: a parameter has no gradient in this step, so the optimizer skips it. With "
+                "accumulate_in_backward or a sharded model, zeroing in place has no effect inside the microbatch loop: "
+                "call zero_grad before that loop or after optimizer.step"
+            )
         if step.skipped and not loop.objects.optimizers:  # a handwritten update expects tensors
             loop.gradients.assign_zeros()
         if step.skipped or not step.weight:

@@ -140,6 +140,12 @@ class UnappliedGradients:
             if name not in self._grads and params[name].grad is not None:  # peers needn't know
                 cleared.pop(name, None)
 
+    def maybe_zeroed(self, objects: StatefulObjects, watched: Collection[str]) -> list[str]:
+        """Return the parameters without a gradient that a microbatch may have zeroed unseen by `watching_clears`."""
+        names = [name for name in self._uncleared if name not in watched]
+        params = objects.parameters() if names else {}
+        return [name for name in names if name in params and params[name].requires_grad and params[name].grad is None]
+
     def begin_update(self, objects: StatefulObjects, is_skipped: bool) -> None:
         """Prepare for the script's optimizer step by resetting the list of optimizers that have stepped.
 

@@ -66,3 +66,21 @@ def test_watching_changes_no_bit_of_a_microbatch_and_takes_no_zero_gradient_for_
         (params["zeroed"] * -0.0 + params["dead"] * 0.0).sum().backward()
     assert cleared == {"zeroed": True}
     assert params["zeroed"].grad.signbit().all() and params["unused"].grad is None
+
+
+@pytest.mark.parametrize(("folds", "is_inside"), [(True, True), (True, False), (False, True)])
+def test_zeroing_that_folding_hides_is_reported(
+    tmp_path: Path, folds: bool, is_inside: bool, capsys: pytest.CaptureFixture[str]
+):
+    model = nn.ModuleList([nn.Linear(4, 1), nn.Linear(4, 1)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    with outlast.run(str(tmp_path), model, optimizer, steps=4, accumulate_in_backward=folds) as run:
+        for step in run:
+            if not is_inside:
+                optimizer.zero_grad(set_to_none=False)
+            for _ in step:
+                if is_inside:
+                    optimizer.zero_grad(set_to_none=False)
+                model[step % 2](torch.ones(4)).square().sum().backward()
+            optimizer.step()
+    assert capsys.readouterr().out.count("zeroing in place has no effect") == (folds and is_inside)

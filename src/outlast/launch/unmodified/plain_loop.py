@@ -75,7 +75,8 @@ def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
             if not _has_run():
                 logger.warning(
                     f"{PLAIN_LOOP}, so each group trains its own model. Unless this is a warm-up, {_WRAP}, in the "
-                    "launched process. A script that imports outlast must call survive on its trainer itself"
+                    "launched process; --ranks-per-group replaces torch.multiprocessing.spawn. A script that imports "
+                    "outlast must call survive on its trainer itself"
                 )
             peer.send(b".")
 
