@@ -553,8 +553,8 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
     assert output.out == "" and re.fullmatch(r"outlast: [^\n]+\noutlast: [^\n]+\n", output.err)
 
 
-TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "storage", "audit", "launch"]
-TORCH_FREE_MODULES += ["commands.demo", "commands.terminal_plot", "commands.plot"]
+TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "state.storage", "audit", "launch"]
+TORCH_FREE_MODULES += ["tools.demo", "tools.terminal_plot", "tools.plot"]
 
 
 def test_launcher_and_run_readers_do_not_import_torch():
@@ -564,7 +564,8 @@ import importlib, json, pkgutil, sys
 for name in {TORCH_FREE_MODULES}:
     module = importlib.import_module("outlast." + name)
     for sub in pkgutil.iter_modules(getattr(module, "__path__", [])):
-        importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
+        if sub.name not in ("rank_setup", "worker"):  # only ranks import these
+            importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
 print(json.dumps(sorted(sys.modules)))
 """
     loaded = json.loads(subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout)
