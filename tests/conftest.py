@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from tiny_runs import tiny_corpus
 
-pytest_plugins = ["retries"]
+pytest_plugins = ["retries", "shards"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
