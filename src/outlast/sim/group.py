@@ -13,6 +13,8 @@ class SimGroup(ReplicaIO):
 
     sums: SimAccumulator
     unit_s: float
+    cold_s: float
+    """The extra time of the first microbatch, until it has been spent."""
     gradient_hashes: dict[int, int]
     """Microbatch -> hash of its most recently computed gradient."""
     microbatches: Any
@@ -36,7 +38,8 @@ class SimGroup(ReplicaIO):
 
     def draw_unit_s(self) -> float:
         """Return the duration of the next microbatch."""
-        return self.unit_s * self.world.between(0.7, 1.3)
+        cold_s, self.cold_s = self.cold_s, 0.0
+        return cold_s + self.unit_s * self.world.between(0.7, 1.3)
 
     def end_unit(self, unit: int) -> Failed | None:
         """Count a microbatch as computed, or simulate an exception in it: return `Failed`, or exit the process."""

@@ -53,7 +53,8 @@ class SimReplica(SimGroup):
         self.unit_s = c.unit_s * c.speed[self.group]
         self.gradient_hashes = dict[int, int]()
         yield w.between(0.02, 0.5)
-        yield c.first_s  # the warm-up, before any peer relies on this replica
+        self.cold_s = c.first_s
+        yield from self.warm_up()
         rules = ProtocolRules(
             name=self.name,
             units=self.work.size if self.work else c.units,
@@ -153,6 +154,11 @@ class SimReplica(SimGroup):
             case effects.ReportWaiting(reason):
                 w.log(self, f"waiting: {reason}")
         return None
+
+    def warm_up(self) -> SimCoroutine:
+        """Spend the start-up time of a first microbatch, before any peer relies on this replica."""
+        cold_s, self.cold_s = self.cold_s, 0.0
+        yield cold_s
 
     @property
     def at_end(self) -> bool:
