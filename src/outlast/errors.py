@@ -3,12 +3,15 @@
 Imports no third-party package.
 """
 
+import contextlib
 import json
 import os
 import re
 import sys
 import time
+from pathlib import Path
 
+from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.plain_text import escape_controls
 
 EXIT_OK = 0
@@ -94,11 +97,8 @@ def report_exit(why: str, code: int = EXIT_FAILED) -> None:
     if file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         why = escape_controls(why)  # torchrun prints it
         text = {"message": why, "extraInfo": {"py_callstack": why, "timestamp": str(int(time.time())), "code": code}}
-        try:
-            with open(file, "w") as f:  # noqa: PTH123
-                json.dump({"message": text}, f)
-        except OSError:
-            pass  # the message is already on stderr
+        with contextlib.suppress(OSError):  # the message is already on stderr
+            write_atomic(Path(file), json.dumps({"message": text}))  # torchrun may stop this rank at any moment
 
 
 def exit_for_error(error: UserError) -> SystemExit:

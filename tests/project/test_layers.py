@@ -13,7 +13,8 @@ import outlast
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
-    ("utils.plain_text",),
+    ("utils.plain_text", "utils.file_heartbeat"),
+    ("utils.atomic_fs",),
     ("errors",),
     ("utils", "engine.tasks"),
     ("events",),
