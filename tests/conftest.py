@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from paths import ROOT
 from tiny_runs import tiny_corpus
 
-pytest_plugins = ["retries", "shards"]
+pytest_plugins = ["retries", "selection"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -55,6 +56,19 @@ def forget_accumulation() -> None:
     """Keep the `Accelerator` of an earlier test from scaling a custom loop's loss."""
     if (module := sys.modules.get("accelerate.state")) and module.GradientState._shared_state:
         module.GradientState().plugin_kwargs = {}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def other_tests_are_not_the_program() -> Iterator[None]:
+    """Track a module of the test suite only if the running test leads to it. Scanning all would double a run's time."""
+    from outlast.state.tracking.frames import Frames
+
+    def new_modules(self: Frames, find=Frames.new_modules) -> dict[str, dict]:
+        return {name: found for name, found in find(self).items() if not found["__file__"].startswith(f"{ROOT}/tests/")}
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Frames, "new_modules", new_modules)
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -19,6 +19,7 @@ from tests.unit.state.checkpoint.test_numerics_version import ANY_CPU
 GOLDEN = json.loads(Path(__file__).with_name("golden_runs.json").read_text())
 
 
+@pytest.mark.full
 def test_runs_match_the_recording(tmp_path):
     installed = {name: version(name).partition("+")[0] for name in GOLDEN["versions"]}
     if platform.machine() != "x86_64" or installed != GOLDEN["versions"]:

@@ -127,6 +127,7 @@ def reference() -> tuple[list[float], list[float]]:
     return losses, norms
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_losses_match_hugging_face_llama_in_a_plain_loop(ranks: int, tmp_path: Path) -> None:
     run = Train(tmp_path / "run", ranks, **SETTINGS)

@@ -19,7 +19,6 @@ TESTS = Path(__file__).resolve().parents[1]
 ENV = os.environ | {
     "PYTHONPATH": os.pathsep.join([str(TESTS), str(TESTS / "support"), *filter(None, [os.environ.get("PYTHONPATH")])])
 }
-QUICK_PROGRAMS = {"epochs": 4, "transformers": 6, "lightning": 6, "trainer": 6}
 FULL_BATCHES = {"run": 12, "epochs": 8, "transformers": 8, "lightning": 8, "trainer": 8}
 """Of 50 programs each."""
 REAL_HEALS = {"run": 15, "epochs": 10, "transformers": 10, "lightning": 10, "trainer": 10}
@@ -46,14 +45,16 @@ def test_every_optimizer_and_scheduler_of_torch_is_listed() -> None:
     assert subclasses(torch.optim.lr_scheduler, torch.optim.lr_scheduler.LRScheduler) == SCHEDULERS.keys()
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_custom_loops(optimizer: str) -> None:
     for_programs(check, 1, optimizer, "run", optimizer, shrinks=SHRINKS)
 
 
-@pytest.mark.parametrize("frontend", QUICK_PROGRAMS)
-def test_trainers(frontend: str) -> None:
-    for_programs(check, QUICK_PROGRAMS[frontend], frontend, frontend, shrinks=SHRINKS)
+@pytest.mark.parametrize("count", [1, pytest.param(6, marks=pytest.mark.full)])
+@pytest.mark.parametrize("frontend", ["epochs", "transformers", "lightning", "trainer"])
+def test_trainers(frontend: str, count: int) -> None:
+    for_programs(check, count, frontend, frontend, shrinks=SHRINKS)
 
 
 @pytest.mark.full
@@ -78,15 +79,15 @@ def test_real_groups_that_are_killed(name: str) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("plant", PLANTS)
-def test_the_quick_suite_catches_a_planted_fault(plant: str) -> None:
+def test_a_few_dozen_programs_catch_a_planted_fault(plant: str) -> None:
     options = [
         "-p",
         "parity.plants",
         "-p",
         "no:cacheprovider",
         "--maxfail=3",
-        "-m",
-        "not full",
+        "-k",
+        "test_custom_loops or test_trainers",
         "--tb=line",
         "--show-capture=no",
     ]

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from outlast.audit import audit
 from outlast.events import read_events
 
@@ -30,6 +32,7 @@ with start("plain", model, optimizer, steps=6, microbatches=2) as run:
 """
 
 
+@pytest.mark.full
 def test_the_launcher_and_its_ranks_survive_a_kill_without_those_packages(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules.update(dict.fromkeys({ABSENT}))")
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -11,6 +11,7 @@ from runs import Shell, end_all
 SCRIPT = ROOT / "scripts" / "gpu"
 
 
+@pytest.mark.full
 @pytest.mark.skipif(torch.cuda.is_available(), reason="on a GPU the script takes ten minutes")
 @pytest.mark.parametrize(
     ("parts", "count"), [("--parts kernels folding killed", 4), pytest.param("", 19, marks=pytest.mark.full)]

@@ -31,6 +31,7 @@ with outlast.run("run", model, optimizer, steps=3, microbatches=2) as run:
 """
 
 
+@pytest.mark.full
 def test_the_fork_server_skips_modules_that_another_torch_lacks() -> None:
     preload_modules(["torch._gone_in_the_next_version", "outlast.events"])
     assert "outlast.events" in sys.modules

@@ -35,6 +35,7 @@ def expecting(code: int, *commands: list[str]) -> str:
     return f"from outlast.cli import main\nfor words in {commands}: assert main(words) == {code}, words\n"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("system", "name", "allowed"), [("Darwin", "macOS", POSIX_COMMANDS), ("Windows", "Windows", ())]
 )

@@ -30,6 +30,7 @@ UNMARKED = FAILS_ONCE.format(marker="", name="unmarked", assertion="assert secon
 MISMATCH = FAILS_ONCE.format(marker="@pytest.mark.timing", name="bits", assertion="assert second, 'digests differ'")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("source", "flags", "retried", "code"),
     [

@@ -230,6 +230,7 @@ def plant(bug: Bug, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bug.owner, bug.name, lambda *args, **options: bug.patch(inner, *args, **options))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_violates_the_expected_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
@@ -240,6 +241,7 @@ def test_a_planted_bug_violates_the_expected_invariant(name: str, monkeypatch: p
     assert simulate(found.seed, **WORLDS[bug.world]).violation is None
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("world", WORLDS)
 def test_the_invariants_hold_in_the_rare_states(world: str) -> None:
     seen = Counter[str]()
@@ -272,6 +274,7 @@ class ComputesOnce(SimReplica):
         return super().end_unit(unit)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("unfolded_p", [0.0, 1.0], ids=["overlapped", "never folded"])
 def test_survivors_keep_their_work_after_a_kill_between_chunks(unfolded_p: float) -> None:
     options = {**BASE, "transport_p": 0.0, "fault_p": 0.03, "max_faults": 2, "steps": 3, "unfolded_p": unfolded_p}

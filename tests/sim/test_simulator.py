@@ -164,6 +164,7 @@ BUGS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_violates_an_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
@@ -219,6 +220,7 @@ REPLICA_BUGS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", REPLICA_BUGS)
 def test_a_planted_bug_in_the_replica_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes bugs that only cost time."""
@@ -233,6 +235,7 @@ def test_a_planted_bug_in_the_replica_is_detected(name: str, monkeypatch: pytest
 # --- The healthy protocol --------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("world", "exact", "seeds"),
     [
@@ -290,6 +293,7 @@ def test_fresh_groups_wait_for_one_that_is_busy_with_the_only_state() -> None:
     assert not result.event_counts["hasty refusal"]
 
 
+@pytest.mark.full
 def test_a_calm_run_is_as_fast_as_its_units_and_wastes_nothing() -> None:
     for seed in range(30):
         settings = {"groups": 3, "min_groups": 3, "units": 6, "steps": 5, "speed": (1.0,) * 3, "unit_s": 0.1}
@@ -312,6 +316,7 @@ class TwoAreCutOff(World):
         cut(self, a, b, 1e6)
 
 
+@pytest.mark.full
 def test_two_that_cant_reach_each_other_dont_stop_the_run() -> None:
     settings = {"groups": 3, "min_groups": 1, "units": 6, "steps": 100, "speed": (1.0,) * 3, "unit_s": 0.1}
     for seed in range(10):
@@ -382,6 +387,7 @@ class ChecksCheckpoints(World):
         super().on_checkpoint(process, snapshot)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("replica_type", [CustomLoopReplica, Forgetful])
 def test_unregistered_state_does_not_corrupt_the_run(replica_type: type[SimReplica]) -> None:
     """Holds while one group that has seen the entire run is alive. A diverged group is rejected and never leads."""
@@ -514,6 +520,7 @@ def test_a_planted_semi_sync_bug_violates_the_expected_invariant(name: str, monk
     assert found and found.violation and found.violation.kind == kind, found
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("world", "seeds"), [("everyday", 100), ("forks", 60), ("lighthouse", 30), ("twins", 20)])
 def test_semi_sync_keeps_its_invariants(world: str, seeds: int) -> None:
     """Despite any failures, a lineage has equal outer weights and uses each unit once, and the run finishes."""
@@ -521,11 +528,13 @@ def test_semi_sync_keeps_its_invariants(world: str, seeds: int) -> None:
     assert found is None, f"seed {found.seed}: {found.violation}"
 
 
+@pytest.mark.full
 def test_groups_that_try_a_log_before_a_snapshot_keep_the_invariants() -> None:
     found = first_violation(range(40), replica_type=BucketReplica)
     assert found is None, f"seed {found.seed}: {found.violation}"
 
 
+@pytest.mark.full
 def test_one_of_two_lineages_at_the_same_round_survives_with_each_unit_once() -> None:
     """A group commits while partitioned, and returns after the others have redone that round."""
     rough = {**WORLDS["forks"], "max_faults": 20, "faults_end_s": 120.0, "fault_p": 0.0}
@@ -555,6 +564,7 @@ class TwoPairs(World):
             cut(self, process, None, 5.55)
 
 
+@pytest.mark.full
 def test_a_round_run_by_two_separate_pairs_counts_once() -> None:
     """Equal weights and samples give equal results, but each pair has its own unsent progress."""
     leases = WorkLedger(total=16, step_units=1, groups=2, round_steps=4, closing=1)
@@ -565,6 +575,7 @@ def test_a_round_run_by_two_separate_pairs_counts_once() -> None:
         assert result.violation is None, f"seed {seed}: {result.violation}"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 500), marks=pytest.mark.full)], ids=len)
 @pytest.mark.parametrize("replica_type", [SemiSyncReplica, BucketReplica])
 def test_a_group_with_an_outlier_heals(seeds: range, replica_type: type[SimReplica]) -> None:
@@ -585,6 +596,7 @@ def test_training_on_after_an_outlier_is_caught() -> None:
     assert found and found.violation and found.violation.kind == "outlier"
 
 
+@pytest.mark.full
 def test_undisturbed_rounds_learn_all_of_the_data_in_every_fragment() -> None:
     for seed in range(40):
         rng = random.Random(seed)
@@ -609,6 +621,7 @@ def test_semi_sync_keeps_its_invariants_over_many_seeds(first: int) -> None:
         assert found is None, f"{world}, seed {found.seed}: {found.violation}"
 
 
+@pytest.mark.full
 def test_a_faulty_machine_corrupts_nothing_when_every_unit_is_rechecked() -> None:
     """Despite other faults, no commit has a corrupt sum, and the run finishes without the faulty machine."""
     options: dict[str, Any] = {"groups": 4, "min_groups": 2, "units": 6, "speed": (1.0,) * 4}
@@ -625,6 +638,7 @@ INTERMITTENT: dict[str, Any] = {"groups": 3, "min_groups": 2, "units": 6, "speed
 INTERMITTENT |= {"recheck": 0.5, "faulty_group": 1, "corruption_p": 0.1, "unit_s": 0.1, "shared_run_dir": True}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.full)], ids=len)
 @pytest.mark.parametrize(("budget_s", "ending"), [(math.inf, "ends cleared"), (0.5, "ends suspect")])
 def test_an_intermittent_fault_is_rolled_back_or_reported(seeds: range, budget_s: float, ending: str) -> None:
@@ -657,6 +671,7 @@ class HashesTheLineageOnly(SimReplica):
         return self.protocol.window[self.step]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("groups", [2, 3])
 def test_a_flipped_bit_is_rolled_back_before_it_is_checkpointed(groups: int) -> None:
     calm: dict[str, Any] = {"groups": groups, "min_groups": groups, "speed": (1.0,) * groups, **WORLDS["calm"]}

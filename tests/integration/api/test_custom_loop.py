@@ -52,6 +52,7 @@ def launch(directory: Path, *options: str, case: str = "", **env: str) -> tuple[
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_groups_killed_at_any_point_match_one_process(tmp_path: Path, reference_run: Path) -> None:
     """Kills at the start of a step, in a microbatch, before and after the update and in the last step, and a pause."""
@@ -91,6 +92,7 @@ def test_a_second_ctrl_c_exits_immediately_with_one_line(tmp_path: Path) -> None
     assert out.endswith(last) and "Traceback" not in out
 
 
+@pytest.mark.full
 def test_a_failure_after_the_loop_is_reported_and_can_be_rerun(tmp_path: Path) -> None:
     """The leader's disk is full when it writes the model."""
     code, out = launch(tmp_path, "--groups", "2", case="fails")
@@ -101,6 +103,7 @@ def test_a_failure_after_the_loop_is_reported_and_can_be_rerun(tmp_path: Path) -
     assert "2 groups" in done.stdout
 
 
+@pytest.mark.full
 def test_an_early_end_applies_to_all_groups(tmp_path: Path) -> None:
     """This includes a group that dies in the last update and restarts after the others have finished."""
     code, out = run_alone(tmp_path / "alone", "early")
@@ -115,6 +118,7 @@ def test_an_early_end_applies_to_all_groups(tmp_path: Path) -> None:
     assert audit.returncode == EXIT_OK and f"{done['step']} of {done['step']}" in audit.stdout, audit.stdout
 
 
+@pytest.mark.full
 def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
     """A group dies during its inner steps. Each microbatch counts once, and all groups end with equal outer weights."""
     semi_sync = ["--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=5"]
@@ -125,6 +129,7 @@ def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
     assert audit.returncode == EXIT_OK and re.search(r"shared weights equal +yes", audit.stdout), audit.stdout
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("case", "message"),
     [
@@ -147,6 +152,7 @@ def test_resume_rejects_different_initial_weights(tmp_path: Path) -> None:
     assert code != EXIT_OK and "'initial_state'" in out.splitlines()[-1], out
 
 
+@pytest.mark.full
 def test_a_non_finite_update_is_skipped(tmp_path: Path) -> None:
     code, out = run_alone(tmp_path, "nan")
     assert code == EXIT_OK and "step 6: update skipped: microbatches [21]" in out

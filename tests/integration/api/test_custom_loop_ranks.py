@@ -4,6 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
+import pytest
 from forked import Forked, outlast
 from paths import SUPPORT
 
@@ -27,6 +28,7 @@ def digest(run_dir: Path) -> str:
     return done["digest"]
 
 
+@pytest.mark.full
 def test_results_are_bitwise_identical_for_any_number_of_ranks_and_under_kills(tmp_path: Path) -> None:
     """A run also resumes on a different number of ranks."""
     alone, groups = tmp_path / "alone", tmp_path / "groups"

@@ -24,6 +24,7 @@ def train(directory, steps):
     return model.weight
 
 
+@pytest.mark.full
 def test_an_interrupted_resume_restores_torch_and_can_be_repeated(tmp_path):
     before = torch.autograd.backward, signal.getsignal(signal.SIGINT)
     train(tmp_path / "run", 2)

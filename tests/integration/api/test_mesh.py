@@ -73,6 +73,7 @@ def assert_matches_plain_pytorch(directory: Path, case: str) -> None:
         torch.testing.assert_close(weights, expected, msg=lambda text: f"{case}, loaded unsharded: {text}")
 
 
+@pytest.mark.full
 def test_layouts_match_the_unsharded_model_and_mistakes_are_rejected(tmp_path: Path) -> None:
     out = run_ranks(2, tmp_path, *TWO_RANKS, *REJECTED)
     for case in TWO_RANKS:

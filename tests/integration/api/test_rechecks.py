@@ -36,6 +36,7 @@ def expected(tmp_path_factory):
     return digest(directory)
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_unregistered_state_stops_the_healed_group_before_it_affects_the_run(tmp_path, expected):
     _, out = launch(tmp_path, "unregistered", moments="1:6:top")

@@ -41,6 +41,7 @@ def workdir(tmp_path: Path) -> Iterator[Path]:
                 os.kill(event["pid"], signal.SIGKILL)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("script", "signum", "scontrol_calls"),
     [

@@ -11,6 +11,7 @@ from paths import ROOT
 SCRIPT, ARGS = ROOT / "examples" / "images" / "train.py", ["--epochs=3", "--images=600"]
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_the_classifier_learns_and_a_kill_changes_no_bit(tmp_path):
     out, env = tmp_path / "out.txt", os.environ | {"OUTLAST_BATCH_MULTIPLIER": "2"}

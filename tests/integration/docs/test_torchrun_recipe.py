@@ -49,6 +49,7 @@ def test_docs_show_the_tested_commands() -> None:
         assert f"\n{line}\n" in text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.full)])
 def test_killed_group_rejoins_when_its_command_is_repeated(tmp_path: Path, ranks: int) -> None:
     # The single-rank case tests the default port if it is free. The other uses a free port and torchft's lighthouse.
@@ -100,6 +101,7 @@ def test_killed_group_rejoins_when_its_command_is_repeated(tmp_path: Path, ranks
     assert not [pid for pid in _children_of(g0.pid, g1.pid) if alive(pid)]
 
 
+@pytest.mark.full
 def test_default_is_the_plain_trainer_on_one_rank(tmp_path: Path) -> None:
     line = f"{ROOT / 'run_train.sh'} {' '.join(settings(training__steps=3))}"
     plain = Shell(tmp_path / "plain.out", line, tmp_path, {"CONFIG_FILE": "configs/llama3_debug.toml"}, anew=True)
@@ -143,6 +145,7 @@ def test_rejection_by_a_rank_is_the_last_line(tmp_path: Path) -> None:
     assert rejection_message(hidden) == hidden.output().strip()
 
 
+@pytest.mark.full
 def test_group_with_another_rank_count_is_rejected_and_the_run_continues(tmp_path: Path) -> None:
     endless: dict[str, Any] = {"training__steps": 100_000}
     run = Launch(tmp_path / "run", 2, **endless)

@@ -150,6 +150,7 @@ def is_in_a_step(run: Launch, group: int) -> bool:
 # No checkpoints; single groups stop ----------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_all_groups_die_before_the_first_checkpoint(tmp_path: Path) -> None:
     """The run starts over from the same initial weights."""
     both = "kill g0 at step 4; kill g1 at step 4"
@@ -230,6 +231,7 @@ def test_the_launcher_gives_up_on_a_group_that_keeps_failing_at_one_step(
 # Foreign groups; stop requests ---------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -> None:
     run = Launch(tmp_path / "run", 2, training__min_unit_ms=100, fault_tolerance__detection=3.0)
     run.wait_step(1)
@@ -261,6 +263,7 @@ def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -
     assert len([e for e in again.events("commit") if e["step"] == stopped_at]) == 2, "no step was redone"
 
 
+@pytest.mark.full
 def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leave(tmp_path: Path) -> None:
     run = Launch(tmp_path / "run", 2, training__min_unit_ms=20, checkpoint__interval=1000)
     run.wait_step(3)
@@ -272,6 +275,7 @@ def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leav
 # Bad input at run time -----------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     lost = Launch(tmp_path / "lost", 2, "kill all at step 3", checkpoint__enable="false", training__min_unit_ms=20)
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -287,6 +291,7 @@ def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     assert step >= 3 and f"steps 1-{step} were committed, but the weights are lost" in output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lighthouse_dies", [True, False])
 @pytest.mark.timing
 def test_a_stopping_group_checkpoints_even_in_the_middle_of_a_step(tmp_path: Path, lighthouse_dies: bool) -> None:

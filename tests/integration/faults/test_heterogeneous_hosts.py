@@ -47,6 +47,7 @@ def outer_updates() -> dict[str, str]:
     return out
 
 
+@pytest.mark.full
 def test_the_outer_update_is_bitwise_identical_on_any_processor() -> None:
     """A multiply-add may be rounded once or twice, depending on the processor, so the update must not contain any."""
     code = "import json, tests.integration.faults.test_heterogeneous_hosts as t; print(json.dumps(t.outer_updates()))"
@@ -55,6 +56,7 @@ def test_the_outer_update_is_bitwise_identical_on_any_processor() -> None:
     assert json.loads(done.stdout.splitlines()[-1]) == outer_updates()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("method", ["diloco", pytest.param("sparseloco", marks=pytest.mark.full)])
 def test_groups_with_different_ranks_and_processors_train_together(tmp_path: Path, method: str) -> None:
     """Each host draws different initial weights, so all start from one group's. One group is killed and heals."""

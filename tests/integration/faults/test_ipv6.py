@@ -20,6 +20,7 @@ def cleanup() -> Iterator[None]:
     end_all()
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_an_ipv6_only_run_is_bitwise_identical(tmp_path: Path) -> None:
     with listen("::1") as listener:

@@ -17,6 +17,7 @@ def cleanup() -> Iterator[None]:
     end_all()
 
 
+@pytest.mark.full
 def test_single_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> None:
     chaos = "kill rank at step 2; kill rank at step 5; kill g1 at step 8"
     # the run can't finish before the killed groups rejoin

@@ -60,11 +60,13 @@ class NoWarmUp(SimReplica):
 SLOW_WARM_UP: dict[str, Any] = {**CALM, "groups": 3, "steps": 150, "first_s": 20.0, "pause_s": 2.0, "world": OneDies}
 
 
+@pytest.mark.full
 def test_no_group_waits_for_the_warm_up_of_a_restarted_one() -> None:
     found = first_violation(range(5), **SLOW_WARM_UP)
     assert found is None, f"seed {found.seed}: {found.violation}"
 
 
+@pytest.mark.full
 def test_the_simulator_detects_a_group_that_joins_without_warming_up() -> None:
     found = first_violation(range(3), replica_type=NoWarmUp, **SLOW_WARM_UP)
     assert found and found.violation and found.violation.kind == "pause"
@@ -78,6 +80,7 @@ class CutInTwo(World):
         super().run()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("groups", "pause_s"), [(2, 3.0), (3, 3.5)])
 @pytest.mark.parametrize("replica_type", [SimReplica, SemiSyncReplica])
 def test_one_of_two_mutually_unreachable_groups_continues(
@@ -131,6 +134,7 @@ def test_the_group_with_the_most_unreachable_peers_is_excluded_at_once() -> None
 # Real processes ------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_other_groups_train_while_one_warms_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a kill, the group warms up with one training and one validation microbatch."""

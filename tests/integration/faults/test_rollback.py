@@ -147,6 +147,7 @@ def test_a_machine_that_keeps_diverging_does_not_stall_the_run(tmp_path: Path, m
     assert "diverged from its peers twice" in run.output()
 
 
+@pytest.mark.full
 def test_a_rollback_reaches_the_store(tmp_path: Path):
     """A new host must not resume from a step that a faulty host contributed to, even if the run directory is lost."""
     rules = {"store": str(tmp_path / "store")}
@@ -190,6 +191,7 @@ def branched(tmp_path_factory: pytest.TempPathFactory) -> str:
     return weights_of(run_dir)
 
 
+@pytest.mark.full
 def test_load_step_retrains_the_end_of_a_finished_run_and_keeps_the_old_checkpoints(tmp_path: Path, branched: str):
     trained(tiny_config(tmp_path))
     before = weights_of(tmp_path)
@@ -207,6 +209,7 @@ def test_load_step_retrains_the_end_of_a_finished_run_and_keeps_the_old_checkpoi
     assert weights_of(tmp_path) == branched
 
 
+@pytest.mark.full
 def test_load_step_on_a_new_machine_rolls_back_the_store(tmp_path: Path, branched: str):
     store = str(tmp_path / "store")
     trained(tiny_config(tmp_path / "first", checkpoint={"store": store}))
@@ -252,6 +255,7 @@ def test_groups_apply_load_step_once_through_kills(tmp_path: Path):
 # --- Checkpoints, not the done marker, decide whether a run is finished ----------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("damage", ["truncated", "flipped", "deleted"])
 def test_a_run_whose_last_checkpoint_is_lost_is_not_finished(tmp_path: Path, damage: str):
     config = tiny_config(tmp_path)

@@ -29,6 +29,7 @@ from tests.integration.faults.test_rollback import stop_at
 # --- Settings --------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_a_stale_config_file_is_ignored(tmp_path: Path):
     """Four heads and two give the same shapes, so loading the weights wouldn't reveal the mismatch."""
     stale = tiny_config(tmp_path, model={"n_heads": 4, "n_kv_heads": 2})
@@ -48,6 +49,7 @@ def test_a_stale_config_file_is_ignored(tmp_path: Path):
         directory.close()
 
 
+@pytest.mark.full
 def test_a_moved_corpus_is_found_through_the_config_file(tmp_path: Path):
     shutil.copytree(tiny_corpus(), tmp_path / "old")
     trained(tiny_config(tmp_path / "run", data={"path": str(tmp_path / "old")}))
@@ -57,6 +59,7 @@ def test_a_moved_corpus_is_found_through_the_config_file(tmp_path: Path):
     assert RunModel(tmp_path / "run").corpus.path == tmp_path / "new"
 
 
+@pytest.mark.full
 def test_export_and_sample_warn_when_they_skip_the_last_checkpoint(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     trained(tiny_config(tmp_path))
     (tensors,) = checkpoint_files.checkpoint_path(tmp_path, 6).glob("*.safetensors")
@@ -66,6 +69,7 @@ def test_export_and_sample_warn_when_they_skip_the_last_checkpoint(tmp_path: Pat
     assert RunModel(tmp_path).step == 4 and "of step 6, is missing" in capsys.readouterr().err
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["step-4", "step-000000004", "step-²"])
 def test_a_misnamed_checkpoint_directory_is_skipped(tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str):
     config = tiny_config(tmp_path)
@@ -86,6 +90,7 @@ def test_a_warm_up_longer_than_the_run_warns(
 # --- The best checkpoint ---------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shared_directory", [True, False])
 def test_the_best_checkpoint_survives_a_change_of_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared_directory: bool
@@ -122,6 +127,7 @@ def in_store(run_dir: Path, store: str, seed: int = 0, lr: float = 3e-3) -> Conf
     return tiny_config(run_dir, training={"seed": seed}, optimizer={"lr": lr}, checkpoint=rules)
 
 
+@pytest.mark.full
 def test_exactly_one_of_simultaneous_claims_on_a_store_succeeds(address: str, tmp_path: Path):  # noqa: F811
     won, barrier = list[int](), threading.Barrier(6)
 
@@ -141,6 +147,7 @@ def test_exactly_one_of_simultaneous_claims_on_a_store_succeeds(address: str, tm
     assert won == [json.loads(RemoteFS(address).read(CLAIM))["trajectory"]["seed"]]
 
 
+@pytest.mark.full
 def test_a_second_run_is_rejected_before_the_first_has_a_checkpoint(tmp_path: Path):
     store = str(tmp_path / "store")
     tiny_trainer(in_store(tmp_path / "first", store)).begin()
@@ -151,6 +158,7 @@ def test_a_second_run_is_rejected_before_the_first_has_a_checkpoint(tmp_path: Pa
     assert trained(in_store(tmp_path / "first", store, seed=1)).step == 6, "an aborted start may be corrected"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("claimed", [True, False], ids=["claimed", "written by 7bea017"])
 def test_a_resume_leaves_another_runs_store_alone(tmp_path: Path, claimed: bool):
     store = str(tmp_path / "store")
@@ -182,6 +190,7 @@ def test_a_store_that_another_run_takes_over_is_not_written_to(tmp_path: Path):
     assert RemoteFS(store).files() == before and checkpoint_files.newest_step(tmp_path / "first") == 6
 
 
+@pytest.mark.full
 def test_a_copy_that_continues_with_other_settings_is_another_run(tmp_path: Path):
     store = str(tmp_path / "store")
     stop_at(in_store(tmp_path / "first", store), 2)

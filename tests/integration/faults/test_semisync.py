@@ -96,6 +96,7 @@ QUICK = [
 SPARSE = [("inside", "sparseloco", 0, 1, 1, 1), ("after", "sparseloco", 2, 4, 2, 1)]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("point", "codec", "delay", "fragments", "ranks", "at"),
     [*QUICK, *(pytest.param(*row, marks=pytest.mark.full) for row in GRID + SPARSE if row not in QUICK)],
@@ -135,6 +136,7 @@ def test_a_group_dies_in_an_exchange(
         )
 
 
+@pytest.mark.full
 def test_an_exchange_that_fails_on_only_one_rank_is_retried(tmp_path: Path) -> None:
     (tmp_path / "run.dies").write_text("1 1 fails")
     settings = {"job__trainer": "dies_at:DiesAt", "training__steps": 12, "training__global_batch_size": 4}
@@ -163,6 +165,7 @@ def stop_in_a_round(run: Launch) -> None:
     run.end_in_order(143)
 
 
+@pytest.mark.full
 def test_a_run_stopped_in_mid_round_resumes_on_another_number_of_groups(tmp_path: Path) -> None:
     """Groups that are stopped in mid-round first exchange every fragment, so no inner step is lost."""
     settings: dict[str, Any] = {**SEMI_SYNC, "model__n_layers": 2, "fault_tolerance__num_fragments": 2}

@@ -87,6 +87,7 @@ def plain_training(rounds: list[dict[str, list[tuple[int, float]]]], method: str
     return shared.table.detach()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("front_end", "method", "fault"), CASES)
 def test_contract(tmp_path: Path, front_end: str, method: str, fault: str) -> None:
     output = launch(tmp_path, front_end, method, fault)
@@ -172,6 +173,7 @@ def test_evaluating_twice_in_a_round_logs_a_warning(tmp_path: Path) -> None:
     assert "two evaluations in one round" in output
 
 
+@pytest.mark.full
 def test_a_run_that_ended_early_stays_ended_until_it_is_reopened(tmp_path: Path) -> None:
     """With a delay, the groups synchronize once more after the round in which one of them stopped."""
     overlap = "--fault_tolerance.fragment_sync_delay=1", "--fault_tolerance.fragment_update_alpha=0.5"

@@ -49,6 +49,7 @@ class Sites:
         return Process(out, "train", *settings(**options), "--fault_tolerance.enable")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("line", [OUTLAST, pytest.param(TORCHFT, marks=pytest.mark.full)], ids=["outlast", "torchft"])
 def test_all_groups_finish_and_every_directory_has_the_result(tmp_path: Path, line: str):
     if line == TORCHFT:
@@ -98,6 +99,7 @@ def test_a_group_that_returns_after_the_end_does_not_start_over(tmp_path: Path):
     assert new.end() == 0 and "groups that have left reached step 50" in new.output()
 
 
+@pytest.mark.full
 def test_a_follower_records_the_leaders_checkpoints_and_a_duplicate_id_warns(tmp_path: Path):
     sites = Sites(tmp_path, checkpoint__interval=5, checkpoint__async_mode="disabled", **SHORT)
     groups = [sites.start(site, fault_tolerance__replica_id=1) for site in (0, 1)]

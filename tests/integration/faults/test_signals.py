@@ -82,6 +82,7 @@ class Signalled(Trainer):
         return super().loss(batch)
 
 
+@pytest.mark.variations
 @pytest.mark.usefixtures("handlers")
 @pytest.mark.parametrize("number", STOP_SIGNALS)
 def test_a_rank_checkpoints_and_exits_on_any_stop_signal(
@@ -94,6 +95,7 @@ def test_a_rank_checkpoints_and_exits_on_any_stop_signal(
     assert capfd.readouterr().out.count("stopping after this step") == 1
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("handlers")
 def test_sighup_is_ignored_under_nohup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
@@ -146,6 +148,7 @@ def process_tree(pid: int) -> set[int]:
     return found
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("cleanup")
 @pytest.mark.parametrize(
     ("module", "command", "numbers"),
@@ -193,6 +196,7 @@ def test_a_stopped_run_prints_the_command_to_resume_it(tmp_path: Path) -> None:
     assert shlex.split(last.removeprefix("to resume: ")) == ["outlast", "train", *command]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("cleanup")
 def test_a_second_ctrl_c_ends_all_ranks_at_once_and_reports_the_checkpoint(tmp_path: Path) -> None:
     run = tmp_path / "run"
@@ -230,6 +234,7 @@ def assert_stops_at_once(job: Process, why: str) -> None:
     assert why in job.output() and "Traceback" not in job.output()
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("cleanup")
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_group_waiting_for_a_lighthouse_stops_at_once(tmp_path: Path, ranks: int) -> None:

@@ -110,6 +110,7 @@ def test_every_hang_is_killed_and_never_before_twice_the_last_kill(peer: Peer, k
     assert at is not None and max(11, 2 * killed_after_s) < at <= max(900, 2 * killed_after_s) + 1
 
 
+@pytest.mark.full
 @given(st.floats(1, 2000), st.data())
 def test_a_microbatch_of_any_length_ends_after_logarithmically_many_kills(duration_s: float, data: Any) -> None:
     kills, killed_after_s = 0, 0
@@ -118,6 +119,7 @@ def test_a_microbatch_of_any_length_ends_after_logarithmically_many_kills(durati
         assert 11 * 2 ** (kills - 1) < duration_s
 
 
+@pytest.mark.full
 @given(PEERS, st.integers(2, 1200))
 def test_a_configured_timeout_holds_whatever_the_peers_do(peer: Peer, timeout_s: int) -> None:
     timeouts = Timeouts.from_config(FaultTolerance(microbatch_timeout_ms=1000 * timeout_s))
@@ -153,6 +155,7 @@ def kills(run: Launch) -> list[int]:
     return [e["group"] for e in run.events("died") if e["code"] == -signal.SIGKILL]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("groups", "ranks", "sample", "mode"),
     [

@@ -120,6 +120,7 @@ def test_a_faulty_hosts_own_run_directory_is_not_clean(tmp_path: Path) -> None:
     assert audit(read_events(tmp_path / "run-apart")).suspect
 
 
+@pytest.mark.full
 def test_steps_beyond_the_budget_are_reported_everywhere(tmp_path: Path) -> None:
     alerts = tmp_path / "alerts.jsonl"
     options = {"fault_tolerance__max_rollback_s": 0, "alerts__to": f"sh -c 'cat >> {alerts}; echo >> {alerts}'"}

@@ -95,6 +95,7 @@ def test_waiting_for_a_cpu_is_distinguished_from_sleeping() -> None:
 # A job ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_neither_a_late_heartbeat_nor_a_host_pause_counts_as_a_death(tmp_path: Path) -> None:
     """First the heartbeat process is stalled, as under load; then all processes are, as when a host is suspended."""
@@ -174,6 +175,7 @@ def test_a_slow_remote_member_is_kept_while_its_host_responds(tmp_path: Path) ->
 # A lighthouse that vanishes ------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.timing
 def test_a_lighthouse_that_vanishes_during_a_long_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, gRPC sends only two keepalive pings without data."""

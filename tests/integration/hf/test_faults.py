@@ -72,6 +72,7 @@ def events(run: Path, kind: str) -> list[dict[str, Any]]:
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("case", ["sft", *(pytest.param(c, marks=pytest.mark.full) for c in ("streamed", "packed"))])
 def test_training_matches_the_plain_trainer(run_case: Run, case: str) -> None:
     """Dropout and shuffling are off, because outlast draws different random numbers than the plain trainer."""

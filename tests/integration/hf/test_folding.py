@@ -63,6 +63,7 @@ CASES: dict[str, Callable[[Path], Any]] = {
 NEVER_FOLDED = ("custom step", "hooks", "workers", "stop in a step", "loss scaling", "fused loss scaling")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[full] * (n not in ("reentrant", "leftover"))) for n in CASES])
 def test_folding_changes_no_bit(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
     expected, folded, end = (
@@ -76,6 +77,7 @@ def test_folding_changes_no_bit(name: str, tmp_path: Path, monkeypatch: pytest.M
     assert "after the backward pass from now on" not in capfd.readouterr().out
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("model", "option", "is_freed"),
     [(Wide, None, True), (Small, None, False), (Small, True, True), (Wide, False, False)],
@@ -108,6 +110,7 @@ OBSTACLES: dict[str, Callable[[Path], Any]] = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", OBSTACLES)
 def test_code_that_could_read_gradients_keeps_them(name: str, tmp_path: Path, capfd: Any) -> None:
     outcome(OBSTACLES[name](tmp_path), accumulate_in_backward=True)
@@ -127,6 +130,7 @@ def test_a_backward_hook_that_is_added_later_stops_folding_by_default(tmp_path: 
     assert {*freed} == {False} and "warning" not in capfd.readouterr().out
 
 
+@pytest.mark.full
 def test_a_loss_that_runs_backward_itself_sees_its_gradients(tmp_path: Path) -> None:
     class Adversarial(Trainer):
         def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:

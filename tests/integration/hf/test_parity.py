@@ -70,6 +70,7 @@ def exit_code(trainer: Any, **kwargs: Any) -> Any:
     return stopped.value.code
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", NAMES)
 def test_training_matches_the_plain_trainer_and_restarts_are_bitwise_identical(name: str, tmp_path: Path) -> None:
     plain, expected = trained(name, tmp_path / "plain", plain=True)
@@ -89,6 +90,7 @@ def test_training_matches_the_plain_trainer_and_restarts_are_bitwise_identical(n
         assert seen[:-2] == events[:-2] and seen[-2]["train_loss"] == events[-2]["train_loss"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.full] * (i > 1)) for i, name in enumerate(SHORT_EPOCHS)]
 )
@@ -151,6 +153,7 @@ def test_the_loss_scale_overflows_in_some_steps(tmp_path: Path) -> None:
     assert 1 < sum(not math.isfinite(line["grad_norm"]) for line in history) < len(history) - 1
 
 
+@pytest.mark.full
 def test_the_batch_multiplier_multiplies_the_accumulation_of_each_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any
 ) -> None:
@@ -178,6 +181,7 @@ def test_a_healed_group_is_bitwise_identical(name: str, tmp_path: Path) -> None:
     assert [*map(untimed, history)] == [*map(untimed, alone.state.log_history)]
 
 
+@pytest.mark.full
 def test_a_mean_loss_that_transformers_sums_is_averaged_with_a_notice(tmp_path: Path, capfd: Any) -> None:
     rows = [{"input_ids": row["input_ids"], "labels": i % 2} for i, row in enumerate(texts())]
     one_batch = make(tmp_path / "plain", bert, rows, per_device_train_batch_size=6, gradient_accumulation_steps=1)
@@ -189,6 +193,7 @@ def test_a_mean_loss_that_transformers_sums_is_averaged_with_a_notice(tmp_path: 
     assert capfd.readouterr().out.count("returns a mean loss") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -203,6 +208,7 @@ def test_another_experiment_is_rejected(change: dict[str, Any], message: str, tm
     assert message in capfd.readouterr().err
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("event", "step"), [("on_step_end", 3), ("on_step_end", 4), ("on_substep_end", 4)])
 def test_an_explicit_resume_continues_a_run_that_a_callback_stopped(event: str, step: int, tmp_path: Path) -> None:
     (plain := make(tmp_path / "plain")).train()
@@ -213,6 +219,7 @@ def test_an_explicit_resume_continues_a_run_that_a_callback_stopped(event: str, 
     assert_weights(resumed, plain)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("restores", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_a_callbacks_arguments_are_restored_as_by_transformers(restores: bool, tmp_path: Path) -> None:
     class Limit(TrainerCallback, ExportableState):
@@ -301,6 +308,7 @@ def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them()
     assert replayer.state_dict() == donor.state_dict()
 
 
+@pytest.mark.full
 def test_no_thread_or_worker_outlives_train(tmp_path: Path) -> None:
     threads, processes = {*threading.enumerate()}, {*multiprocessing.active_children()}
     trainer = survive(make(tmp_path, max_steps=2, dataloader_num_workers=1))
@@ -308,6 +316,7 @@ def test_no_thread_or_worker_outlives_train(tmp_path: Path) -> None:
     assert {*threading.enumerate()} <= threads and {*multiprocessing.active_children()} <= processes
 
 
+@pytest.mark.full
 def test_data_that_a_restart_cannot_reproduce_is_rejected(tmp_path: Path, capfd: Any) -> None:
     def trainer(*callbacks: Any) -> Any:
         data = Shifting()
@@ -372,6 +381,7 @@ def test_an_accelerator_that_accumulates_trains_as_plain_pytorch(tmp_path: Path,
     assert capfd.readouterr().out.count("gradient_accumulation_steps=4") == 1
 
 
+@pytest.mark.full
 def test_the_best_model_has_the_running_statistics_of_its_step(tmp_path: Path) -> None:
     def train(name: str, *callbacks: Any) -> Any:
         trainer = PROGRAMS["batch norm"](tmp_path / name)

@@ -68,6 +68,7 @@ def test_a_live_run_shows_a_kill_and_the_recovery(page: Chrome, tmp_path: Path) 
     eventually(lambda: "outlast watch" in text(page, "#why"), "the dashboard reports the lost connection")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_program", [False, True])
 def test_labels_and_the_gradient_norm_depend_on_the_run(page: Chrome, tmp_path: Path, is_program: bool) -> None:
     run = FakeRounds() if is_program else FakeRun()  # semi-synchronous commits have no gradient norm

@@ -26,6 +26,7 @@ OUTAGE_S = 30
 DILOCO = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__codec": "int4"}
 
 
+@pytest.mark.full
 def test_a_site_joins_without_a_config(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     port, bucket, env = free_port(), tmp_path / "bucket", {"OUTLAST_TOKEN": "secret"}
     flags = [f"--bind=127.0.0.1:{port}", "--heartbeat-timeout-ms=2000", "--http=none", "--state=none", "--private"]

@@ -271,11 +271,13 @@ def test_runs_groups_to_the_end_with_prefixed_output(
     assert not (run.run_dir / "job.json").exists() and not (run.run_dir / "launch.sock").exists()
 
 
+@pytest.mark.full
 def test_hundreds_of_groups_are_started(launch: Callable[..., Launch]) -> None:
     code, out = launch("--groups=400", "--training.global_batch_size=1600", steps=1).end()
     assert code == 0, out
 
 
+@pytest.mark.full
 def test_a_terminal_shows_one_live_line(stand_in: Path) -> None:
     controller, terminal = pty.openpty()
     command = [sys.executable, str(stand_in / "drive.py"), "--groups=1", f"--run-dir={stand_in / 'run'}"]
@@ -291,6 +293,7 @@ def test_a_terminal_shows_one_live_line(stand_in: Path) -> None:
     assert b"[g0] last step 300\r\n" in output
 
 
+@pytest.mark.full
 def test_dashboard_process_starts_only_when_opened(launch: Callable[..., Launch]) -> None:
     run = launch("--groups=1", "--page=127.0.0.1:0")
     assert run.process.stdout
@@ -309,6 +312,7 @@ def test_dashboard_process_starts_only_when_opened(launch: Callable[..., Launch]
     assert not alive(page)
 
 
+@pytest.mark.full
 def test_run_continues_when_stdout_is_closed(launch: Callable[..., Launch]) -> None:
     run = launch("--groups", "1", steps=60)
     assert run.process.stdout
@@ -343,6 +347,7 @@ def test_killed_rank_is_reported_and_restarted(launch: Callable[..., Launch]) ->
     assert len(run.events("spawn")) == 3
 
 
+@pytest.mark.full
 def test_ranks_of_a_group_are_killed_and_restarted_together(launch: Callable[..., Launch]) -> None:
     run = launch("--groups=2", "--ranks-per-group=2", "--training.global_batch_size=24")
     run.ready(2)
@@ -371,6 +376,7 @@ def kill_fork_server(run: Launch) -> list[int]:
     return ranks
 
 
+@pytest.mark.full
 def test_dead_fork_server_is_restarted_with_its_ranks(launch: Callable[..., Launch]) -> None:
     run = launch("--groups", "2")
     run.ready(2)
@@ -388,6 +394,7 @@ def test_dead_fork_server_is_restarted_with_its_ranks(launch: Callable[..., Laun
     assert code == 143 and "resuming from the checkpoint of step 1" in out and "2 restarts" in out
 
 
+@pytest.mark.full
 def test_lost_weights_end_the_launch_with_an_error(launch: Callable[..., Launch]) -> None:
     run = launch("--groups", "2", "--checkpoint.enable=false")
     run.ready(2)
@@ -412,6 +419,7 @@ def test_nothing_outlives_a_killed_launch_and_the_run_is_resumed(launch: Callabl
     assert code == 0 and "already finished" in out
 
 
+@pytest.mark.full
 def test_trainer_inspection_dies_with_the_launcher_during_a_slow_import(
     launch: Callable[..., Launch], stand_in: Path
 ) -> None:
@@ -422,6 +430,7 @@ def test_trainer_inspection_dies_with_the_launcher_during_a_slow_import(
     eventually(lambda: not any(map(alive, slow)), 30)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signal_shuts_everything_down_gracefully(launch: Callable[..., Launch], number: signal.Signals) -> None:
     run = launch("--groups", "2")
@@ -435,6 +444,7 @@ def test_signal_shuts_everything_down_gracefully(launch: Callable[..., Launch], 
     assert out.count("last step") == 2, "ranks finish their step"
 
 
+@pytest.mark.full
 def test_sigterm_resumes_a_paused_group_so_that_it_exits_gracefully(launch: Callable[..., Launch]) -> None:
     run = launch("--groups", "1", "--chaos", "stop g0 for 1h at step 1")
     stop = eventually(lambda: run.events("chaos"))[0]
@@ -443,6 +453,7 @@ def test_sigterm_resumes_a_paused_group_so_that_it_exits_gracefully(launch: Call
     assert run.end()[0] == 143
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("fault", ["kill lighthouse at step 5", "stop lighthouse for 1h at step 5"])
 def test_lighthouse_restarts_on_the_same_port(launch: Callable[..., Launch], fault: str) -> None:
     run = launch("--groups", "1", "--training.steps=1000000", "--chaos", fault)
@@ -461,6 +472,7 @@ def test_lighthouse_restarts_on_the_same_port(launch: Callable[..., Launch], fau
     eventually(listens)
 
 
+@pytest.mark.full
 def test_join_adds_groups_even_with_a_long_run_directory_path(
     launch: Callable[..., Launch], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -486,12 +498,14 @@ def test_join_adds_groups_even_with_a_long_run_directory_path(
         join_command([str(run_dir)])
 
 
+@pytest.mark.full
 def test_chaos_adds_groups_where_none_has_left(launch: Callable[..., Launch]) -> None:
     run = launch("--groups", "1", "--chaos=join 2 at step 1")
     run.ready(3)
     assert run.process.poll() is None
 
 
+@pytest.mark.full
 def test_groups_leave_and_rejoin(launch: Callable[..., Launch], capsys: pytest.CaptureFixture[str]) -> None:
     run = launch("--groups", "3")
     run.ready(3)
@@ -525,6 +539,7 @@ def test_groups_leave_and_rejoin(launch: Callable[..., Launch], capsys: pytest.C
         leave_command([where, "g0"])
 
 
+@pytest.mark.full
 def test_a_group_and_the_lighthouse_are_killed_by_name(
     launch: Callable[..., Launch], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -549,6 +564,7 @@ def test_a_group_and_the_lighthouse_are_killed_by_name(
     assert code == 143 and out.splitlines()[-1].endswith(f"to resume: outlast launch --run-dir {where}")
 
 
+@pytest.mark.full
 def test_one_error_in_all_groups_ends_the_run_with_one_traceback(launch: Callable[..., Launch], tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     run_dir.mkdir()
@@ -561,6 +577,7 @@ def test_one_error_in_all_groups_ends_the_run_with_one_traceback(launch: Callabl
     assert all("Traceback" in (run_dir / "logs" / f"g{group}.log").read_text() for group in range(2))
 
 
+@pytest.mark.full
 def test_changed_setting_is_rejected_in_an_existing_run_directory(launch: Callable[..., Launch]) -> None:
     run = launch("--groups", "1", steps=5)
     assert run.end()[0] == 0
@@ -568,6 +585,7 @@ def test_changed_setting_is_rejected_in_an_existing_run_directory(launch: Callab
     assert code == 2 and "optimizer.lr = 0.0008" in out and "0.5" in out
 
 
+@pytest.mark.full
 def test_rejected_groups_are_not_restarted(launch: Callable[..., Launch], tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     run_dir.mkdir()
@@ -585,6 +603,7 @@ def test_rejected_groups_are_not_restarted(launch: Callable[..., Launch], tmp_pa
     assert code == 2 and "all groups were rejected" in out
 
 
+@pytest.mark.full
 def test_lighthouse_port_in_use_is_one_clear_line(launch: Callable[..., Launch]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -595,6 +614,7 @@ def test_lighthouse_port_in_use_is_one_clear_line(launch: Callable[..., Launch])
 # Unusual hosts -------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "how", ["ENOSYS", *(pytest.param(how, marks=pytest.mark.full) for how in ("EPERM", "missing"))]
 )

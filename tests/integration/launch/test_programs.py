@@ -79,6 +79,7 @@ def test_module_flag_is_split_from_options_and_program_arguments(flag: list[str]
     assert options == ["--groups", "2", "--page=off"]
 
 
+@pytest.mark.full
 def test_module_runs_as_python_runs_it_and_resumes_from_another_directory(package: Path) -> None:
     code, out = launch(package, "-m", "project", "--groups=1", "--", "--lr", "a b")
     assert code == EXIT_OK, out
@@ -139,6 +140,7 @@ def test_other_command_is_rejected_in_one_line(tmp_path: Path, name: str, messag
 # The built-in trainer's settings -------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "args",
     [
@@ -181,6 +183,7 @@ train()
     assert code == EXIT_OK and "killing g1: the run has finished" in out and "timed out" not in out, out
 
 
+@pytest.mark.full
 def test_code_after_the_loop_may_outlast_the_other_groups(tmp_path: Path) -> None:
     body = """
 from outlast.api.run import Run
@@ -198,6 +201,7 @@ if Run.launched[0].fault_tolerance.replica_id == 0:
     assert code == EXIT_OK and (tmp_path / "exported").exists(), (tmp_path / "out").read_text()
 
 
+@pytest.mark.full
 def test_restarts_are_still_counted_after_a_group_leaves_and_rejoins(tmp_path: Path) -> None:
     body = """
 def rejoined():
@@ -218,6 +222,7 @@ train(on_step, steps=10_000)
 # torchrun's environment ----------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, pytest.param(4, marks=pytest.mark.full)])
 def test_torchrun_script_finds_all_variables(tmp_path: Path, ranks: int) -> None:
     body = """
@@ -257,6 +262,7 @@ def stop(step):
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "start",
     [
@@ -276,6 +282,7 @@ def test_run_in_a_thread_checkpoints_on_sigterm_and_resumes_bitwise(tmp_path: Pa
     assert final_digest(tmp_path) == final_digest(standalone)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "start",
     [

@@ -89,6 +89,7 @@ def test_restarted_host_keeps_its_group_numbers(tmp_path: Path) -> None:
     assert groups(third) <= {2 * REPLICA_IDS_PER_LAUNCHER}
 
 
+@pytest.mark.full
 def test_hosts_find_each_other_over_the_network(tmp_path: Path) -> None:
     """Use the documented command, which gives neither a host address nor a run directory."""
     args = " ".join(settings(training__steps=STEPS, training__min_unit_ms=60, fault_tolerance__min_replica_size=2))
@@ -119,6 +120,7 @@ def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path
     assert verdict.finished and verdict.final_digest == reference(1, training__steps=STEPS).final_digest
 
 
+@pytest.mark.full
 def test_joining_host_heals_from_peers_while_the_store_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ def test_an_unmodified_script_is_given_a_flag_that_works(tmp_path, argument, fla
     assert code == EXIT_OK, out
 
 
+@pytest.mark.full
 def test_a_value_that_differs_between_groups_is_named_among_hundreds(tmp_path):
     code, out = launch(tmp_path, MANY_VALUES, "--groups=2", "--fault_tolerance.min_replica_size=2")
     assert code == EXIT_REFUSED and "(run.state.phase differs)" in out, out

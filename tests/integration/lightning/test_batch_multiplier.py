@@ -39,6 +39,7 @@ def program(batch_size: int, drop_last: bool) -> type[Plain]:
     return Scheduled
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "k, drop_last, settings",
     [

@@ -86,6 +86,7 @@ def test_a_wrong_number_of_ranks_is_answered_with_the_flag(runs: Path) -> None:
     assert "use --ranks-per-group 2" in out and "Traceback" not in out
 
 
+@pytest.mark.full
 def test_one_process_computes_all_devices_and_resumes(tmp_path: Path) -> None:
     with pytest.raises(SystemExit):
         fit("Model", 2, tmp_path / "resumed", survive, [Interrupts(4)])

@@ -61,6 +61,7 @@ def logged(run: Path) -> list[dict[str, str]]:
     return [{name: value for name, value in row.items() if value} for row in lines]
 
 
+@pytest.mark.full
 def test_killed_groups_match_the_weights_and_log_of_one_process(runs: Path) -> None:
     alone, groups = output_of(runs / "alone"), output_of(runs / "groups")
     assert {f.name for f in (runs / "groups").glob("*:*")} == {*MOMENTS.split()}, "every fault was injected"

@@ -36,6 +36,7 @@ class Probed(Plain):
         return self.wide(batch[0][:, :3], batch[1][:, 0])["loss"]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("is_replicated", [False, True])
 @pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.full] * (n != "LateCounter")) for n in PROGRAMS])
 def test_folding_changes_no_bit(name: str, is_replicated: bool, tmp_path: Path, capfd: Any) -> None:
@@ -52,6 +53,7 @@ def test_folding_changes_no_bit_on_several_devices(name: str, tmp_path: Path, ca
     assert FALLBACK not in capfd.readouterr().out
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("width", "wrap", "is_freed"), [(1250, survive, True), (200, survive, False), (200, ON, True), (1250, OFF, False)]
 )
@@ -60,6 +62,7 @@ def test_only_large_models_free_gradients_by_default(width: int, wrap: Any, is_f
     assert {*freed} == {is_freed}
 
 
+@pytest.mark.full
 def test_a_hook_between_batches_sees_their_gradients(tmp_path: Path) -> None:
     class Reading(L.Callback):
         def on_train_batch_end(self, trainer: Any, pl_module: Any, *args: Any, **kwargs: Any) -> None:
@@ -74,6 +77,7 @@ class CustomPrecision(Precision):
         return super().post_backward(tensor, module)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", ["on_before_backward", "backward", "on_after_backward", "optimizer_zero_grad", ""])
 def test_code_that_could_read_gradients_keeps_them(name: str, tmp_path: Path, capfd: Any) -> None:
     module = type("Custom", (Probed,), {name: lambda *args: getattr(Probed, name)(*args)})

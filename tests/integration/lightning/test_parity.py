@@ -63,6 +63,7 @@ def assert_same(found: Any, expected: Any, rtol: float = 0.0) -> None:
         assert found == expected
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name, k", CASES)
 def test_hooks_logs_and_weights_are_those_of_plain_lightning(tmp_path: Path, name: str, k: int) -> None:
     results = []
@@ -75,6 +76,7 @@ def test_hooks_logs_and_weights_are_those_of_plain_lightning(tmp_path: Path, nam
     assert_same(*results, rtol=1e-3)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name, k", CASES)
 def test_resumes_are_bitwise_identical(tmp_path: Path, name: str, k: int) -> None:
     expected = outcome(fit(PROGRAMS[name], tmp_path / "once", k))
@@ -109,6 +111,7 @@ def test_a_stateful_stream_is_not_read_again_from_its_start(tmp_path: Path, monk
     assert 20 <= len(rows) / 4 <= 100, "of 200 batches"
 
 
+@pytest.mark.full
 def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Path) -> None:
     train = partial(fit, PROGRAMS["EpochHooks"], k=2)
     first = outcome(train(tmp_path / "twice", max_steps=6))
@@ -116,6 +119,7 @@ def test_a_run_that_ended_in_mid_epoch_is_extended_as_if_it_had_not(tmp_path: Pa
     assert_same(outcome(train(tmp_path / "twice", max_steps=11)), outcome(train(tmp_path / "once", max_steps=11)))
 
 
+@pytest.mark.full
 def test_a_restarted_leader_writes_the_last_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     train = partial(fit, Plain, tmp_path, 7, max_epochs=1, enable_checkpointing=True)
     written = Path(cast(Any, train(extra=[ModelCheckpoint()]).checkpoint_callback).best_model_path)
@@ -126,6 +130,7 @@ def test_a_restarted_leader_writes_the_last_checkpoint(tmp_path: Path, monkeypat
     assert_same(dict(torch.load(written)["state_dict"]), dict(weights))
 
 
+@pytest.mark.full
 def test_a_reopened_run_has_the_new_patience(tmp_path: Path) -> None:
     def steps(patience: int, epochs: int) -> int:
         stopping = EarlyStopping("val", min_delta=100, patience=patience)
@@ -134,11 +139,13 @@ def test_a_reopened_run_has_the_new_patience(tmp_path: Path) -> None:
     assert [steps(1, 3), steps(3, 9)] == [2, 4]
 
 
+@pytest.mark.full
 def test_the_same_random_numbers_follow_a_finished_run_when_it_is_fitted_again(tmp_path: Path) -> None:
     first, second = ((fit(Plain, tmp_path, 7, max_epochs=1), torch.rand(()))[1] for _ in range(2))
     assert first == second
 
 
+@pytest.mark.full
 def test_a_recomputed_batch_has_its_effects_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Jumps(PROGRAMS["Collects"]):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -150,6 +157,7 @@ def test_a_recomputed_batch_has_its_effects_once(tmp_path: Path, monkeypatch: py
     assert_same(outcome(found), outcome(fit(Jumps, tmp_path, 3, plain)), rtol=1e-3)
 
 
+@pytest.mark.full
 def test_each_trial_of_a_sweep_has_its_own_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     trials = [(1.0, {}), (0.5, {}), (1.0, {"gradient_clip_val": 0.1}), (1.0, {"max_steps": 2}), (0.5, {})]
@@ -167,6 +175,7 @@ def test_an_explicit_directory_rejects_another_experiment(tmp_path: Path, capsys
     assert "weight" in capsys.readouterr().err
 
 
+@pytest.mark.full
 def test_a_list_that_cannot_be_restored_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     class Keeps(Plain):
         def on_train_batch_end(self, *_: Any) -> None:
@@ -179,6 +188,7 @@ def test_a_list_that_cannot_be_restored_is_named(tmp_path: Path, capsys: pytest.
     assert "warning: module.handles had changed before the restart" in capsys.readouterr().out
 
 
+@pytest.mark.full
 def test_a_run_with_model_pruning_is_not_resumed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
         fit(Plain, tmp_path, 1, extra=[ModelPruning("l1_unstructured", amount=0.2), Interrupts(2)])
@@ -187,6 +197,7 @@ def test_a_run_with_model_pruning_is_not_resumed(tmp_path: Path, capsys: pytest.
     assert "ModelPruning keeps state" in capsys.readouterr().err
 
 
+@pytest.mark.full
 def test_a_skipped_step_shows_zeros_to_hooks_and_clipping(tmp_path: Path) -> None:
     class Overflows(Plain):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -211,6 +222,7 @@ def test_a_module_without_an_optimizer_is_fitted(tmp_path: Path, caplog: pytest.
     assert_same(found, outcome(fit(Untrained, tmp_path, 1, plain, max_steps=2)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("growth", [0, 1], ids=["per batch", "stateful"])
 def test_a_loaders_custom_iter_takes_effect(tmp_path: Path, growth: int) -> None:
     class Loader(DataLoader[Any]):

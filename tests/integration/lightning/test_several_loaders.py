@@ -109,6 +109,7 @@ class TwoLosses(Plain):
         return sum(Plain.training_step(self, part, batch_idx) for part in batch.values())
 
 
+@pytest.mark.full
 def test_a_resumed_fit_has_the_weights_of_plain_lightning(tmp_path: Path) -> None:
     def fit(name: str, wrap: Any = survive, stop_at: int = -1) -> dict[str, Any]:
         torch.manual_seed(0)

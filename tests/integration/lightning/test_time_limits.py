@@ -25,6 +25,7 @@ def decisions(trainer: Any) -> list[Any]:
     return [trainer.global_step, trainer.lightning_module.validated_at, written]
 
 
+@pytest.mark.full
 def test_decisions_are_those_of_plain_lightning_and_pauses_do_not_count(tmp_path: Path) -> None:
     plain = fit_timed(tmp_path / "plain", 1, 200, wrap=lambda trainer: trainer)
     assert decisions(plain)[:2] == [10, [3, 6, 9, 10]] and len(decisions(plain)[2]) > 1
@@ -38,6 +39,7 @@ def test_decisions_are_those_of_plain_lightning_and_pauses_do_not_count(tmp_path
         assert 200 <= next(c for c in resumed.callbacks if isinstance(c, Timer)).time_elapsed() < 300
 
 
+@pytest.mark.full
 def test_a_group_that_catches_up_repeats_the_decisions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(InProcessHeal(3)) as heal:
         with heal.donating(), pytest.raises(SystemExit, match=str(EXIT_STOPPED)):

@@ -54,6 +54,7 @@ def edit_events(run_dir: Path, edit) -> None:
         file.write_text("".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events))
 
 
+@pytest.mark.full
 def test_a_bad_document_is_identified_and_a_branch_without_it_has_no_spike(spiked, tmp_path):
     (step,) = spikes(losses(spiked))
     done = outlast("replay", spiked, "--step", str(step), "--samples", "1")
@@ -68,6 +69,7 @@ def test_a_bad_document_is_identified_and_a_branch_without_it_has_no_spike(spike
     assert replay_json(tmp_path / "new", "--verify")["matched_steps"] == STEPS
 
 
+@pytest.mark.full
 def test_the_report_and_the_saved_checkpoint_agree_with_plain_pytorch(spiked, tmp_path):
     step = replay_json(spiked, "--step", str(SPIKE_STEP))["step"]
     replay_json(spiked, "--step", str(SPIKE_STEP - 1), "--save", tmp_path / "saved")
@@ -90,6 +92,7 @@ def test_the_report_and_the_saved_checkpoint_agree_with_plain_pytorch(spiked, tm
     assert resumed.digest() == audit(read_events(spiked)).final_digest
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("value", ["gradient", pytest.param("loss", marks=pytest.mark.full)])
 def test_one_wrong_microbatch_that_no_recheck_saw_is_located(tmp_path, monkeypatch, value):
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
@@ -115,6 +118,7 @@ def test_one_wrong_microbatch_that_no_recheck_saw_is_located(tmp_path, monkeypat
     assert not [*tmp_path.glob("*saved*")]
 
 
+@pytest.mark.full
 def test_other_kernels_are_not_reported_as_corruption(spiked):
     before = outlast("replay", spiked, "--step", "3").returncode
     scalar = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "FORKED_EXECS_CHILDREN": "1"}
@@ -236,6 +240,7 @@ def test_bad_arguments_get_one_line(spiked, capsys, monkeypatch, args, message):
     assert message in err and err.count("\n") == 1 and not out
 
 
+@pytest.mark.full
 def test_a_semi_synchronous_run_gets_one_line(tmp_path):
     semi_sync = {"semi_sync_method": "diloco", "sync_steps": 2}
     trained(tiny_config(tmp_path / "run", fault_tolerance=semi_sync))

@@ -25,6 +25,7 @@ ONLY_03 = ("finite_shards", "idle_shards")  # 0.4 has no finite shards, and no w
 FULL = pytest.mark.full
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("version", "cases"),
     [

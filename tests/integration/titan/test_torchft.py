@@ -70,6 +70,7 @@ def mean_logged_losses(outputs: list[str]) -> list[float]:
     return [sum(step) / len(step) for step in zip(*losses, strict=True)]
 
 
+@pytest.mark.full
 def test_synchronous_recipe_shares_torchfts_global_batch(titan: Titan, tmp_path: Path) -> None:
     outputs = run_recipe(titan("0.3"), tmp_path, "llama-steps3-seed0", SYNCHRONOUS)
     assert audited(tmp_path).steps == 3

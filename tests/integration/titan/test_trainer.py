@@ -86,6 +86,7 @@ def assert_parity(server: TitanServer, output: Path, plain: Path, steps: range) 
         assert error <= (1e-2 if is_rounded else 1e-4) * tensor.double().norm(), name
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("version", "case"),
     [

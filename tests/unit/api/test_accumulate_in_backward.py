@@ -96,6 +96,7 @@ def _without_retained_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gradients, "RETAINED_BYTES", 0)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("compute", "options", "falls_back"),
     [

@@ -110,6 +110,7 @@ def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
     assert all(a.equal(b) for a, b in zip(seen, expected, strict=True))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("owner", ["parameter", "module", "activation"])
 @pytest.mark.parametrize("style", ["plain", "counted", "undivided"])
 def test_a_clamping_hook_matches_plain_pytorch_or_is_named(tmp_path: Path, capsys: Any, owner: str, style: str):
@@ -287,6 +288,7 @@ def test_side_values_arrive_in_order_and_evaluation_losses_keep_their_precision(
 # --- Gradients from outside the microbatch loop ----------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("clears", ["after the update", "at the top", "in the microbatch"])
 def test_gradients_accumulate_over_steps_until_they_are_applied_or_cleared(tmp_path: Path, clears: str):
     def body(model: nn.Linear, optimizer: Any, step: int, microbatches: Any, backward: Any) -> None:

@@ -33,6 +33,7 @@ def default_dtype():
     torch.set_default_dtype(torch.float32)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", SHAPES)
 def test_a_loop_matches_plain_pytorch_and_resumes_from_any_step(tmp_path, name):
     shape, is_half = SHAPES[name], name == "half_precision"

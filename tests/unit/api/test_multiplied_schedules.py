@@ -42,6 +42,7 @@ def train(run_dir: Path, name: str, length: int, stop: int = 0, **limit: Any) ->
     return scheduler.get_last_lr()[0] / 0.1
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_a_schedule_sized_by_the_loader_is_rejected_with_a_length_that_works(tmp_path: Path, capsys: Any, name: str):
     with pytest.raises(SystemExit) as stop:

@@ -12,6 +12,7 @@ from outlast.events import read_events
 EDITS = {"data": {"setup": "dataset.x[4:] += 1"}, "computation": {"microbatch": "loss = loss.sqrt()"}}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.parametrize("crashes", [False, True])
 def test_an_edit_is_named_and_loses_nothing(tmp_path, capsys, name, crashes):
@@ -39,6 +40,7 @@ def test_a_host_that_resumes_from_the_store_finds_state_that_was_not_saved(tmp_p
     assert "the computation differs" in capsys.readouterr().err
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("text", ["", "[1]", '{"6:0": 1}'])
 def test_a_damaged_record_gives_a_notice(tmp_path, capsys, text):
     train_until(tmp_path, {}, 6)
@@ -47,6 +49,7 @@ def test_a_damaged_record_gives_a_notice(tmp_path, capsys, text):
     assert "this resume can't be verified" in capsys.readouterr().out
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("noise", "check"), [(8e-6, True), (0.5, "buffers"), (0.5, False)])
 def test_a_program_that_is_not_reproducible_is_told_once_and_resumes(tmp_path, capsys, noise, check):
     lines = {"microbatch": f"loss = loss * (1 + {noise} * random.SystemRandom().random())"}

@@ -234,6 +234,7 @@ def test_an_invalid_hash_is_a_violation(value: str) -> None:
     assert audit(events).broken
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("run", [killed_run, killed_rounds])
 @settings(max_examples=100, deadline=None)
 @given(data=st.data())

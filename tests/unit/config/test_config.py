@@ -108,6 +108,7 @@ configs = st.builds(
 )
 
 
+@pytest.mark.full
 @given(configs)
 @settings(max_examples=25, deadline=None)
 def test_config_round_trips_through_toml(config: Config):
@@ -149,6 +150,7 @@ def test_last_repeated_flag_wins():
     assert load_config(None, ["--training.steps=9", "--training.steps=11"]).training.steps == 11
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "on"),
     [
@@ -300,6 +302,7 @@ def test_allow_change_accepts_repeated_flags_and_lists():
             with_long_names(args)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
@@ -320,6 +323,7 @@ def test_invalid_fault_tolerance_settings_are_rejected(args: list[str], expected
     assert expected in error_for(["--fault_tolerance.enable", *(f"--fault_tolerance.{arg}" for arg in args)])
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
@@ -465,6 +469,7 @@ def outlast(*args: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, cwd=cwd, env=env, timeout=60, check=False)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "args",
     [
@@ -506,6 +511,7 @@ def test_cli_without_a_command_lists_the_commands(capsys: pytest.CaptureFixture[
     assert cli.main(["--version"]) == 0
 
 
+@pytest.mark.full
 def test_help_shows_every_field_with_its_description(tmp_path: Path):
     """Every field must have a docstring, which is its help text."""
     done = outlast("train", "--help", cwd=tmp_path)
@@ -596,6 +602,7 @@ class CustomModelConfig(Config):
     model: CustomModel = field(default_factory=CustomModel)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("text", ["true", "false"])
 def test_an_optional_boolean_is_read_from_flags_and_from_the_stored_config(tmp_path: Path, text: str) -> None:
     config = load_config(None, [f"--model.bias={text}"], CustomModelConfig)

@@ -50,6 +50,7 @@ def prepare_chat_corpus(template: str, directory: Path) -> Path:
     return directory / "corpus"
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("template", "mixed", "prompt", "generated"),
     [

@@ -279,6 +279,7 @@ def test_hash_depends_on_content_not_location(corpus_dir: Path, text: Path, tmp_
     assert Corpus(tmp_path / "third").hash != Corpus(corpus_dir).hash
 
 
+@pytest.mark.full
 @given(st.text())
 def test_bytes_round_trip(s: str):
     c = ByteVocabulary()
@@ -512,6 +513,7 @@ def test_unwritable_output_is_reported(text: Path, tmp_path: Path, monkeypatch: 
 DEFAULT = "from outlast.data.corpus import *; from outlast.config import Data; print(open_corpus(Data()).hash)"
 
 
+@pytest.mark.full
 def test_concurrent_processes_prepare_one_default_corpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):

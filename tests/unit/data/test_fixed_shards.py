@@ -37,6 +37,7 @@ def uneven(kind):
     return outlast.shards(DataLoader(kind(size), 2) for size in (41, 0, 7, 30))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", [Numbers, Resumable, CountsEpochs, Noisy])
 @pytest.mark.parametrize(("groups", "step_size"), [pytest.param(2, 4, marks=pytest.mark.full), (3, 5)])
 def test_the_batches_dont_depend_on_who_reads_them(kind, groups, step_size):
@@ -44,6 +45,7 @@ def test_the_batches_dont_depend_on_who_reads_them(kind, groups, step_size):
     assert batches == plain_epochs(uneven(kind), 2)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", [Resumable, Shuffled, CountsEpochs])
 def test_restarts_change_no_batch(kind):
     batches = train(lambda: (data := uneven(kind), open_source(data, 0)), 2, restarts=lambda step: step % 7 == 0)
@@ -60,6 +62,7 @@ def test_a_loader_over_shards_uses_every_sample_once(workers):
     assert sorted(sample for batch in batches for sample in batch) == list(range(43))
 
 
+@pytest.mark.full
 def test_each_group_decodes_its_share():
     parts = [[Resumable(100) for _ in range(4)] for _ in range(2)]
     train_groups(lambda group: outlast.shards(parts[group]), 2, 4)

@@ -189,6 +189,7 @@ class Shifted(Dataset[int]):
         return 100 * self.offsets[0] + 10 * self.epoch + index
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("persistent", [False, True])
 def test_changes_between_epochs_reach_workers_as_in_a_dataloader(persistent: bool) -> None:
     def read(with_outlast: bool) -> list[int]:

@@ -47,6 +47,7 @@ def write(file: Path, content: str | bytes) -> Path:
     return file
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("name", "content"),
     [
@@ -250,6 +251,7 @@ EXTRA_FILES = [
 EXTRA_FILES += ["dataset_info.json", "checksums.md5", "notes.txt"]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("extra_files", [*([name] for name in EXTRA_FILES), EXTRA_FILES])
 def test_splits_stay_separate_despite_extra_files(tmp_path: Path, extra_files: list[str]):
     directory = write(tmp_path / "set" / "train.jsonl", LINES).parent

@@ -99,6 +99,7 @@ def test_config_that_names_an_unknown_token_is_rejected(tmp_path: Path) -> None:
 # --- BOS -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("by_settings", [False, True])
 def test_bos_is_consistent_in_training_prompts_and_export(by_settings: bool, tmp_path: Path) -> None:
     settings = {"bos_token": "<|begin|>", "eos_token": "<|endoftext|>", "tokenizer_class": "LlamaTokenizer"}
@@ -228,6 +229,7 @@ def test_files_with_a_byte_order_mark_are_read(tmp_path: Path) -> None:
     assert Corpus(tmp_path / "corpus").stops == [END, TURN]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", ["qwen2", "gpt2"])
 def test_auto_tokenizer_loads_the_training_tokenizer_after_export(kind: str, tmp_path: Path) -> None:
     """For some model types, transformers defaults to a class that tokenizes differently."""

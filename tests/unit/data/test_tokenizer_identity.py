@@ -51,6 +51,7 @@ def test_adding_a_chat_template_does_not_change_tokenizer_identity(tmp_path: Pat
     assert open_data(tiny_config(tmp_path / "run", data=mixed)).corpus.hash == new.hash
 
 
+@pytest.mark.full
 def test_mismatched_tokenizer_is_rejected_before_anything_is_created(tmp_path: Path) -> None:
     model = tokenizer_folder(tmp_path / "model", tokenizer_with_merges("t h", "th e"))
     (model / "model.safetensors").write_bytes(b"never read")

@@ -106,6 +106,7 @@ def test_settings_that_a_script_ignores_are_accepted_with_one_warning(
     assert "warning: ignoring training.steps, optimizer.lr, which only the built-in trainer uses" in line
 
 
+@pytest.mark.full
 def test_ranks_per_group_and_shard_degree_must_agree(tmp_path: Path) -> None:
     assert read_options([]).ranks == 1
     for args in (["--ranks-per-group=2"], ["--parallelism.data_parallel_shard_degree=2"]):
@@ -126,6 +127,7 @@ def test_cores_are_shared_among_the_groups(monkeypatch: pytest.MonkeyPatch) -> N
     assert threads_per_rank(load_config(None, ["--training.threads=5"]), 3) == 5
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("among", [["--with-others"], ["--lighthouse=10.0.0.1:29510"]])
 def test_resume_command_of_a_multi_host_launch_keeps_its_groups(tmp_path: Path, among: list[str]) -> None:
     semi_sync = ["--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.group_size=2"]
@@ -151,6 +153,7 @@ def test_groups_and_ranks_count_across_hosts_with_nodes_per_group(tmp_path: Path
     assert (resumed.groups, resumed.ranks, resumed.nodes) == (4, 128, 16)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "message"),
     [

@@ -34,6 +34,7 @@ def test_future_keys_and_earlier_documents_are_skipped() -> None:
     assert [(b.keys.start, b.keys.stop) for b in blocks] == [(0, 64), (0, 128), (100, 192), (100, 256)]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str, tmp_path: Path) -> None:
     def digest(blocks: bool, mode: str) -> str:

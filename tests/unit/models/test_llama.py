@@ -258,6 +258,7 @@ def slow_reference(model: Llama, ids: list[int]) -> Tensor:
     return torch.stack([w["output.weight"] @ norm(x, w["norm.weight"]) for x in stream])
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "changes", [{}, {"n_kv_heads": 4}, {"n_kv_heads": 1, "tie_embeddings": True}, {"rope_factor": 8.0}]
 )
@@ -459,6 +460,7 @@ def test_generation_stops_at_eos(corpus: Path):
         assert continue_text(always, Corpus(corpus), "a", 5, seq_len=4, temperature=0) == text
 
 
+@pytest.mark.full
 def test_sampling_follows_temperature_and_top_k():
     logits, n = [0.0, 1.0, 2.0, 1.0, -1.0], 4000
     drawn = generate(ConstantLogits(logits), [0], n, seq_len=1, vocab_size=5, temperature=0.5, top_k=2)
@@ -480,6 +482,7 @@ def test_generation_depends_only_on_its_seed():
     assert texts[0] == texts[1] != texts[2]
 
 
+@pytest.mark.full
 def test_sample_command_continues_a_prompt(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     trained(tiny_config(tmp_path))
     capsys.readouterr()
@@ -518,6 +521,7 @@ def test_sample_command_rejects_invalid_input_in_one_line(tmp_path: Path, corpus
         assert option in error_message(tmp_path, "--prompt", "a", f"{option}={value}")
 
 
+@pytest.mark.full
 def test_sample_command_rejects_a_corpus_with_another_tokenizer(tmp_path: Path):
     corpus = shutil.copytree(tiny_corpus(), tmp_path / "corpus")
     trained(tiny_config(tmp_path / "run", data={"path": str(corpus)}))

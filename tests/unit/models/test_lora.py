@@ -72,6 +72,7 @@ def run(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_dir
 
 
+@pytest.mark.full
 def test_healing_transfers_only_the_adapter_and_is_bitwise_identical(run: Path, base: Path, tmp_path: Path) -> None:
     baseline = trained(config(tmp_path / "alone", **lora_settings(base)))
     same_bits(run, audit(read_events(tmp_path / "alone")))
@@ -92,6 +93,7 @@ def test_multi_rank_groups_are_bitwise_identical_after_a_kill(base: Path, tmp_pa
         end_all()
 
 
+@pytest.mark.full
 def test_merged_and_adapter_exports_give_the_same_logits(run: Path, tmp_path: Path) -> None:
     with torch.no_grad():
         expected_logits = RunModel(run).model(TOKENS)

@@ -35,6 +35,7 @@ TOKENS = torch.arange(24).mul(101).remainder(250).view(2, 12)
 # --- Export ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("tied", ["no", "yes"])
 def test_an_exported_run_gives_the_same_logits_in_transformers(tied: str, tmp_path: Path) -> None:
     run = trained(tiny_config(tmp_path / "run", model={"tie_embeddings": tied, "rope_factor": 32.0}))

@@ -167,6 +167,7 @@ def test_a_launch_needs_gpus_for_all_its_groups(
         check_gpus(read_options(flags.split()), shards=True)
 
 
+@pytest.mark.full
 def test_launch_without_a_gpu_prints_one_line_and_starts_nothing(tmp_path: Path) -> None:
     done = outlast("launch", "--fault_tolerance.process_group=nccl", cwd=tmp_path, CUDA_VISIBLE_DEVICES="")
     assert done.returncode == EXIT_REFUSED and not done.stdout and not list(tmp_path.iterdir())

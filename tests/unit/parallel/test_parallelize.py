@@ -52,6 +52,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, Any
     }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_sharded_model_has_the_same_initial_weights(ranks: int, results: dict[int, dict[str, Any]]) -> None:
     assert not any(results[1]["sharded"])

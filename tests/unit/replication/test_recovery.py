@@ -108,6 +108,7 @@ def donor(source: SkippingTrainer) -> dict[str, str]:
     return {"g0:a": json.dumps({"ranks": [source.coordinator.server.address], "token": TOKEN})}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("optimizer", ["AdamW", "Muon"])
 def test_replayed_updates_give_a_bitwise_identical_state(
     tmp_path: Path, optimizer: str, monkeypatch: pytest.MonkeyPatch
@@ -247,6 +248,7 @@ class TestSharedHostBuffer:
         buffer.wait_until_free(30.0)
         assert buffer._loan() is None, "the joiner downloads into its own buffer, and frees it"
 
+    @pytest.mark.variations
     @pytest.mark.parametrize("end", ["the joiner is back", "the joiner is silent", "time is up"])
     def test_a_checkpoint_waits_for_a_heal(self, tmp_path: Path, end: str, monkeypatch: pytest.MonkeyPatch) -> None:
         source = self.start(tmp_path)
@@ -267,6 +269,7 @@ class TestSharedHostBuffer:
         if end == "time is up":
             self.assert_heals(source, 2)
 
+    @pytest.mark.variations
     @pytest.mark.parametrize("disk", ["recovers", "hangs"])
     def test_a_heal_waits_for_a_checkpoint(self, tmp_path: Path, disk: str, monkeypatch: pytest.MonkeyPatch) -> None:
         source, may_write, run = self.start(tmp_path), threading.Event(), WriterThread.run

@@ -87,6 +87,7 @@ def random(length: int) -> torch.Tensor:
     return torch.randn(length, generator=g) * 10 ** (6 * torch.rand(length, generator=g) - 9)
 
 
+@pytest.mark.variations
 @ALL_CODECS
 @settings(max_examples=150, deadline=None)
 @given(x=numbers())

@@ -82,6 +82,7 @@ def test_a_short_run_of_one_group_is_plain_training(rounds: int) -> None:
     assert automatic_schedule(rounds, 1) == OuterSchedule(1.0, 0.0)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_an_unset_rate_follows_the_automatic_setting(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, fragments: int
@@ -96,6 +97,7 @@ def test_an_unset_rate_follows_the_automatic_setting(
     assert_matches(groups, reference(20, fragments, 2 // fragments, 0, schedule))
 
 
+@pytest.mark.full
 def test_the_choice_is_kept_with_more_steps_and_groups(tmp_path: Path) -> None:
     start(tmp_path, 12).train()
     resumed = outer_state(start(tmp_path, 2000, group_size=4))
@@ -114,6 +116,7 @@ def test_a_joining_group_gets_the_choice_of_its_donor(tmp_path: Path) -> None:
     assert groups.trainers[0].digest() == groups.trainers[1].digest()
 
 
+@pytest.mark.full
 def test_a_checkpoint_without_a_stored_choice_continues_with_the_former_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +134,7 @@ def test_a_checkpoint_without_a_stored_choice_continues_with_the_former_default(
     assert "start a new run" in warnings(unset)[0]
 
 
+@pytest.mark.full
 def test_explicit_values_are_used_with_a_warning_if_they_are_poor(tmp_path: Path) -> None:
     groups = start(tmp_path / "short", 20, {"lr": 0.7})
     groups.train()
@@ -140,6 +144,7 @@ def test_explicit_values_are_used_with_a_warning_if_they_are_poor(tmp_path: Path
     assert not warnings(start(tmp_path / "mild", 20, {"lr": 1.0, "momentum": 0.3}))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("fragments", "delay"), [(1, 1), (2, 1), (2, 2)])
 def test_a_delay_without_mixing_discards_the_delayed_steps(tmp_path: Path, fragments: int, delay: int) -> None:
     settings = {"num_fragments": fragments, "sync_steps": 3 * fragments, "fragment_sync_delay": delay}

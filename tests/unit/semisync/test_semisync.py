@@ -74,6 +74,7 @@ def _one_thread() -> None:
 # --- Identities ------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("method", ["local_sgd", "diloco"])
 @pytest.mark.parametrize("groups", [2, 4])  # two groups all-gather; four reduce-scatter
 def test_plain_averaging_sets_the_outer_weights_to_the_mean_of_the_groups(
@@ -154,6 +155,7 @@ def test_a_delayed_fragment_is_mixed_into_the_newer_inner_weights(tmp_path: Path
             )
 
 
+@pytest.mark.full
 def test_one_step_per_round_equals_data_parallel_training(tmp_path: Path) -> None:
     """The equality is bitwise, because nothing rounds: plain SGD with a power-of-two rate, on low-precision points."""
     settings: dict[str, Any] = {
@@ -185,6 +187,7 @@ def test_groups_are_weighted_by_their_token_counts(tmp_path: Path) -> None:
         assert actual["loss"] == pytest.approx(reference["loss"], rel=1e-5), "the mean over tokens"
 
 
+@pytest.mark.full
 def test_diloco_is_streaming_with_one_fragment_and_no_delay(tmp_path: Path) -> None:
     """Both also match the paper's algorithm, implemented here in plain PyTorch."""
     settings: dict[str, Any] = {"sync_steps": 3, "training": {"steps": 6, "max_norm": 0.0}, "lr_scheduler": CONSTANT}
@@ -227,6 +230,7 @@ def test_diloco_is_streaming_with_one_fragment_and_no_delay(tmp_path: Path) -> N
 # --- Codecs ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("codec", "size"), {"fp32": 1072, "bf16": 536, "int8": 268 + 10, "int4": 134 + 10, "e3m0": 134 + 10}.items()
 )
@@ -341,6 +345,7 @@ def test_frozen_tied_bfloat16_and_buffer_tensors(tmp_path: Path) -> None:
         saved.load_model(groups.trainers[0].model)  # the outer weights are float32
 
 
+@pytest.mark.full
 def test_any_number_of_groups_resumes_from_a_checkpoint(tmp_path: Path) -> None:
     """Outer weights and momentum are restored bitwise, inner weights are reset, and each sample is used once."""
     settings: dict[str, Any] = {"sync_steps": 4, "num_fragments": 2, "fragment_sync_delay": 1}
@@ -436,6 +441,7 @@ class MemoryTracker(TorchDispatchMode):
         return out
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("codec", ["fp32", "int4"])
 def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str, monkeypatch: pytest.MonkeyPatch):
     for module in (average, diloco):

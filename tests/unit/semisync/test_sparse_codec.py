@@ -35,6 +35,7 @@ def plain_decode(data: bytes, k: int, numel: int) -> Tensor:
     return x
 
 
+@pytest.mark.full
 @settings(max_examples=150, deadline=None)
 @given(CODECS, tensors())
 def test_each_block_keeps_its_largest_elements_at_two_levels(codec: TopKCodec, x: Tensor) -> None:

@@ -44,6 +44,7 @@ class DriftingTrainer(ConstantStepTrainer):
         return drift(p.shape, self.config.fault_tolerance.replica_id, self.rounds.round) * scale
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("groups", "absent_in"), [(2, None), (8, None), (3, 2)])
 def test_it_follows_the_algorithm_of_the_paper(tmp_path: Path, groups: int, absent_in: int | None) -> None:
     """A group that misses a round and heals starts with an empty error buffer. The others keep theirs."""

@@ -47,6 +47,7 @@ def train(run_dir: Path, wrapped: str, steps: int) -> list[Any]:
     return [run.state["model"], *(t.tolist() for o in objects for t in o.state_dict().values())]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("wrapped", ["compiled models", "compiled layers", "checkpointed layers"])
 def test_wrappers_may_change_at_a_resume(wrapped: str, tmp_path: Path) -> None:
     train(tmp_path / "run", wrapped, 2)

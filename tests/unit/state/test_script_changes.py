@@ -163,6 +163,7 @@ class HarmlessChanges(Program):
             self.warmup = None
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "program", [Attributes, Lookahead, Counters, ZeroedAtTheTop, FlatGradients, Pruning, HarmlessChanges]
 )
@@ -176,6 +177,7 @@ def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, 
     assert list(resumed) == list(uninterrupted), "the order of the parameters affects the rounding of a norm"
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
@@ -200,6 +202,7 @@ def test_a_structural_change_warns_and_blocks_resume(
     assert cause in rejection(capsys, lambda: Changing().train(tmp_path))
 
 
+@pytest.mark.full
 def test_allow_change_permits_resuming_without_a_structural_change(tmp_path: Path):
     class Changing(Program):
         def tail(self, step: int) -> None:
@@ -211,6 +214,7 @@ def test_allow_change_permits_resuming_without_a_structural_change(tmp_path: Pat
     torch.testing.assert_close(Changing().train(tmp_path, allow_change=["structure"]), Changing().plain())
 
 
+@pytest.mark.full
 def test_remaining_differences_from_plain_pytorch_cause_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     class Average(SimpleNamespace):
         def state_dict(self) -> dict[str, Any]:

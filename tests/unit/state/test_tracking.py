@@ -129,6 +129,7 @@ RESTORED = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", RESTORED)
 def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, capsys, name):
     expected = train(tmp_path / "undisturbed", RESTORED[name])
@@ -149,6 +150,7 @@ def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_v
     )
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("place", "is_passed"), [("setup", True), ("setup", False), ("head", False)])
 def test_a_scaler_that_was_not_passed_is_named_once(tmp_path, capsys, place, is_passed):
     creation = "scaler = torch.amp.GradScaler('cpu', 1.0)" + "; others = [scaler]" * is_passed
@@ -182,6 +184,7 @@ def test_enumerate_and_zip_around_the_loop_are_named_and_text_arguments_are_not_
     assert not any(b"hunter2" in file.read_bytes() for file in tmp_path.glob("checkpoints/*/*"))
 
 
+@pytest.mark.full
 def test_shuffled_samples_and_a_cache_of_samples_are_not_stored(tmp_path):
     lines = {
         "setup": "rows, dataset.cache = [torch.zeros(2000) for _ in range(500)], {}\n"
@@ -193,6 +196,7 @@ def test_shuffled_samples_and_a_cache_of_samples_are_not_stored(tmp_path):
     assert sum(file.stat().st_size for file in tmp_path.glob("checkpoints/*/*")) < 100_000
 
 
+@pytest.mark.full
 def test_a_flag_that_guards_a_file_is_not_restored(tmp_path, capsys):
     lines = {
         "setup": "is_initialized, log = False, None",
@@ -205,6 +209,7 @@ def test_a_flag_that_guards_a_file_is_not_restored(tmp_path, capsys):
     assert "not restoring is_initialized" in capsys.readouterr().out
 
 
+@pytest.mark.full
 def test_a_flag_that_a_signal_handler_sets_is_not_restored(tmp_path, capsys, request):
     request.addfinalizer(lambda: signal.signal(signal.SIGURG, signal.SIG_DFL))
     lines = {
@@ -218,6 +223,7 @@ def test_a_flag_that_a_signal_handler_sets_is_not_restored(tmp_path, capsys, req
     assert train(tmp_path, lines, resume=True).endswith(" 12, True]")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("clock", ["time", "perf_counter"])
 def test_a_time_budget_starts_again(tmp_path, clock):
     lines = {"setup": "began = None", "top": f"began = began or round(time.{clock}() - 2e-5, 5) + 1e-9"}
@@ -226,6 +232,7 @@ def test_a_time_budget_starts_again(tmp_path, clock):
     assert train(tmp_path, lines | {"result": f"began > {getattr(time, clock)()}"}).endswith("True]")
 
 
+@pytest.mark.full
 def test_an_exception_after_a_restore_says_how_to_exclude_a_name(tmp_path):
     lines = {"setup": "used = 0", "update": "used += 1; assert used <= 6"}
     train_until(tmp_path, lines, 6)

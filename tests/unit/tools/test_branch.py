@@ -91,6 +91,7 @@ def parent(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "run"
 
 
+@pytest.mark.full
 def test_skipping_the_bad_document_removes_the_spike(tmp_path: Path) -> None:
     before = train(planted_config(tmp_path / "run", checkpoint={"interval": SPIKE_STEP - 1}))
     assert spikes({s.step: s.loss for s in before.history}) == [SPIKE_STEP]
@@ -143,6 +144,7 @@ def test_branch_of_a_branch_names_its_own_steps(parent: Path, tmp_path: Path) ->
     assert batches(report) == [1, 2, 5, 6, 8, 9] and len(report.notes) == 2
 
 
+@pytest.mark.full
 def test_subclass_with_its_own_batches(tmp_path: Path) -> None:
     train(tiny_config(tmp_path / "run", job={"trainer": f"{__name__}:Counting"}))
     report = assert_equals_training_from_scratch(branch(tmp_path / "run", tmp_path / "new", "--skip", "3"))
@@ -199,6 +201,7 @@ def test_resume_may_skip_only_untrained_steps(parent: Path, tmp_path: Path) -> N
     assert batches(train(skipping("5"))) == [1, 2, 3, 4, 6, 7]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("setting", ["", "4", "damaged"])
 def test_audit_checks_samples_against_the_setting(setting: str, parent: Path, tmp_path: Path) -> None:
     train(branch(parent, tmp_path / "new", "--skip", "3"))

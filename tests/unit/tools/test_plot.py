@@ -70,6 +70,7 @@ def test_a_custom_trainer_that_is_also_named_trainer_has_no_loss_unit():
     assert plot_data("custom", read_run(events)).loss_unit == ""
 
 
+@pytest.mark.full
 def test_the_command_writes_a_file_or_prints_a_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     killed, plain = write_events(tmp_path / "killed", killed_run()), write_events(tmp_path / "plain", plain_run())
     assert cli.main(["plot", killed]) == 0

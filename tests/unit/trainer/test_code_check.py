@@ -66,6 +66,7 @@ def train(cls: type[Trainer], until: int, run_dir: str = "run", **sections: Any)
     return trained(tiny_config(run_dir, **{"training": {"steps": 4}, **sections}), stopping)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [

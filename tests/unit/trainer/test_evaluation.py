@@ -60,6 +60,7 @@ def test_validation_does_not_affect_training(run: Trainer, tmp_path: Path) -> No
     assert {step: every_step[step] for step in (0, 4, 6)} == losses(events_of(run.config, "validation"))
 
 
+@pytest.mark.full
 def test_a_compiled_model_sees_one_shape(run: Trainer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither a half-full microbatch nor a prompt may compile another graph, which training could then reuse."""
     shapes = set[tuple[int, ...]]()
@@ -91,6 +92,7 @@ def test_a_resumed_run_restores_the_validation_losses_of_its_checkpoints(run: Tr
     assert [*resumed.evaluator.losses] == [*run.evaluator.losses] == [(4, found[4]), (6, found[6])]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("accumulation", "ranks"), [("exact", 1), ("float", 2)])
 def test_groups_share_the_work_and_a_kill_changes_nothing(tmp_path: Path, accumulation: str, ranks: int) -> None:
     settings = {
@@ -119,6 +121,7 @@ def test_groups_share_the_work_and_a_kill_changes_nothing(tmp_path: Path, accumu
     assert len(shared) > 1
 
 
+@pytest.mark.full
 def test_a_group_with_other_validation_settings_is_rejected(tmp_path: Path) -> None:
     launch = Launch(tmp_path / "run", 1, training__steps=10_000, validation__enable="true")
     try:

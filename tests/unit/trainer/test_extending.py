@@ -132,6 +132,7 @@ def test_flow_matching_is_bitwise_identical_after_kills(flow: Path, tmp_path: Pa
     assert (tmp_path / "run" / "samples.png").read_bytes() == (flow / "samples.png").read_bytes()
 
 
+@pytest.mark.full
 def test_flow_matching_on_groups_of_two_ranks(tmp_path: Path) -> None:
     result = outlast(
         *("launch", *FLOW, "--training.steps=3", "--run-dir", tmp_path, "--groups=2", "--ranks-per-group=2")
@@ -141,6 +142,7 @@ def test_flow_matching_on_groups_of_two_ranks(tmp_path: Path) -> None:
     assert (tmp_path / "samples.png").exists()
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("command", ["train", "launch"])
 def test_custom_settings_have_help_suggestions_and_validation(command: str) -> None:
     result = outlast(command, *FLOW, "--help")
@@ -153,6 +155,7 @@ def test_custom_settings_have_help_suggestions_and_validation(command: str) -> N
     assert result.returncode == 2 and result.stderr == "outlast: [flow]: samples = 5: expected a square number\n"
 
 
+@pytest.mark.full
 def test_custom_settings_are_in_the_fingerprint_unless_exempt(flow: Path) -> None:
     resume_args = ["train", *FLOW, f"--job.run_dir={flow}"]
     result = outlast(*resume_args, "--flow.sampling_steps=3")
@@ -188,6 +191,7 @@ class Broken(Callback):
         assert step.step == 1, "the callback should have been disabled"
 
 
+@pytest.mark.full
 def test_a_callback_cannot_affect_training(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     baseline = tiny_config(tmp_path / "quiet")
     trained(baseline)
@@ -277,6 +281,7 @@ def test_the_docs_quote_the_example_files_verbatim() -> None:
         assert code == (ROOT / name).read_text(), name
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     "spec",
     [

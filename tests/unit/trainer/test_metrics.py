@@ -45,6 +45,7 @@ class Stuck(Backend):
         time.sleep(3600)
 
 
+@pytest.mark.full
 def test_backends_receive_metrics_and_cannot_affect_training(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     baseline = tiny_config(tmp_path / "baseline")
     trained(baseline)
@@ -74,6 +75,7 @@ def test_backends_receive_metrics_and_cannot_affect_training(tmp_path: Path, cap
     assert [point.step for point in curves.Scalars("loss")] == [1, 2, 4, 6]
 
 
+@pytest.mark.full
 def test_perplexity_is_reported_only_for_the_builtin_loss(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     class CustomLoss(Trainer):
         def loss(self, batch: Tensor) -> tuple[Tensor, int]:
@@ -103,6 +105,7 @@ def test_mfu_counts_all_computed_tokens(tmp_path: Path):
         assert recorded["mfu"] * 0.5e12 / flops == pytest.approx(recorded["tokens_per_second"] * 8 * 16 / counted)
 
 
+@pytest.mark.full
 def test_a_hanging_backend_does_not_block_training(tmp_path: Path):
     config = tiny_config(tmp_path, metrics={"backends": (f"{__name__}:Stuck",), "log_freq": 1})
     trainer = tiny_trainer(config)
@@ -113,6 +116,7 @@ def test_a_hanging_backend_does_not_block_training(tmp_path: Path):
     assert trainer.step == 6
 
 
+@pytest.mark.full
 def test_offline_wandb_keeps_its_run_id_across_a_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("WANDB_MODE", "offline")
     config = tiny_config(tmp_path, metrics={"enable_wandb": True})

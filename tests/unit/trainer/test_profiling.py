@@ -11,6 +11,7 @@ from outlast.errors import ConfigError
 from outlast.trainer.profiling import Profiler
 
 
+@pytest.mark.full
 def test_a_trace_holds_the_configured_steps_and_does_not_change_digests(tmp_path: Path):
     plain = tiny_config(tmp_path / "plain")
     trained(plain)
@@ -28,6 +29,7 @@ def test_a_trace_holds_the_configured_steps_and_does_not_change_digests(tmp_path
     assert {f.name for f in file.parent.iterdir()} == {file.name, "g0.0-steps-5-6.json.gz"}
 
 
+@pytest.mark.full
 def test_inner_steps_are_traced_in_semi_synchronous_mode(tmp_path: Path):
     semi_sync = {"semi_sync_method": "diloco", "sync_steps": 4}
     config = tiny_config(tmp_path, fault_tolerance=semi_sync, profiling={"enable": True, "first_step": 2, "steps": 2})

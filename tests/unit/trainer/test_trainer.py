@@ -78,6 +78,7 @@ def run(run_dir: Path, cls: type[Trainer] = Trainer, **overrides: Any) -> tuple[
     return config, trained(config, cls)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("mode", ["none", "selective", "full"])
 def test_dropout_is_independent_of_microbatch_order_and_activation_checkpointing(tmp_path: Path, mode: str):
     _, dropped = run(tmp_path / "a", WithDropout)
@@ -108,6 +109,7 @@ def test_float_accumulation_is_close_to_exact_accumulation(tmp_path: Path, basel
         assert torch.allclose(trainer.state()[name], value, rtol=1e-2, atol=1e-4), name
 
 
+@pytest.mark.full
 def test_the_seed_is_the_only_source_of_randomness(tmp_path: Path, baseline: tuple[Config, Trainer]):
     """The state of the global RNGs has no effect."""
     torch.manual_seed(99)
@@ -207,6 +209,7 @@ def test_gradients_of_bfloat16_parameters_are_clipped(tmp_path: Path):
     assert weight.dtype == torch.bfloat16 and not torch.equal(moved[0.0].get_parameter("blocks.0.weight"), weight)
 
 
+@pytest.mark.full
 def test_the_loss_falls(tmp_path: Path):
     """The corpus repeats 13 words in a pattern, so the loss falls far below the 5.5 nats of uniform bytes."""
     config, _ = run(
@@ -224,6 +227,7 @@ def test_the_loss_falls(tmp_path: Path):
 # --- Non-finite gradients --------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("accumulation", ["exact", "float"])
 @pytest.mark.parametrize("what", ["loss", "gradient"])
 def test_a_non_finite_gradient_skips_only_its_update(tmp_path: Path, accumulation: str, what: str):

@@ -97,6 +97,7 @@ def test_hash_depends_on_every_bit_and_its_position(size: int, data: st.DataObje
         assert tensor_hash.device_hash(other).tolist() != before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("overlaps", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_step_avoids_gpu_synchronization_and_gradient_copies_to_the_host(
     overlaps: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -54,6 +54,7 @@ def pretrained(model: nn.Linear) -> None:
     model.weight.mul_(0.1).add_(torch.randn(8, 32, generator=torch.Generator().manual_seed(0)))
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -75,6 +76,7 @@ def test_other_randomness_is_rejected_with_the_seed_that_repeats_it(
     assert torch.equal(train(FIRST, 4, change).weight, train(FIRST, 4, change, "uninterrupted").weight)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("seeds", [(1, 2), (1, SECOND), (FIRST, 2)])
 def test_script_that_sets_a_seed_in_either_start_is_checked(
     train: Train, capsys: pytest.CaptureFixture[str], seeds: tuple[int, int]

@@ -272,6 +272,7 @@ def test_jobs_are_isolated_and_torchft_clients_form_their_own_quorum(server: Ser
     assert answers[1].result().quorum_id == quorum.quorum_id
 
 
+@pytest.mark.full
 def test_a_restart_does_not_split_the_job_and_quorum_ids_increase(tmp_path: Path, job: Make) -> None:
     server = Server(tmp_path, bind=f"127.0.0.1:{choose_address('').port}")  # a port that stays free across restarts
     peers = job("restarts", server.url)
@@ -302,6 +303,7 @@ def test_a_restart_does_not_split_the_job_and_quorum_ids_increase(tmp_path: Path
     assert server.end(signal.SIGINT) == 0
 
 
+@pytest.mark.full
 def test_a_lighthouse_without_state_waits_before_the_first_quorum(tmp_path: Path, job: Make) -> None:
     server = Server(tmp_path)
     peers = job("new", server.url)
@@ -463,6 +465,7 @@ def test_every_metric_has_a_valid_prometheus_name(server: Server) -> None:
     assert {"outlast_lighthouse_connections", "outlast_lighthouse_refused_total"} <= {s.split()[0] for s in samples}
 
 
+@pytest.mark.full
 def test_each_launcher_gets_its_own_replica_ids(tmp_path: Path, job: Make) -> None:
     """This also holds after a restart of the lighthouse, with or without its state file."""
 
@@ -520,6 +523,7 @@ def test_missing_lock_support_is_not_mistaken_for_another_lighthouse(
     assert "its file system doesn't support locks (No locks available); put --state on another" in warnings[0]
 
 
+@pytest.mark.full
 def test_torchfts_default_address_also_accepts_ipv4(tmp_path: Path, job: Make) -> None:
     server = Server(tmp_path, bind="[::]:0")
     assert any(
@@ -536,6 +540,7 @@ def test_torchfts_default_address_also_accepts_ipv4(tmp_path: Path, job: Make) -
     assert server.end() == 0
 
 
+@pytest.mark.full
 def test_tls_with_a_required_token(tmp_path: Path, job: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ours", "other"):
         words = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN={name} "
@@ -614,6 +619,7 @@ def test_launch_uses_an_existing_lighthouse(server: Server) -> None:
         choose_address(f"https://127.0.0.1:{port}")
 
 
+@pytest.mark.full
 def test_torchft_managers_continue_when_one_is_killed(server: Server, tmp_path: Path) -> None:
     """Uses the server and client on which torchft's `Manager` is built."""
     pytest.importorskip("torchft.coordination")

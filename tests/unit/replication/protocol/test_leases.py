@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ def test_leases_are_disjoint_and_no_larger_than_needed(
     assert all(a == steps * table.step_units or b == 0 for a, b in pairwise(sizes)), "full, then partial, then empty"
 
 
+@pytest.mark.full
 @given(tables, histories, st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 10**6), min_size=1))
 def test_a_straggler_does_not_slow_down_a_round(
     first: LeaseTable, history: list[list[int]], paces: dict[str, int]

@@ -283,6 +283,7 @@ def test_all_members_come_to_the_same_plan(
     assert decide_all(shuffled, exact=exact, num_groups=num_groups, min_groups=min_groups) == decisions
 
 
+@pytest.mark.full
 @given(quorums())
 def test_the_highest_step_wins(members: tuple[MemberInfo, ...]) -> None:
     decisions = decide_all(members, exact=False)
@@ -405,6 +406,7 @@ def participants(draw: st.DrawFn) -> Participant:
     return Participant("stranger", draw(st.sampled_from([0, 0, 0, 1, -1, 2**63 - 1])), "", "", data)
 
 
+@pytest.mark.full
 @settings(max_examples=500, suppress_health_check=[HealthCheck.too_slow], report_multiple_bugs=False)
 @given(participants())
 def test_a_malformed_participant_raises_nothing_but_value_error(p: Participant) -> None:
@@ -417,6 +419,7 @@ def test_a_malformed_participant_raises_nothing_but_value_error(p: Participant) 
     assert all(0 <= u < MAX_UNITS for u in m.held)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("field", FIELDS)
 @given(value=odd_values | json_values)
 def test_a_malformed_participant_never_takes_part(field: str, value: Any) -> None:

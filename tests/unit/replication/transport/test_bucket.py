@@ -53,6 +53,7 @@ def exchange_of(transport: BucketTransport) -> BucketExchange:
     return BucketExchange(transport, None, TIMEOUTS, 60.0)
 
 
+@pytest.mark.variations
 def test_a_damaged_object_is_rejected(address: str) -> None:  # noqa: F811
     store, files = open_store(address), RemoteFS(address)
     part = store.put_part("a", b"some bytes", never)

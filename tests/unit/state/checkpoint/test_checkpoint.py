@@ -173,6 +173,7 @@ def reference_digests(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str
     return digests_of(config)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("step", [1, 2, 5])
 def test_stopped_and_resumed_run_matches_the_uninterrupted_run(
     tmp_path: Path, reference_digests: dict[int, str], step: int
@@ -235,6 +236,7 @@ def test_killed_and_resumed_run_matches_the_uninterrupted_run(tmp_path: Path, re
     assert len(events_of(config, "start")) == 4
 
 
+@pytest.mark.full
 def test_the_command_finishes_its_step_when_asked_to_stop(tmp_path: Path, reference_digests: dict[int, str]):
     config = tiny_config(tmp_path / "run", checkpoint={"interval": 100}, training={"min_unit_ms": 400.0})
     (tmp_path / "in.toml").write_text(to_toml(config))
@@ -287,6 +289,7 @@ class Interrupted(Signalled):
     numbers = (signal.SIGINT, signal.SIGINT)
 
 
+@pytest.mark.variations
 @pytest.mark.usefixtures("handlers")
 @pytest.mark.parametrize(("grace_s", "code"), [(30.0, 143), (0.0, 3)])
 @pytest.mark.timing
@@ -341,6 +344,7 @@ def test_resume_with_different_settings_is_rejected_and_names_them(tmp_path: Pat
         trained(tiny_config(tmp_path))
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("handlers")
 def test_setting_changes_must_be_allowed_and_are_recorded(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     """Changes the learning rate mid-run, past the newest checkpoint, then extends the finished run."""
@@ -383,6 +387,7 @@ def test_setting_changes_must_be_allowed_and_are_recorded(tmp_path: Path, capsys
     assert checkpoint_files.newest_step(tmp_path) == 12
 
 
+@pytest.mark.variations
 @pytest.mark.usefixtures("handlers")
 @pytest.mark.parametrize("enable", [True, False])
 def test_restarting_a_finished_run_does_nothing(tmp_path: Path, enable: bool):
@@ -410,6 +415,7 @@ def test_rejected_resume_prints_one_line_and_emits_an_exit_event(tmp_path: Path,
 # --- Damage ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("name", FILES)
 def test_damaged_checkpoint_is_skipped_and_reported(tmp_path: Path, reference_digests: dict[int, str], name: str):
     config = tiny_config(tmp_path)
@@ -476,6 +482,7 @@ def test_a_manifest_of_any_shape_or_size_falls_back_to_the_previous_checkpoint(t
         file.write_text(original)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("moment", ["file_sha256", "_check_layout"])
 def test_checkpoint_pruned_while_being_read_falls_back_to_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
@@ -543,6 +550,7 @@ def save_and_die(directory: Path, step: int, at_line: int) -> int:
         os._exit(0)
 
 
+@pytest.mark.full
 def test_writer_killed_at_any_line_leaves_an_intact_checkpoint(tmp_path: Path):
     """The old checkpoint stays until the new one is complete, and leftovers are eventually removed."""
     taken: set[int] = set()
@@ -568,6 +576,7 @@ def test_staging_directory_of_a_live_writer_is_kept(tmp_path: Path):
     assert [p.name for p in checkpoint_files.checkpoints_dir(tmp_path).iterdir()] == ["step-00000002"]
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("dies", [True, False])
 def test_another_group_writes_the_final_checkpoint_only_if_the_writer_dies(tmp_path: Path, dies: bool):
     trainer = tiny_trainer(tiny_config(tmp_path))
@@ -591,6 +600,7 @@ def test_another_group_writes_the_final_checkpoint_only_if_the_writer_dies(tmp_p
     assert bool(checkpoint_files.find_corruption(tmp_path, 3)) is not dies
 
 
+@pytest.mark.full
 def test_final_evaluation_is_visible_as_a_write_in_progress(tmp_path: Path):
     """Otherwise the other groups would write the final checkpoint without the evaluation, and exit."""
 
@@ -627,6 +637,7 @@ def test_async_checkpoint_holds_the_state_of_its_step(tmp_path: Path, reference_
         assert (state_dict.digest(saved.tensors()), saved.meta["step"]) == (reference_digests[step], step)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kills", [6, pytest.param(40, marks=pytest.mark.full)])
 def test_kills_at_random_moments_of_checkpointing(tmp_path: Path, kills: int):
     """A run that checkpoints every step and is killed repeatedly always resumes from an intact checkpoint."""
@@ -667,6 +678,7 @@ def test_kills_at_random_moments_of_checkpointing(tmp_path: Path, kills: int):
 # --- Retention -------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(("keep", "left"), [(1, [6]), (2, [6, 5]), (0, [6, 5, 4, 3, 2, 1])])
 def test_newest_checkpoints_are_kept(tmp_path: Path, keep: int, left: list[int]):
     trained(tiny_config(tmp_path, checkpoint={"interval": 1, "keep_latest_k": keep}))
@@ -767,6 +779,7 @@ def nearly_full() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("failure", ["read-only", "full"])
 def test_failed_write_is_reported_and_retried(
     tmp_path: Path, reference_digests: dict[int, str], failure: str, capsys: Any

@@ -46,6 +46,7 @@ def train(run_dir: Path, schedule: str, lr: float, weight_decay: float, **option
     return model.weight
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_changed_hyperparameters_take_effect(tmp_path: Path, schedule: str):
     model, optimizer, schedulers = build(schedule, 0.01, 0.0)

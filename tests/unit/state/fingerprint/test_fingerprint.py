@@ -221,6 +221,7 @@ def test_an_integration_can_compare_its_experiment_with_a_run_directory(tmp_path
         shutil.rmtree(checkpoint_files.checkpoints_dir(tmp_path), ignore_errors=True)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("checkpoint", [0, 3, 6])
 def test_a_released_run_continues_with_one_notice(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], checkpoint: int
@@ -242,6 +243,7 @@ def test_a_released_run_continues_with_one_notice(
     assert both.same and both.other_versions == 6 - checkpoint
 
 
+@pytest.mark.full
 def test_a_released_store_is_usable_only_by_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options: dict[str, Any] = {"store": str(tmp_path / "store"), "allow_change": ["steps"]}
     train_as_released(tmp_path / "first", RELEASED_INTEGRATION, build(batch=4), **options)
@@ -254,6 +256,7 @@ def test_a_released_store_is_usable_only_by_its_run(tmp_path: Path, capsys: pyte
         assert f"resumed from step {steps - 3}" in capsys.readouterr().out
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_audit_accepts_a_range_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recomputes: bool) -> None:
     if recomputes:

@@ -66,6 +66,7 @@ def stop_at(config: Config, step: int) -> None:
     trainer.finish()
 
 
+@pytest.mark.full
 def test_fresh_host_resumes_from_the_store(
     address: str, tmp_path: Path, reference_digests: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ):
@@ -94,6 +95,7 @@ def test_fresh_host_resumes_from_the_store(
         assert SECRET.encode() not in file.read_bytes()
 
 
+@pytest.mark.full
 def test_groups_lost_with_their_host_resume_on_another(tmp_path: Path):
     overrides: dict[str, Any] = {"checkpoint__store": tmp_path / "store", "checkpoint__interval": 5}
     lost = Launch(tmp_path / "lost", 2, training__min_unit_ms=30, **overrides)
@@ -180,6 +182,7 @@ def test_two_groups_can_upload_one_step_concurrently(address: str, tmp_path: Pat
     assert not between and download_newest(address, tmp_path / "third") == 4
 
 
+@pytest.mark.variations
 def test_corrupt_checkpoint_is_skipped_and_replaced(address: str, tmp_path: Path):
     run_dir = tmp_path / "run"
     for step in (2, 4):
@@ -199,6 +202,7 @@ def test_corrupt_checkpoint_is_skipped_and_replaced(address: str, tmp_path: Path
     assert download_newest(address, tmp_path / "third") == 4
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("content", [b"[" * 100_000, b'{"files": {}}'], ids=["nested", "no files"])
 def test_damaged_manifest_is_skipped_with_a_notice(address: str, tmp_path: Path, content: bytes):
     for step in (2, 4):
@@ -238,6 +242,7 @@ def test_checkpoint_stays_on_disk_until_it_is_uploaded(tmp_path: Path, monkeypat
 # --- Events ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 def test_run_can_be_audited_from_its_store(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("OUTLAST_CACHE", str(tmp_path / "cache"))
     config = store_config(tmp_path / "run", address)
@@ -251,6 +256,7 @@ def test_run_can_be_audited_from_its_store(address: str, tmp_path: Path, monkeyp
         events_of_run(f"{address}/other")
 
 
+@pytest.mark.variations
 def test_growing_event_files_are_uploaded_incrementally(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Each chunk ends after a complete line; an incomplete line waits for the next upload."""
     monkeypatch.setattr(event_sync, "PART", 500)

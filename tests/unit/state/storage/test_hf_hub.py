@@ -104,6 +104,7 @@ def run_code(code: str, hub: FakeHub, folder: Path, **env: str) -> str:
     return out.strip() or error.strip().splitlines()[-1]
 
 
+@pytest.mark.full
 def test_concurrent_processes_download_only_the_needed_files_once(hub: FakeHub, tmp_path: Path) -> None:
     both = [start("print(local_path('owner/tiny'))", hub, tmp_path) for _ in range(2)]
     folders = {process.communicate()[0].strip() for process in both}
@@ -111,6 +112,7 @@ def test_concurrent_processes_download_only_the_needed_files_once(hub: FakeHub, 
     assert sorted(hub.fetched) == ["config.json", "model.safetensors", "tokenizer.json"]
 
 
+@pytest.mark.full
 def test_run_is_pinned_to_a_revision_and_resumes_offline(hub: FakeHub, tmp_path: Path) -> None:
     bind = "from outlast.config import *\nfrom dataclasses import replace\nm = Model(name='hf', path='owner/tiny')\n"
     bind += "print(with_downloads(replace(Config(), model=m)).model.path)"
@@ -120,12 +122,14 @@ def test_run_is_pinned_to_a_revision_and_resumes_offline(hub: FakeHub, tmp_path:
     assert run_code(again, hub, tmp_path, HF_HUB_OFFLINE="1") == NEW
 
 
+@pytest.mark.full
 def test_missing_model_is_reported_in_one_line(hub: FakeHub, tmp_path: Path) -> None:
     line = run_code("local_path('owner/tinny')", hub, tmp_path)
     assert "owner/tinny: no such file or directory, and no such model" in line
     assert "HF_HUB_OFFLINE is set" in run_code("local_path('owner/tiny')", hub, tmp_path, HF_HUB_OFFLINE="1")
 
 
+@pytest.mark.full
 def test_partial_download_by_transformers_works_offline(hub: FakeHub, tmp_path: Path) -> None:
     fetch = "from huggingface_hub import hf_hub_download as get\n"
     fetch += "for name in ('config.json', 'model.safetensors'): get('owner/tiny', name)\nprint('there')"

@@ -88,6 +88,7 @@ def assert_one_winner(address: str, num_writers: int = 4) -> None:
     assert RemoteFS(address).files() == {"run/owner": len(winner)}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("scheme", ["", "file://"])
 def test_one_of_concurrent_creates_wins_in_a_directory(tmp_path: Path, scheme: str):
     for attempt in range(20):
@@ -104,6 +105,7 @@ def test_create_works_in_a_directory_without_hard_links(tmp_path: Path, monkeypa
     assert remote.files() == {"owner": 5}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("reply", ["aws", "no condition in the error", "conflict"])
 def test_one_of_concurrent_creates_wins_on_s3(s3: S3Server, reply: str):
     all_checked = threading.Barrier(4, timeout=60)
@@ -135,6 +137,7 @@ def test_one_of_concurrent_creates_wins_on_s3(s3: S3Server, reply: str):
     assert_one_winner("s3://remote/race")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("server", ["rejects", "ignores"])
 def test_create_falls_back_without_conditional_writes(s3: S3Server, server: str):
     def hook(request: Any) -> Any:
@@ -148,6 +151,7 @@ def test_create_falls_back_without_conditional_writes(s3: S3Server, server: str)
     assert remote.read("owner") == b"first"
 
 
+@pytest.mark.full
 def test_s3_errors_are_classified(s3: S3Server, monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(FileNotFoundError) as missing:
         RemoteFS("s3://no-such-bucket/run").create("owner", b"")
@@ -173,6 +177,7 @@ def test_an_earlier_listing_hides_no_object(s3: S3Server):
     assert remote.read("log/b") == b"b"
 
 
+@pytest.mark.full
 def test_create_names_expired_credentials(s3: S3Server):
     s3.hook = lambda _: s3_error(400, "ExpiredToken")
     with pytest.raises(PermissionError, match="ExpiredToken"):
@@ -266,6 +271,7 @@ def test_a_run_writes_each_record_once_and_outlasts_expired_credentials(s3: S3Se
     assert report.broken == () and {incident.kind for incident in report.incidents} == {"bucket"}
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("store", ["folder", "s3"])
 def test_large_transfers_report_progress_in_small_steps(
     store: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

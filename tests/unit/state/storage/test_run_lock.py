@@ -151,6 +151,7 @@ def test_only_the_first_duplicate_task_reports_the_error(clean_env: pytest.Monke
         make_run_dir("", None)
 
 
+@pytest.mark.full
 def test_duplicate_tasks_with_one_run_directory_are_rejected(tmp_path: Path) -> None:
     env = {"SLURM_JOB_ID": "3", "SLURM_STEP_ID": "0", "SLURM_NTASKS": "2"}
     copies = [Train(tmp_path / "run", env=env | {"SLURM_PROCID": str(n)}, training__steps=1) for n in range(2)]
@@ -160,6 +161,7 @@ def test_duplicate_tasks_with_one_run_directory_are_rejected(tmp_path: Path) -> 
 # --- End to end ------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_run_directory_admits_one_run_at_a_time(tmp_path: Path) -> None:
     first = Train(tmp_path / "run", training__steps=10**6)
     eventually(lambda: "step 1/" in first.output(), "training starts")
