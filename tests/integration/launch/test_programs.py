@@ -137,6 +137,11 @@ def test_other_command_is_rejected_in_one_line(tmp_path: Path, name: str, messag
     assert code == EXIT_REFUSED and message in out and out.count("\n") == 1, out
 
 
+def test_a_command_after_the_options_is_told_to_come_first(tmp_path: Path) -> None:
+    code, out = launch(tmp_path, "--groups=2", "sh")
+    assert code == EXIT_REFUSED and "put the command first: outlast launch sh [OPTIONS]" in out, out
+
+
 # The built-in trainer's settings -------------------------------------------------------------------
 
 
