@@ -19,7 +19,7 @@ from parity.hidden_state import FRONTENDS, KINDS, STATELESS, STEPS, Script
 from outlast.errors import EXIT_STOPPED, UserError
 from outlast.utils.log import logger
 
-QUICK_SCRIPTS, FULL_SCRIPTS = 3, 1000
+QUICK_SCRIPTS, FULL_SCRIPTS = 1, 1000
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about such small programs
 

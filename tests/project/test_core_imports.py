@@ -16,6 +16,7 @@ SCRIPT = """
 import os, signal, sys, torch
 from outlast import Microbatch, Run, Step, run as start
 
+assert sys.modules["grain"] is sys.modules["outlast.models"] is None
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -65,6 +65,7 @@ def test_groups_killed_at_any_point_match_one_process(tmp_path: Path, reference_
     assert {f.name for f in tmp_path.glob("*:*")} == {*faults.split()}, "every fault was injected"
 
 
+@pytest.mark.full
 def test_a_stopped_run_resumes_bitwise_identically(tmp_path: Path, reference_run: Path) -> None:
     """The code after the loop doesn't run on half-trained weights. Another directory resumes from the store."""
     store = str(tmp_path / "store")

@@ -59,7 +59,7 @@ def test_a_lagging_group_waits_until_all_faulty_groups_have_left() -> None:
     assert isinstance(decide(behind, [*ahead, behind], rules), Wait)
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "share", "rolls_back"),
     [("1 6 0.3", 1, False), ("2 7 1", 0.05, True)],

@@ -18,7 +18,7 @@ from paths import SUPPORT
 from outlast.errors import EXIT_REFUSED
 from outlast.state.storage import checkpoint_files
 
-QUICK = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", "renamed_method")
+TOGETHER = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", "renamed_method")
 MORE = (
     *("causal", "causal-ranks", "masked", "t5", "classified", "vision", "by_epochs", "reported", "pushed"),
     *("sft", "dpo", "dpo-lora", "reward", "grpo", "streamed", "streamed-ranks", "packed"),
@@ -26,6 +26,8 @@ MORE = (
 """Cases of `hf_trainer.py`. With the suffix `-ranks`, each group has two ranks."""
 
 Run = Callable[[str], Path]
+
+pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +43,7 @@ def run_case(tmp_path_factory: pytest.TempPathFactory) -> Run:
         assert done.returncode == 0, done.stderr
 
     def get(case: str) -> Path:
-        run(QUICK if case in QUICK else (case,))
+        run(TOGETHER if case in TOGETHER else (case,))
         return directory / case
 
     return get
@@ -72,8 +74,7 @@ def events(run: Path, kind: str) -> list[dict[str, Any]]:
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("case", ["sft", *(pytest.param(c, marks=pytest.mark.full) for c in ("streamed", "packed"))])
+@pytest.mark.parametrize("case", ["sft", "streamed", "packed"])
 def test_training_matches_the_plain_trainer(run_case: Run, case: str) -> None:
     """Dropout and shuffling are off, because outlast draws different random numbers than the plain trainer."""
     wrapped, plain = (history(run_case(f"{case}-steady") / mode) for mode in ("alone", "plain"))
@@ -92,7 +93,6 @@ def test_a_group_that_becomes_leader_after_the_last_step_can_finish(run_case: Ru
     assert "the script ends after step 3" in output_of(run_case("late_leader") / "alone")
 
 
-@pytest.mark.full
 def test_experiment_trackers_and_the_hub_see_one_run(run_case: Run) -> None:
     groups = run_case("reported") / "groups"
     assert len([*(groups / "out/runs").iterdir()]) == 1, "TensorBoard"
@@ -102,9 +102,7 @@ def test_experiment_trackers_and_the_hub_see_one_run(run_case: Run) -> None:
     assert pushed == ["Training in progress, step 12", "Training in progress, step 24", "Model save"]
 
 
-@pytest.mark.parametrize(
-    "case", ["sharded-ranks", "sft-lora", *(pytest.param(case, marks=pytest.mark.full) for case in MORE)]
-)
+@pytest.mark.parametrize("case", ["sharded-ranks", "sft-lora", *MORE])
 def test_killed_groups_match_the_weights_and_log_of_one_process(run_case: Run, case: str) -> None:
     alone, groups = run_case(case) / "alone", run_case(case) / "groups"
     output_of(alone)
@@ -130,7 +128,6 @@ def test_a_sharded_model_is_saved_like_an_unsharded_one(run_case: Run) -> None:
         assert all(weight.equal(sharded[name]) for name, weight in weights(alone, subdir).items())
 
 
-@pytest.mark.full
 def test_a_sharded_model_trains_on_leftover_batches_like_an_unsharded_one(run_case: Run) -> None:
     """Dropout is off, because the leftover batches belong to other microbatches there."""
     alone, groups = run_case("sharded_stream-ranks-even") / "alone", run_case("sharded_stream-ranks-even") / "groups"
@@ -139,7 +136,6 @@ def test_a_sharded_model_trains_on_leftover_batches_like_an_unsharded_one(run_ca
         assert line == pytest.approx(expected, rel=1e-4)
 
 
-@pytest.mark.full
 def test_a_sharded_transformers_checkpoint_can_be_resumed(run_case: Run, tmp_path: Path) -> None:
     script = str(SUPPORT / "hf_trainer.py")
     for mode, start in (("alone", []), ("groups", ["-m", "outlast.torchrun", "--nproc-per-node=2"])):

@@ -83,12 +83,14 @@ def test_killed_groups_match_the_weights_and_log_of_one_process(runs: Path) -> N
     assert kept["alone"] <= kept["groups"]
 
 
+@pytest.mark.full
 def test_training_step_may_omit_batch_idx(runs: Path) -> None:
     assert output_of(runs / "short").splitlines()[-1] == output_of(runs / "alone").splitlines()[-1], (
         "the losses are equal too"
     )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("case", REJECTED)
 def test_an_unsupported_trainer_is_rejected_in_one_line(runs: Path, case: str) -> None:
     out = output_of(runs / case, EXIT_REFUSED)

@@ -72,6 +72,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", LOADERS)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("size, lookahead", [(1, 0), (3, 0), (2, 1)])

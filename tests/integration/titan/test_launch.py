@@ -76,6 +76,7 @@ def test_script_with_a_torchft_config_is_told_the_launchers_flags(titan: Titan, 
     assert audited(tmp_path / "run").steps == 6
 
 
+@pytest.mark.full
 def test_invalid_config_is_reported_once(titan: Titan, tmp_path: Path) -> None:
     output = launch(titan("0.3"), tmp_path, "-m", "torchtitan.train", *TINY[:-1], "tinny", code=2)
     assert output.count("'tinny' not found") == 1 and not (tmp_path / "runs").exists()

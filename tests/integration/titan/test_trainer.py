@@ -165,6 +165,7 @@ def test_a_step_with_an_infinite_loss_is_skipped_but_counted(titan: Servers, tmp
     assert logged["lr/AdamW"][3] > logged["lr/AdamW"][1], "the warm-up has advanced"
 
 
+@pytest.mark.full
 def test_a_copy_of_train_step_is_rejected(titan: Servers, tmp_path: Path) -> None:
     text = train(titan("0.3"), tmp_path, "llama-copied", "run", EXIT_REFUSED)
     assert "CopiedTrainer replaces train_step" in text and "Traceback" not in text, text

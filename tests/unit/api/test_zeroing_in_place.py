@@ -18,6 +18,7 @@ CLEARS: dict[str, Callable[[nn.Module], Any]] = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("how", CLEARS)
 @pytest.mark.parametrize("where", ["top", "before backward", "between backwards", "after backward", "bottom"])
 @pytest.mark.parametrize("interval", [1, 3], ids=["applied", "kept"])

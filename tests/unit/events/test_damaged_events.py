@@ -73,6 +73,7 @@ def test_a_jump_in_steps_is_accepted_once_it_is_confirmed() -> None:
     checker.check(commit | {"step": 5_000_001})
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("intact", one_of_each_kind(), ids=lambda event: event["kind"])
 def test_no_field_value_breaks_a_reader(intact: Event) -> None:
     rng, others = random.Random(0), [pick(killed_run(), kind) for kind in ("start", "commit")]

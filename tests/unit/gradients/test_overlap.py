@@ -102,6 +102,7 @@ def alone(twice: int | None = None, **options: Any) -> Tensor:
     return totals.grad
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("seed", range(24))
 def test_survivors_keep_their_work_through_two_failures(seed: int) -> None:
     rng = random.Random(seed)

@@ -104,6 +104,7 @@ def test_merged_and_adapter_exports_give_the_same_logits(run: Path, tmp_path: Pa
     assert bytes_of(tmp_path / "True") < 0.02 * bytes_of(tmp_path / "False")
 
 
+@pytest.mark.full
 def test_adapter_rejects_modified_base_weights(run: Path, base: Path) -> None:
     """State digests don't cover the base weights, so they are hashed in full."""
     file = base / "model.safetensors"
