@@ -5,6 +5,7 @@ import re
 from difflib import SequenceMatcher
 from pathlib import Path
 
+import pytest
 from forked import Forked, outlast
 from paths import ROOT
 
@@ -67,6 +68,7 @@ def test_documented_diff_matches_the_examples() -> None:
     )
 
 
+@pytest.mark.full
 def test_both_examples_train_and_a_kill_leaves_the_digest_unchanged(tmp_path: Path) -> None:
     run(PLAIN, tmp_path)
     (tmp_path / "gpt.pt").unlink()

@@ -75,6 +75,7 @@ def scaled(unit: Any, loss: torch.Tensor, n: int) -> None:
     unit.count(loss, n)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("exact", [True, False])
 @pytest.mark.parametrize(
     "recipes", [(direct, direct), (unscaled, direct), (divided, unscaled), (direct, scaled), (scaled, divided)]
@@ -244,6 +245,7 @@ def train_with_changing_scale(run_dir: Path, stop: int = 0) -> tuple[list[Any], 
     return found, repeats
 
 
+@pytest.mark.full
 def test_the_range_follows_each_gradient_with_or_without_recomputing_and_across_a_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

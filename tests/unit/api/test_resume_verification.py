@@ -12,7 +12,7 @@ from outlast.events import read_events
 EDITS = {"data": {"setup": "dataset.x[4:] += 1"}, "computation": {"microbatch": "loss = loss.sqrt()"}}
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.parametrize("crashes", [False, True])
 def test_an_edit_is_named_and_loses_nothing(tmp_path, capsys, name, crashes):

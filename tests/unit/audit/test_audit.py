@@ -175,6 +175,7 @@ def test_a_rejected_group_is_not_a_violation() -> None:
     assert audit(run.run(to=8).end()).broken == ()
 
 
+@pytest.mark.full
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 10**6), st.integers(1, 4), st.integers(1, 9))
 def test_any_run_with_random_faults_passes(seed: int, groups: int, units: int) -> None:

@@ -203,6 +203,7 @@ def test_a_plain_run_must_compute_all_of_its_microbatches(corrupt: Callable[[Eve
     assert "g0:life1 committed step 3 after accumulating microbatches 0-4, but the commit lists 0-5" in a.broken
 
 
+@pytest.mark.full
 @settings(max_examples=100, deadline=None)
 @given(st.data())
 def test_any_altered_field_is_detected(data: st.DataObject) -> None:
@@ -234,7 +235,7 @@ def test_an_invalid_hash_is_a_violation(value: str) -> None:
     assert audit(events).broken
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("run", [killed_run, killed_rounds])
 @settings(max_examples=100, deadline=None)
 @given(data=st.data())

@@ -116,6 +116,7 @@ def test_config_round_trips_through_toml(config: Config):
         assert load_config(write_toml(Path(folder), to_toml(config))) == config
 
 
+@pytest.mark.full
 @given(configs)
 @settings(max_examples=15, deadline=None)
 def test_config_round_trips_through_flags(config: Config):
@@ -250,6 +251,7 @@ def test_unreadable_file_is_rejected(tmp_path: Path):
     assert "UTF-8" in error_for([], tmp_path / "latin.toml")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "expected"),
     [

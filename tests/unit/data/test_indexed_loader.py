@@ -66,6 +66,7 @@ def indices(batch: Any) -> list[int]:
     return [int(sample[0]) for sample in as_lists(batch)]
 
 
+@pytest.mark.full
 def test_workers_return_the_same_batches_in_any_order() -> None:
     """Cover right and wrong predictions, distant numbers, and a repeated number."""
     in_process = batches(Noisy(), batch_size=5, seed=4)

@@ -71,6 +71,7 @@ PIPELINES = {
 QUICK = ("shuffled",)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=full)])
 @pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in QUICK else full) for name in PIPELINES])
 def test_datasets_streams_resume_exactly_from_snapshots(name, workers, capsys):

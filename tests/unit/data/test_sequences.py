@@ -85,6 +85,7 @@ def test_each_token_is_predicted_once_and_only_from_its_document(lengths: list[i
         assert sum(int(is_last(row).sum()) for row in batch[:, :]) >= len(short)
 
 
+@pytest.mark.full
 @given(lengths, st.integers(2, 16), st.data())
 @settings(max_examples=40, deadline=None)
 def test_examples_are_kept_intact_or_truncated(lengths: list[int], seq_len: int, data: st.DataObject):
@@ -163,6 +164,7 @@ def test_model_without_document_masking_is_rejected():
 # --- Resuming --------------------------------------------------------------------------------------
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("data", [{}, {"document_mask": True}, {"whole_documents": True}, {"mix": True}])
 def test_samples_are_identical_after_resuming_with_other_group_counts(tmp_path: Path, data: dict[str, Any]):
     """Resumes within the first epoch, at its exact end, and in the second. Each group reopens the data."""
@@ -239,6 +241,7 @@ def open_with(path: str = "", seq_len: int = 4, **data: Any) -> RunData:
     return open_data(config)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(1, 30), st.floats(0.05, 20)), min_size=2, max_size=4), st.integers(0, 2**40))
 @settings(max_examples=25, deadline=None)
 def test_mixture_follows_its_weights_and_reads_complete_epochs(parts: list[tuple[int, float]], seed: int):

@@ -53,6 +53,7 @@ def advance(source, stop, epoch=0, start=0):
     return stored(source)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_batches_are_the_plain_loaders_through_restarts(kind):
     def make():

@@ -99,7 +99,7 @@ def test_config_that_names_an_unknown_token_is_rejected(tmp_path: Path) -> None:
 # --- BOS -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("by_settings", [False, True])
 def test_bos_is_consistent_in_training_prompts_and_export(by_settings: bool, tmp_path: Path) -> None:
     settings = {"bos_token": "<|begin|>", "eos_token": "<|endoftext|>", "tokenizer_class": "LlamaTokenizer"}
@@ -144,6 +144,7 @@ def write_legacy_corpus(folder: Path, rows: Path, place: Path) -> None:
     (place / "manifest.json").write_text(json.dumps(stored))
 
 
+@pytest.mark.full
 def test_legacy_corpus_is_used_unchanged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder, rows = tokenizer_folder(tmp_path / "words", FIRST), write_rows(tmp_path / "in", *["some words"] * 60)
     write_legacy_corpus(folder, rows, tmp_path / "corpus")
@@ -229,7 +230,7 @@ def test_files_with_a_byte_order_mark_are_read(tmp_path: Path) -> None:
     assert Corpus(tmp_path / "corpus").stops == [END, TURN]
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["qwen2", "gpt2"])
 def test_auto_tokenizer_loads_the_training_tokenizer_after_export(kind: str, tmp_path: Path) -> None:
     """For some model types, transformers defaults to a class that tokenizes differently."""
@@ -279,6 +280,7 @@ def test_trained_tokenizer_needs_only_a_template_for_chats(tmp_path: Path, capsy
     assert token(corpus.read(corpus.num_tokens - 1, corpus.num_tokens)).tolist() == [corpus.end_of_text]
 
 
+@pytest.mark.full
 def test_trailing_space_in_a_prompt_logs_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = write_rows(tmp_path / "in", "Tea and milk. " * 50)
     for name, size, warned in (("bytes", None, 0), ("words", 270, 1)):

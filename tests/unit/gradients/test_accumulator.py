@@ -138,6 +138,7 @@ def test_local_settle_matches_an_exchange_bitwise(split: tuple[int, int, list[in
     assert torch.equal(plain.grad, shared.grad)
 
 
+@pytest.mark.full
 @given(splits())
 @settings(max_examples=25, deadline=None)
 def test_float_sums_are_close_across_groupings_and_identical_across_holders(
@@ -235,6 +236,7 @@ def test_parameter_unused_by_a_microbatch_adds_nothing(kind: type[GradientAccumu
     assert torch.equal(sums.settle().grad, expected.grad)
 
 
+@pytest.mark.full
 @given(splits(), st.integers(-30, 30), st.data())
 @settings(max_examples=40, deadline=None)
 def test_gradients_of_any_magnitude_give_the_same_accurate_mean_on_any_holders(
@@ -282,6 +284,7 @@ def with_element(unit: Microbatch, value: float, position: int) -> Microbatch:
     return Microbatch(tuple(grads), unit.loss, unit.tokens)
 
 
+@pytest.mark.full
 @given(splits(), st.data())
 @settings(max_examples=40, deadline=None)
 def test_non_finite_microbatches_are_identified_on_any_holder(

@@ -55,6 +55,7 @@ def step_results(seed: int) -> list[Any]:
     return results
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("seed", range(12))
 def test_buckets_change_no_gradient_range_or_norm(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     together = step_results(seed)

@@ -42,6 +42,7 @@ def test_options_become_the_config_of_each_group(tmp_path: Path) -> None:
     assert config_from_dict(dataclasses.asdict(config)) == config, "as the fork server receives it"
 
 
+@pytest.mark.full
 def test_groups_flag_and_group_size_must_agree(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
     file.write_text("[fault_tolerance]\ngroup_size = 4\n")
@@ -56,6 +57,7 @@ def test_groups_flag_and_group_size_must_agree(tmp_path: Path) -> None:
         read_options(["--groups=0"])
 
 
+@pytest.mark.full
 def test_run_dir_alone_resumes_with_the_stored_config(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("[training]\nsteps = 9\n[fault_tolerance]\ngroup_size = 4\n")
     options = read_options(["--run-dir", str(tmp_path)])

@@ -49,6 +49,7 @@ def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str,
     assert digest(True, "none") == digest(True, "selective") == digest(True, "full") != digest(False, "none")
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("before", [False, True])
 def test_block_attention_is_fingerprinted_only_when_enabled_and_fixed_on_resume(before: bool, tmp_path: Path) -> None:
     run = trained(tiny_config(tmp_path, model={"block_attention": before}, training={"steps": 2}))

@@ -402,6 +402,7 @@ def test_chunked_loss_matches_the_unchunked_loss(bf16: bool, monkeypatch: pytest
 # --- Determinism -----------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_gradients_are_bitwise_identical_across_processes_and_thread_counts(tmp_path: Path):
     """Exact accumulation relies on a microbatch having the same gradient wherever it is computed."""
     code = "import torch; from outlast.gradients.numerics.probe import numerics_probe as p; torch.set_num_threads(1)\n"
@@ -494,6 +495,7 @@ def test_sample_command_continues_a_prompt(tmp_path: Path, capsys: pytest.Captur
     assert all(text.startswith("the läst") and len(text) > 20 for text in outputs)
 
 
+@pytest.mark.full
 def test_sample_command_rejects_invalid_input_in_one_line(tmp_path: Path, corpus: Path):
     def error_message(*args: str | Path) -> str:
         with pytest.raises(UserError) as e:

@@ -120,6 +120,7 @@ def test_adapter_rejects_modified_base_weights(run: Path, base: Path) -> None:
     RunModel(run)
 
 
+@pytest.mark.full
 def test_semi_sync_exchanges_and_checkpoints_only_the_adapter(base: Path, tmp_path: Path) -> None:
     rounds = {"semi_sync_method": "diloco", "sync_steps": 2, "group_size": 2}
     groups = InProcessGroups(

@@ -140,6 +140,7 @@ def test_an_imported_llama_gives_the_same_logits(tied: bool, tmp_path: Path) -> 
         assert torch.allclose(builtin(TOKENS), expected, atol=1e-4, rtol=0) and expected.std() > 0.1
 
 
+@pytest.mark.full
 def test_training_continues_from_imported_weights_on_another_corpus(tmp_path: Path) -> None:
     save_hf_llama(tmp_path / "hub")
     config = import_(tmp_path / "hub", tmp_path / "config.toml")

@@ -60,6 +60,7 @@ def test_sharded_model_has_the_same_initial_weights(ranks: int, results: dict[in
     assert results[ranks]["weights"] == results[1]["weights"]
 
 
+@pytest.mark.full
 def test_gloo_threads_use_batch_scheduling(results: dict[int, dict[str, Any]]) -> None:
     assert set(results[2]["policies"]) == {os.SCHED_BATCH}
 
@@ -70,24 +71,29 @@ def test_the_last_blocks_stay_gathered_as_far_as_they_fit(reshard: bool, mb: int
     assert reshard_flags([10 << 20] * 4, config) == [True] * again + [False] * (4 - again)
 
 
+@pytest.mark.full
 def test_keeping_blocks_gathered_does_not_change_results(results: dict[int, dict[str, Any]]) -> None:
     assert results[2]["gathers"] == 1
     assert results[2]["kept 0"] == results[2]["kept 1"] == results[2]["kept 64"]
 
 
+@pytest.mark.full
 def test_ranks_all_gather_short_and_long_values(results: dict[int, dict[str, Any]]) -> None:
     assert results[2]["texts"] == [["", "x" * length] for length in (0, 246, 247, 5000)]
 
 
+@pytest.mark.full
 def test_checkpoint_that_stalls_on_one_rank_does_not_break_the_next(results: dict[int, dict[str, Any]]) -> None:
     assert results[2]["saved"] == [2]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_muon_is_bitwise_identical_on_any_number_of_ranks(ranks: int, results: dict[int, dict[str, Any]]) -> None:
     assert results[ranks]["muon"] == results[1]["muon"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_microbatch_gradient_is_the_sum_over_its_ranks(ranks: int, results: dict[int, dict[str, Any]]) -> None:
     sharded, one = results[ranks]["grads"], results[1]["grads"]
@@ -95,6 +101,7 @@ def test_microbatch_gradient_is_the_sum_over_its_ranks(ranks: int, results: dict
     assert torch.dist(sharded, one) < 1e-5 * one.norm()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_recomputation_and_microbatch_order_do_not_change_results(
@@ -105,6 +112,7 @@ def test_recomputation_and_microbatch_order_do_not_change_results(
     assert len({digest for digest, _ in by_mode.values()}) == 1, by_mode
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_number_of_ranks_affects_only_rounding(dtype: str, results: dict[int, dict[str, Any]]) -> None:
     squares = {ranks: result["trained"][f"{dtype} none"][1] for ranks, result in results.items()}

@@ -269,7 +269,7 @@ class TestSharedHostBuffer:
         if end == "time is up":
             self.assert_heals(source, 2)
 
-    @pytest.mark.variations
+    @pytest.mark.full
     @pytest.mark.parametrize("disk", ["recovers", "hangs"])
     def test_a_heal_waits_for_a_checkpoint(self, tmp_path: Path, disk: str, monkeypatch: pytest.MonkeyPatch) -> None:
         source, may_write, run = self.start(tmp_path), threading.Event(), WriterThread.run

@@ -130,6 +130,7 @@ class Forged(Payload):
         return self.forged
 
 
+@pytest.mark.full
 def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     trap = pickle.dumps(Bomb(mark))
@@ -253,6 +254,7 @@ def test_a_donor_that_stops_lets_readers_finish() -> None:
             status(server.port, path, {})
 
 
+@pytest.mark.full
 def test_other_donors_take_over_from_a_corrupt_or_slow_one() -> None:
     with donor() as honest, donor() as liar, donor(seed=3) as elsewhere:
         genuine = liar.payloads[NAME]

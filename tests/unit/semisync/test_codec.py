@@ -103,6 +103,7 @@ def test_bytes_and_values_match_the_documented_format(codec: Codec, x: np.ndarra
     check_errors(codec.name, x.astype(np.float64), values.astype(np.float64))
 
 
+@pytest.mark.variations
 @ALL_CODECS
 def test_a_long_tensor_encodes_as_the_concatenation_of_its_blocks(codec: Codec) -> None:
     """This also covers non-contiguous tensors and unaligned bytes."""

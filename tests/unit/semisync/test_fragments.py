@@ -19,6 +19,7 @@ from outlast.trainer.testing import ThreadExchange, ThreadWorld
 # --- Averaging -------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @settings(max_examples=40, deadline=None)
 @given(
     name=st.sampled_from(sorted(CODECS)),

@@ -82,7 +82,7 @@ def test_a_short_run_of_one_group_is_plain_training(rounds: int) -> None:
     assert automatic_schedule(rounds, 1) == OuterSchedule(1.0, 0.0)
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_an_unset_rate_follows_the_automatic_setting(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, fragments: int
@@ -106,6 +106,7 @@ def test_the_choice_is_kept_with_more_steps_and_groups(tmp_path: Path) -> None:
     assert outer_state(start(tmp_path, 2000, {"lr": 0.3})).schedule is None
 
 
+@pytest.mark.full
 def test_a_joining_group_gets_the_choice_of_its_donor(tmp_path: Path) -> None:
     groups = start(tmp_path, 20)
     outer_state(groups, 1).schedule = automatic_schedule(1000, 4)
@@ -144,7 +145,7 @@ def test_explicit_values_are_used_with_a_warning_if_they_are_poor(tmp_path: Path
     assert not warnings(start(tmp_path / "mild", 20, {"lr": 1.0, "momentum": 0.3}))
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize(("fragments", "delay"), [(1, 1), (2, 1), (2, 2)])
 def test_a_delay_without_mixing_discards_the_delayed_steps(tmp_path: Path, fragments: int, delay: int) -> None:
     settings = {"num_fragments": fragments, "sync_steps": 3 * fragments, "fragment_sync_delay": delay}

@@ -74,7 +74,7 @@ def _one_thread() -> None:
 # --- Identities ------------------------------------------------------------------------------------
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("method", ["local_sgd", "diloco"])
 @pytest.mark.parametrize("groups", [2, 4])  # two groups all-gather; four reduce-scatter
 def test_plain_averaging_sets_the_outer_weights_to_the_mean_of_the_groups(
@@ -126,6 +126,7 @@ def test_outer_steps_follow_their_formula_in_double_precision(tmp_path: Path) ->
         torch.testing.assert_close(moved, reference.detach(), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.full
 def test_nesterov_by_hand(tmp_path: Path) -> None:
     """The groups move by -1 and -3, so the mean pseudo-gradient is 2: b = 2, 3, 3.5; steps of (2 + b/2) / 2."""
     groups = InProcessGroups(semi_config(tmp_path, outer_optimizer={"lr": 0.5, "momentum": 0.5}), ConstantStepTrainer)
@@ -170,6 +171,7 @@ def test_one_step_per_round_equals_data_parallel_training(tmp_path: Path) -> Non
     assert [e["loss"] for e in commits(groups)] == [e["loss"] for e in events_of(plain.config, "commit")]
 
 
+@pytest.mark.full
 def test_groups_are_weighted_by_their_token_counts(tmp_path: Path) -> None:
     """Groups with 1 and 9 tokens per step match one process that computes both."""
 
@@ -247,6 +249,7 @@ def test_each_codec_sends_its_documented_size_and_preserves_zeros(tmp_path: Path
     assert not outer(groups)["blocks.1.1"].any() and outer(groups)["blocks.3.0"].any()
 
 
+@pytest.mark.full
 def test_error_feedback_sends_the_rounding_error_later(tmp_path: Path) -> None:
     """Weights fall by 0 to 1 per round. Without feedback, int4 drops changes below 1/14 of the largest."""
 
@@ -291,6 +294,7 @@ def test_rounds_without_inner_steps_are_committed(tmp_path: Path) -> None:
     assert set(last["weights"].values()) == {0} and last["step"] == 5
 
 
+@pytest.mark.full
 def test_an_absent_group_heals_and_rejoins(tmp_path: Path) -> None:
     """The other groups take over its microbatches, and its unsynchronized weights are discarded."""
     settings: dict[str, Any] = {"training": {"steps": 9, "global_batch_size": 12}, "sync_steps": 2}
@@ -308,6 +312,7 @@ def test_an_absent_group_heals_and_rejoins(tmp_path: Path) -> None:
 # --- Models and checkpoints ------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_frozen_tied_bfloat16_and_buffer_tensors(tmp_path: Path) -> None:
     """Each tensor is averaged exactly once, or stays unchanged if it is frozen."""
 
@@ -456,6 +461,7 @@ def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str
     assert fragment <= tracker.peak < 1.2 * fragment < 0.9 * model
 
 
+@pytest.mark.full
 def test_a_counter_does_not_coarsen_the_quantization_of_running_statistics(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"base": OddTrainer, "sync_steps": 8, "training": {"steps": 8}}
     exact, quantized = (outer(run(tmp_path / codec, codec=codec, **settings)) for codec in ("fp32", "int8"))

@@ -70,6 +70,7 @@ def test_it_follows_the_algorithm_of_the_paper(tmp_path: Path, groups: int, abse
             torch.testing.assert_close(weights["blocks.1.0"], theta, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_vectors_next_to_matrices_are_sent_in_full(tmp_path: Path, fragments: int) -> None:
     config = sparse_config(tmp_path, lr=1.0, steps=2, sync_steps=2, num_fragments=fragments)
@@ -81,6 +82,7 @@ def test_vectors_next_to_matrices_are_sent_in_full(tmp_path: Path, fragments: in
     assert events_of(config, "commit")[0]["sent_bytes"] == (4 * 105 + 4 * 66) // fragments
 
 
+@pytest.mark.full
 def test_batch_norm_statistics_are_averaged_in_full(tmp_path: Path) -> None:
     """Even at the lowest density, and without the outer learning rate."""
     results: list[dict[str, Tensor]] = []

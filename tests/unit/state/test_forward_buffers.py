@@ -103,6 +103,7 @@ CASES = {
 }
 
 
+@pytest.mark.variations
 @pytest.mark.parametrize("one_by_one", [False, True])
 @pytest.mark.parametrize("case", CASES)
 def test_running_statistics_are_those_of_sequential_pytorch(case, one_by_one):

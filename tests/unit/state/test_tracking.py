@@ -285,6 +285,7 @@ def structure(value, seen: dict):
     return value.getstate() if isinstance(value, random.Random) else sorted(value) if type(value) is set else [*value]
 
 
+@pytest.mark.full
 def test_records_rebuild_an_object_graph_as_deepcopy_does_and_undoing_resets_it():
     for seed in range(200):
         objects, rng = [[], {}, SimpleNamespace()], random.Random(seed)

@@ -101,6 +101,7 @@ def test_skipping_the_bad_document_removes_the_spike(tmp_path: Path) -> None:
     assert after.history[SPIKE_STEP - 1].samples == before.history[SPIKE_STEP].samples
 
 
+@pytest.mark.full
 def test_branch_equals_training_from_scratch_and_leaves_its_parent_alone(parent: Path, tmp_path: Path) -> None:
     before = contents(parent.parent)
     report = assert_equals_training_from_scratch(branch(parent, tmp_path / "new", "--skip", "3:4", "--skip", "6"))
@@ -173,6 +174,7 @@ def test_branch_keeps_the_settings_and_corpus_of_its_step(tmp_path: Path, capsys
     assert train(branch(run, tmp_path / "at", "--step", "4")).digests == extended.digests
 
 
+@pytest.mark.full
 def test_quarantine_and_suspect_steps_are_inherited(parent: Path, tmp_path: Path, capsys: Capture) -> None:
     run, host = shutil.copytree(parent, tmp_path / "run"), "host, group 1"
     rollback_log.append(run, rollback_log.Rollback(host, 6))

@@ -51,6 +51,7 @@ def test_the_loss_is_the_token_mean_over_the_set(run: Trainer) -> None:
     assert found[6] < found[4] < found[0] == pytest.approx(math.log(320), abs=0.1)
 
 
+@pytest.mark.full
 def test_validation_does_not_affect_training(run: Trainer, tmp_path: Path) -> None:
     """With another interval and no prompts, the weights are the same after each step."""
     other = tiny_config(tmp_path, validation=VALIDATION | {"interval": 1})

@@ -245,6 +245,7 @@ class Listener(Callback):
         (self.run_dir / "observed").open("a").write(f"{evaluation.step} {evaluation.values['loss']:.4f}\n")
 
 
+@pytest.mark.full
 def test_an_evaluation_is_reported_and_does_not_affect_training(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

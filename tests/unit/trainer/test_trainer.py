@@ -78,7 +78,7 @@ def run(run_dir: Path, cls: type[Trainer] = Trainer, **overrides: Any) -> tuple[
     return config, trained(config, cls)
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["none", "selective", "full"])
 def test_dropout_is_independent_of_microbatch_order_and_activation_checkpointing(tmp_path: Path, mode: str):
     _, dropped = run(tmp_path / "a", WithDropout)
@@ -185,6 +185,7 @@ def test_every_sample_is_read_once_in_order_for_any_microbatch_size(tmp_path: Pa
     assert losses(coarse)[0] == pytest.approx(losses(baseline[0])[0], rel=1e-6)
 
 
+@pytest.mark.full
 def test_bf16_training_is_close_to_fp32_and_reproducible(tmp_path: Path, baseline: tuple[Config, Trainer]):
     found = []
     for name in ("one", "two"):
@@ -245,6 +246,7 @@ def test_a_non_finite_gradient_skips_only_its_update(tmp_path: Path, accumulatio
     assert all(math.isfinite(e["loss"]) for e in commits if not e["skipped"])
 
 
+@pytest.mark.full
 def test_skipping_an_update_is_independent_of_microbatch_order(tmp_path: Path):
     found = []
     for name, bases in [("one", (NonFinite,)), ("two", (Shuffled, NonFinite))]:

@@ -41,6 +41,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
     return train
 
 
+@pytest.mark.full
 def test_resume_with_other_random_weights_equals_an_uninterrupted_run(
     train: Train, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -54,7 +55,7 @@ def pretrained(model: nn.Linear) -> None:
     model.weight.mul_(0.1).add_(torch.randn(8, 32, generator=torch.Generator().manual_seed(0)))
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("change", "message"),
     [

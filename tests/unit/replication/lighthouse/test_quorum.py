@@ -1,5 +1,6 @@
 """The lighthouse's quorum decision, checked against a simple reference implementation."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from lighthouse_helpers import NAMES, reference_decision
@@ -9,6 +10,7 @@ from outlast.replication.lighthouse.quorum import QuorumRules, decide
 TIMES = st.dictionaries(NAMES, st.integers(0, 12).map(float))
 
 
+@pytest.mark.full
 @settings(max_examples=400, deadline=None)
 @given(
     st.integers(0, 14).map(float),

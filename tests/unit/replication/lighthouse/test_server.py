@@ -390,6 +390,7 @@ def memory_mb(server: Server) -> float:
     return float(page(server, "/metrics").split("\nprocess_resident_memory_bytes ")[1].split()[0]) / 2**20
 
 
+@pytest.mark.full
 def test_malformed_traffic_uses_bounded_memory_and_does_not_disturb_members(server: Server, job: Make) -> None:
     peers = job("undisturbed")
     quorum = peers.meet("a", "b")

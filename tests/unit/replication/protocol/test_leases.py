@@ -36,6 +36,7 @@ def replay(table: LeaseTable, history: Sequence[Sequence[int]]) -> tuple[list[in
     return committed, tables
 
 
+@pytest.mark.full
 @given(tables, histories, st.integers(1, 5))
 def test_each_unit_is_committed_once_and_the_run_ends(first: LeaseTable, history: list[list[int]], alive: int) -> None:
     """After any history, the run needs only the rounds for the remaining units plus the closing rounds."""

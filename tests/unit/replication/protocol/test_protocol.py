@@ -43,6 +43,7 @@ claims = st.dictionaries(st.sampled_from(NAMES), st.frozensets(st.integers(0, 11
 # --- Assignment ------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @given(claims, st.randoms())
 def test_accepted_claims_are_complete_disjoint_and_order_independent(
     held: dict[str, frozenset[int]], shuffle: Any
@@ -58,6 +59,7 @@ def test_accepted_claims_are_complete_disjoint_and_order_independent(
     assert not any(held.values()) or max(map(len, accepted.values())) == max(map(len, held.values()))
 
 
+@pytest.mark.full
 @given(st.integers(12, 40), claims, st.sets(st.sampled_from(NAMES), min_size=1))
 def test_validation_units_are_assigned_separately(
     units: int, held: dict[str, frozenset[int]], others: set[str]
@@ -71,6 +73,7 @@ def test_validation_units_are_assigned_separately(
     )
 
 
+@pytest.mark.full
 @given(
     st.integers(12, 40),
     claims,

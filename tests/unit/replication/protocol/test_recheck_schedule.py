@@ -36,6 +36,7 @@ def plan_steps(steps: int, fraction: float, units: int, paces: Mapping[str, floa
     return assignment, plans, sum(duration(assignment, paces, checks) / usual - 1 for checks in plans if checks) / steps
 
 
+@pytest.mark.full
 @given(st.integers(2, 64), st.integers(1, 256), st.sampled_from([0.005, 0.02, 0.1, 0.3, 0.9, 1.0]))
 def test_rechecks_cost_their_fraction_and_cover_all_groups(groups: int, units: int, fraction: float) -> None:
     batch = min(groups, units)
@@ -51,6 +52,7 @@ def test_rechecks_cost_their_fraction_and_cover_all_groups(groups: int, units: i
         assert {check.owner for check in plans[step]} == {name for name, own in assignment.items() if own}
 
 
+@pytest.mark.full
 @given(st.integers(0, 10_000), st.sampled_from([0.05, 0.5, 1.0]), st.data())
 def test_rechecks_are_valid_for_any_quorum(step: int, fraction: float, data: st.DataObject) -> None:
     """Microbatches 12 and 13 are validation microbatches, and some others were accumulated without a hash."""

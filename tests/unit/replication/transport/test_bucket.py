@@ -74,6 +74,7 @@ def test_a_damaged_object_is_rejected(address: str) -> None:  # noqa: F811
             assert not read or store.traffic()[1] - before <= part.size + 1
 
 
+@pytest.mark.full
 def test_a_missing_bucket_is_rejected_at_the_start(server: Any) -> None:  # noqa: F811
     with pytest.raises(ConfigError, match=r"s3://absent/run.*expected an existing bucket"):
         open_store("s3://absent/run").check_access("g0")

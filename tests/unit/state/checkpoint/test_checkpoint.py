@@ -220,6 +220,7 @@ def die_after(config: Config, step: int, life: str) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@pytest.mark.full
 def test_killed_and_resumed_run_matches_the_uninterrupted_run(tmp_path: Path, reference_digests: dict[int, str]):
     """The kill can land anywhere; steps committed after the newest checkpoint are recomputed identically."""
     slow = tiny_config(tmp_path, training={"min_unit_ms": 30.0})
@@ -415,7 +416,7 @@ def test_rejected_resume_prints_one_line_and_emits_an_exit_event(tmp_path: Path,
 # --- Damage ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("name", FILES)
 def test_damaged_checkpoint_is_skipped_and_reported(tmp_path: Path, reference_digests: dict[int, str], name: str):
     config = tiny_config(tmp_path)
@@ -482,7 +483,7 @@ def test_a_manifest_of_any_shape_or_size_falls_back_to_the_previous_checkpoint(t
         file.write_text(original)
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize("moment", ["file_sha256", "_check_layout"])
 def test_checkpoint_pruned_while_being_read_falls_back_to_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
@@ -625,6 +626,7 @@ def test_non_leader_that_leaves_mid_run_writes_no_checkpoint(tmp_path: Path, mon
 # --- Asynchronous checkpoints ----------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_async_checkpoint_holds_the_state_of_its_step(tmp_path: Path, reference_digests: dict[int, str]):
     """Later steps modify the weights in place while the checkpoint is being written."""
     config = tiny_config(tmp_path, checkpoint={"interval": 1, "async_mode": "async"})
@@ -678,7 +680,7 @@ def test_kills_at_random_moments_of_checkpointing(tmp_path: Path, kills: int):
 # --- Retention -------------------------------------------------------------------------------------
 
 
-@pytest.mark.variations
+@pytest.mark.full
 @pytest.mark.parametrize(("keep", "left"), [(1, [6]), (2, [6, 5]), (0, [6, 5, 4, 3, 2, 1])])
 def test_newest_checkpoints_are_kept(tmp_path: Path, keep: int, left: list[int]):
     trained(tiny_config(tmp_path, checkpoint={"interval": 1, "keep_latest_k": keep}))
@@ -736,6 +738,7 @@ def test_best_checkpoint_is_kept_until_a_better_one_is_written(tmp_path: Path, m
     assert checkpoint_files.checkpoint_steps(tmp_path) == [8, 2]
 
 
+@pytest.mark.full
 def test_older_checkpoints_are_removed_when_the_disk_is_full(tmp_path: Path):
     with tiny_disk(tmp_path / "disk", "1600k") as disk:  # a checkpoint takes 488 KB
         config = tiny_config(disk / "run", checkpoint={"interval": 2, "keep_latest_k": 3}, training={"steps": 12})

@@ -277,6 +277,7 @@ def test_growing_event_files_are_uploaded_incrementally(address: str, tmp_path: 
 # --- Store failures --------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_temporary_store_outage_loses_nothing(
     tmp_path: Path, reference_digests: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ):

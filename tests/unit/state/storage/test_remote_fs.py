@@ -169,6 +169,7 @@ def test_s3_errors_are_classified(s3: S3Server, monkeypatch: pytest.MonkeyPatch)
         assert is_permanent(caught.value) == permanent == ("credentials" in describe_error(caught.value))
 
 
+@pytest.mark.full
 def test_an_earlier_listing_hides_no_object(s3: S3Server):
     remote = RemoteFS("s3://remote/run")
     remote.write("log/a", b"a")
@@ -184,6 +185,7 @@ def test_create_names_expired_credentials(s3: S3Server):
         RemoteFS("s3://remote/run").create("owner", b"first")
 
 
+@pytest.mark.full
 def test_a_create_that_is_throttled_by_another_write_has_lost(s3: S3Server):
     other = fsspec.filesystem("s3", skip_instance_cache=True)
 

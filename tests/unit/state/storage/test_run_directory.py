@@ -30,7 +30,7 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return tmp_path
 
 
-@pytest.mark.variations
+@pytest.mark.full
 def test_run_checkpoints_and_resumes_without_directory_renames(bucket: Path) -> None:
     make_run_dir(bucket / "run")
     config = tiny_config(bucket / "run", checkpoint={"keep_latest_k": 2})

@@ -239,6 +239,7 @@ def hook() -> Iterator[WebhookServer]:
     end_all()
 
 
+@pytest.mark.full
 def test_webhooks_commands_and_services_get_the_message(hook: WebhookServer, tmp_path: Path) -> None:
     message = as_json(tmp_path / "run", Alert("finished", "finished, at step 4 of 4", False, "k"))
     assert not send(hook.url, message)
@@ -353,6 +354,7 @@ def test_an_alert_is_one_line_of_limited_length_without_controls() -> None:
     assert all(str(value).isprintable() for value in message.values())
 
 
+@pytest.mark.full
 def test_a_launch_sends_alerts_and_never_writes_the_url_to_disk(hook: WebhookServer, tmp_path: Path) -> None:
     run = Launch(tmp_path / "run", 1, training__steps=6, alerts__to=hook.url)
     run.end_in_order()

@@ -32,12 +32,14 @@ def clean() -> Iterator[None]:
     end_all()
 
 
+@pytest.mark.full
 def test_a_healthy_host_passes(tmp_path: Path) -> None:
     process = Process(tmp_path / "out", "check", *QUICK)
     code, output = process.end(), process.output()
     assert code == EXIT_OK and output.endswith(": no faults found\n"), output
 
 
+@pytest.mark.full
 def test_a_core_with_intermittent_matmul_errors_is_identified(tmp_path: Path) -> None:
     process = Process(tmp_path / "out", "--json", *QUICK, module="tests.support.miscomputes")
     code, output = process.end(), process.output()
