@@ -16,11 +16,11 @@ pytest_plugins = ["retries", "selection"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Configure Hypothesis. The quick suite is derandomized, so that only a code change can make it fail."""
+    """Configure Hypothesis. It is derandomized except in `--full`, so that only a change can make a test fail."""
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as the CLI does
-    quick = config.option.markexpr == "not full"
+    is_full = config.option.markexpr.startswith("full")
     slow = [HealthCheck.too_slow]  # the machine may be busy
-    settings.register_profile("outlast", derandomize=quick, deadline=None, suppress_health_check=slow)
+    settings.register_profile("outlast", derandomize=not is_full, deadline=None, suppress_health_check=slow)
     settings.load_profile("outlast")
 
 

@@ -43,8 +43,8 @@ def program(batch_size: int, drop_last: bool) -> type[Plain]:
 @pytest.mark.parametrize(
     "k, drop_last, settings",
     [
-        (1, False, {"val_check_interval": 5}),
         (2, False, {"val_check_interval": 0.5, "limit_train_batches": 0.9}),
+        (1, False, {"val_check_interval": 5}),
         pytest.param(2, False, {"val_check_interval": 3, "check_val_every_n_epoch": None}, marks=pytest.mark.full),
         pytest.param(1, False, {"limit_train_batches": 3}, marks=pytest.mark.full),
         pytest.param(1, True, {}, marks=pytest.mark.full),

@@ -35,7 +35,7 @@ def test_future_keys_and_earlier_documents_are_skipped() -> None:
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str, tmp_path: Path) -> None:
     def digest(blocks: bool, mode: str) -> str:
         training = {"seq_len": 200, "global_batch_size": 2, "mixed_precision_param": dtype}

@@ -87,7 +87,6 @@ def random(length: int) -> torch.Tensor:
     return torch.randn(length, generator=g) * 10 ** (6 * torch.rand(length, generator=g) - 9)
 
 
-@pytest.mark.variations
 @ALL_CODECS
 @settings(max_examples=150, deadline=None)
 @given(x=numbers())
@@ -103,7 +102,6 @@ def test_bytes_and_values_match_the_documented_format(codec: Codec, x: np.ndarra
     check_errors(codec.name, x.astype(np.float64), values.astype(np.float64))
 
 
-@pytest.mark.variations
 @ALL_CODECS
 def test_a_long_tensor_encodes_as_the_concatenation_of_its_blocks(codec: Codec) -> None:
     """This also covers non-contiguous tensors and unaligned bytes."""

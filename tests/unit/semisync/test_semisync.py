@@ -234,7 +234,7 @@ def test_diloco_is_streaming_with_one_fragment_and_no_delay(tmp_path: Path) -> N
 
 @pytest.mark.variations
 @pytest.mark.parametrize(
-    ("codec", "size"), {"fp32": 1072, "bf16": 536, "int8": 268 + 10, "int4": 134 + 10, "e3m0": 134 + 10}.items()
+    ("codec", "size"), {"int4": 134 + 10, "fp32": 1072, "bf16": 536, "int8": 268 + 10, "e3m0": 134 + 10}.items()
 )
 def test_each_codec_sends_its_documented_size_and_preserves_zeros(tmp_path: Path, codec: str, size: int) -> None:
     """Of the 268 parameters, some never change. They lie between others, and share codec blocks with them."""
@@ -447,7 +447,7 @@ class MemoryTracker(TorchDispatchMode):
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("codec", ["fp32", "int4"])
+@pytest.mark.parametrize("codec", ["int4", "fp32"])
 def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str, monkeypatch: pytest.MonkeyPatch):
     for module in (average, diloco):
         monkeypatch.setattr(module, "CHUNK_NUMEL", 64)  # keeps chunks small relative to the model, as in a large one
