@@ -36,7 +36,7 @@ def checkpointed(directory: Path) -> list[Tensor]:
     saved = state_dict.newest(directory / "run")
     assert saved and saved.step == STEPS
     tensors = sorted(saved.tensors().items(), key=lambda item: (not item[0].startswith("model."), item[0]))
-    return [t for name, t in tensors if "running" in name or "tracked" in name]
+    return [t for name, t in tensors if "running" in name or "batches_tracked" in name]
 
 
 def plain(microbatches: int) -> list[Tensor]:
