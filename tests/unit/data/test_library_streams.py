@@ -79,7 +79,9 @@ def test_datasets_streams_resume_exactly_from_snapshots(name, workers, capsys):
         return DataLoader(PIPELINES[name](), 2, num_workers=workers)
 
     assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
-    assert "replays the stream" not in capsys.readouterr().out or not _matches_library()
+    # datasets 5 can't load a worker's state of a concatenation, which has one entry for each of that worker's shards.
+    may_replay = (name, workers) == ("concatenated", 2) or not _matches_library()
+    assert may_replay or "replays the stream" not in capsys.readouterr().out
 
 
 def test_the_pinned_datasets_has_the_resumable_shuffle():
