@@ -76,6 +76,14 @@ class Network(Machines):
             ip("-n", name, "link", "set", "lo", "up")
             ip("-n", name, "link", "set", "eth1", "up")
 
+    def add_link(self) -> None:
+        """Connect the hosts with a second link, `eth2`, on the subnet 10.0.1.0/24."""
+        a, b = self.names
+        ip("link", "add", "eth2", "netns", a, "type", "veth", "peer", "name", "eth2", "netns", b)
+        for number, name in enumerate(self.names, 1):
+            ip("-n", name, "addr", "add", f"10.0.1.{number}/24", "dev", "eth2")
+            ip("-n", name, "link", "set", "eth2", "up")
+
     def plug(self, state: str) -> None:
         """Set the link "up" or "down"."""
         ip("-n", self.names[1], "link", "set", "eth1", state)
@@ -85,10 +93,10 @@ class Network(Machines):
         words = f"add dev eth1 root tbf rate {rate} burst 16kb latency 100ms" if rate else "del dev eth1 root"
         subprocess.run(["tc", "-n", self.names[0], "qdisc", *words.split()], check=True, capture_output=True)
 
-    def received_bytes(self, side: int) -> int:
+    def received_bytes(self, side: int, link: str = "eth1") -> int:
         """Return how many bytes a host has received over the link, as its kernel counts them."""
         output = subprocess.run(
-            ["ip", "-n", self.names[side], "-json", "-stats", "link", "show", "eth1"], check=True, capture_output=True
+            ["ip", "-n", self.names[side], "-json", "-stats", "link", "show", link], check=True, capture_output=True
         )
         return json.loads(output.stdout)[0]["stats64"]["rx"]["bytes"]
 

@@ -84,7 +84,6 @@ def _unequal(tensors: Mapping[str, Tensor], ranks: Ranks) -> list[str]:
     if ranks.size == 1 or ranks.layout:
         return []
     plain = {k: t for k, t in tensors.items() if not (isinstance(t, DTensor) or nn.parameter.is_lazy(t) or t.is_meta)}
-    hashes = ranks.all(
-        {k: hash_batch(t if t.is_cpu or t.layout != strided else device_hash(t)) for k, t in plain.items()}
-    )
-    return sorted({name for own in hashes for name, _ in own.items() ^ hashes[0].items()})
+    hashes = {k: hash_batch(t if t.is_cpu or t.layout != strided else device_hash(t)) for k, t in plain.items()}
+    differing = sorted({name for name, _ in hashes.items() ^ ranks.first(hashes).items()})
+    return sorted({name for names in ranks.all(differing) for name in names})

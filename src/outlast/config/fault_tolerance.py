@@ -55,7 +55,9 @@ class FaultTolerance:
     hosts.
     """
     interface: str = ""
-    """Network interface (such as eth0) whose address is used as `host`, so that all hosts can share one config."""
+    """Network interface (such as eth0) whose address is used as `host`, so that all hosts can share one config.
+    With a list (eth0,eth1), `host` is on the first, and a host's ranks take one each, in turn, for gradients and heals.
+    """
 
     recheck: float = 0.005
     """Fraction of microbatches that a second group recomputes to detect silent data corruption, in synchronous

@@ -171,19 +171,19 @@ class GradientAccumulator:
 
         All ranks of the group call this together, after adding their microbatches.
         """
-        n, ledger, status = self.num_slots, self.ledger, self.reduction.status
-        on_host = torch.from_numpy(np.concatenate((ledger.layouts, status))).double()
-        rows = torch.zeros(self.ranks.size, len(self._device_stats) + len(on_host), dtype=torch.float64)
-        rows[self.ranks.rank] = torch.cat((self._device_stats.cpu(), on_host))
-        self.ranks.sum_(rows)  # acts as an all-gather, so that the order of summation is fixed below
-        ends = [n, 2 * n, len(self._device_stats), -len(status)]
-        losses, flags, peaks, layouts, statuses = np.split(rows.numpy(), ends, axis=1)
-        self.reduction.merge_status(statuses.astype(np.int64))
+        n, ledger, stats = self.num_slots, self.ledger, self._device_stats.cpu().numpy()
+        rows = np.full((self.ranks.size, n), np.iinfo(np.int64).min)  # gathers the losses, to sum them in a fixed order
+        rows[self.ranks.rank] = stats[:n].view(np.int64)
+        # The bits of floats without a sign have the floats' order, with NaN last.
+        words = np.concatenate((rows.ravel(), abs(stats[n:]).view(np.int64), ledger.layouts, self.reduction.status))
+        self.ranks.max_(torch.from_numpy(words))
+        losses, flags, peaks, layouts, status = np.split(words, np.cumsum([rows.size, n, *[len(self.params)] * 2]))
+        self.reduction.merge_status(status)
         with np.errstate(all="ignore"):
-            ledger.losses[:] += losses.sum(0)
-        ledger.slots[:, BAD] |= flags.any(0)
-        ledger.peaks = np.maximum(ledger.peaks, peak_exponents(peaks.max(0)))
-        ledger.layouts = layouts.max(0).astype(np.int16)
+            ledger.losses[:] += losses.view(np.float64).reshape(rows.shape).sum(0)
+        ledger.slots[:, BAD] |= flags != 0
+        ledger.peaks = np.maximum(ledger.peaks, peak_exponents(peaks.view(np.float64)))
+        ledger.layouts = layouts.astype(np.int16)
         self._device_stats.zero_()
 
     def spread(self) -> None:

@@ -79,11 +79,13 @@ class PerRankAccumulator:
         counters, ranks = self.rank_sums.ledger, self.ranks
         counters.layouts = np.maximum(counters.layouts, self.group.ledger.layouts)  # include this rank's shards
         counters.peaks = np.maximum(counters.peaks, self.group.ledger.peaks)
-        statuses = np.zeros((ranks.size, len(self.reduction.status)), np.int64)
-        statuses[ranks.rank] = self.reduction.status
-        statuses[ranks.rank, IS_INVALID] |= self.rank_sums.reduction.is_invalid
-        ledger, _, _ = counters.gather(ranks.sum_, ranks.rank, ranks.size, self.ranges.limits, 0, statuses.ravel())
-        self.reduction.merge_status(statuses)
+        slots, maxima = counters.slots.copy(), np.concatenate((self.reduction.status, counters.layouts, counters.peaks))
+        maxima[IS_INVALID] |= self.rank_sums.reduction.is_invalid
+        ranks.sum_(torch.from_numpy(slots))
+        ranks.max_(torch.from_numpy(maxima))
+        status, layouts, peaks = np.split(maxima, np.cumsum([len(self.reduction.status), len(counters.layouts)]))
+        self.reduction.merge_status(status)
+        ledger = StepCounters(slots, layouts.astype(np.int16), peaks.astype(np.int16))
         ledger.gather_values(ranks.sum_, counters.values)
         if ledger.slots[:, COUNT].any():
             self._reduce_ranks()

@@ -106,9 +106,9 @@ class Reduction:
             self.status[IS_INVALID] = True
         self.attempt = attempt
 
-    def merge_status(self, others: Words) -> None:
-        """Raise the status to that of the group's other ranks, given one row per rank."""
-        for word, value in enumerate(others.max(0).tolist()):
+    def merge_status(self, maxima: Words) -> None:
+        """Raise the status to the maxima over the group's ranks."""
+        for word, value in enumerate(maxima.tolist()):
             if value > self.status[word]:  # a background exchange may be writing the other words
                 self.status[word] = value
 

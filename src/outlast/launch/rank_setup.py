@@ -10,7 +10,14 @@ from outlast.config import Config, FaultTolerance, host_and_port, lighthouse_add
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
 from outlast.utils.rank_env import RankEnv
-from outlast.utils.sockets import address_of, is_local_host, is_loopback, listen, select_interface
+from outlast.utils.sockets import (
+    address_of,
+    is_local_host,
+    is_loopback,
+    listen,
+    raise_open_file_limit,
+    select_interface,
+)
 
 
 def new_incarnation_id() -> str:
@@ -35,12 +42,14 @@ def uses_nccl(settings: FaultTolerance) -> bool:
 def configure_network(config: Config, rank_env: RankEnv) -> Config:
     """Resolve the configured network address, restrict connections to it, and return the updated config.
 
-    A plain run on a single host is restricted to loopback.
+    A plain run on a single host is restricted to loopback. Of several interfaces, each rank takes one for Gloo.
 
     Raises:
-        UserError: The address doesn't belong to this host, or other groups couldn't reach it.
+        UserError: The address doesn't belong to this host, or other groups couldn't reach it. The limit on open
+            files is too low.
     """
     ft = config.fault_tolerance
+    raise_open_file_limit(rank_env.size, ft.groups if ft.enable and not ft.bucket else 0)
     if ft.interface:
         address = address_of(ft.interface)
         if ft.host not in (FaultTolerance.host, address):
@@ -49,6 +58,9 @@ def configure_network(config: Config, rank_env: RankEnv) -> Config:
                 "expected one of the two settings"
             )
         ft = dataclasses.replace(ft, host=address)
+        if len(names := ft.interface.split(",")) > 1:
+            os.environ["GLOO_SOCKET_IFNAME"] = names[rank_env.local_rank % len(names)]
+            os.environ.setdefault("NCCL_SOCKET_IFNAME", ft.interface)
     if ft.enable:
         listen(ft.host).close()
         lighthouse = lighthouse_address(ft)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
+import xxhash
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
@@ -26,10 +27,11 @@ from outlast.parallel.rendezvous import join_rendezvous
 from outlast.utils.background import run_cancellable, run_into_future
 from outlast.utils.cpu_cores import deprioritize_gloo_threads
 from outlast.utils.rank_env import RankEnv
+from outlast.utils.sockets import raise_open_file_limit
 
 T = TypeVar("T")
-_SHORT_BYTES = 248
-"""The size in bytes up to which a value is sent in the same collective as its length. Most values in a step fit."""
+_SHORT_BYTES = 256
+"""The size in bytes up to which a value is gathered directly, instead of its hash. Most values in a step fit."""
 
 
 class RankZeroFailedError(Exception):
@@ -61,6 +63,7 @@ class Ranks:
         self._timeout = timedelta(seconds=wait_s)
         if self.size == 1:
             return
+        raise_open_file_limit(self.size)
         if dist.is_initialized():
             if dist.get_world_size() != self.size:
                 raise ConfigError(
@@ -107,6 +110,11 @@ class Ranks:
         if self.size > 1:
             dist.all_reduce(tensor, group=self.group)
 
+    def max_(self, tensor: Tensor) -> None:
+        """All-reduce a small integer tensor in place, to the maximum of each element."""
+        if self.size > 1:
+            dist.all_reduce(tensor, dist.ReduceOp.MAX, self.group)
+
     def any(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank."""
         if self.size == 1:
@@ -116,14 +124,24 @@ class Ranks:
         return bool(count.item())
 
     def all(self, value: T) -> list[T]:
-        """All-gather a JSON-serializable value, and return the values in rank order."""
+        """All-gather a JSON-serializable value, and return the values in rank order. Equal ones are one object.
+
+        A long value is sent once, however many ranks have it.
+        """
         if self.size == 1:
             return [value]
-        encoded = _encode(value)
-        heads = self._gather(torch.cat((torch.tensor([len(encoded)]).view(torch.uint8), encoded)), 8 + _SHORT_BYTES)
-        sizes = [int(head[:8].view(torch.int64)) for head in heads]
-        parts = [head[8:] for head in heads] if max(sizes) <= _SHORT_BYTES else self._gather(encoded, max(sizes))
-        return [_decode(part[:size]) for part, size in zip(parts, sizes, strict=True)]
+        text = json.dumps(value).encode()
+        label = text if len(text) <= _SHORT_BYTES else f"#{xxhash.xxh3_128_hexdigest(text)}#{len(text)}".encode()
+        own, rows = label.ljust(_SHORT_BYTES), torch.empty(self.size, _SHORT_BYTES, dtype=torch.uint8, device="cpu")
+        dist.all_gather([*rows], _to_tensor(own), group=self.group)
+        labels = [row.tobytes() for row in rows.numpy()]
+        values = {each: json.loads(each) for each in {*labels} if not each.startswith(b"#")}
+        if sizes := {each: int(each.split(b"#")[2]) for each in labels if each not in values}:
+            sent = own if labels.index(own) == self.rank else None
+            texts = _to_tensor(b"".join(text if each == sent else bytes(size) for each, size in sizes.items()))
+            self.sum_(texts)
+            values |= zip(sizes, map(_decode, texts.split([*sizes.values()])), strict=True)
+        return [values[each] for each in labels]
 
     def by_stage(self, value: T) -> list[T]:
         """Return the JSON-serializable value that the first rank of each pipeline stage has passed, in stage order."""
@@ -131,12 +149,6 @@ class Ranks:
             return [self.first(value)]
         values = self.all([self.layout.stage, value] if self.rank == self.layout.stage_ranks[0] else None)
         return [cast("T", pair[1]) for pair in sorted(filter(None, values), key=lambda pair: cast("int", pair[0]))]
-
-    def _gather(self, data: Tensor, num_bytes: int) -> list[Tensor]:
-        """All-gather byte tensors, each truncated or padded to `num_bytes`."""
-        parts = [data.new_empty(num_bytes) for _ in range(self.size)]
-        dist.all_gather(parts, torch.nn.functional.pad(data, (0, num_bytes - len(data))), group=self.group)
-        return parts
 
     def error(self, text: str) -> str:
         """Share errors among the ranks: return the message of the lowest rank that has one, or "" if none has.
@@ -201,7 +213,7 @@ class Ranks:
             while caller.is_alive():
                 dist.broadcast(torch.zeros(1, dtype=torch.int64), 0, group=self.group)
                 caller.join(beat_s)
-            text = _encode(result[0])
+            text = _to_tensor(json.dumps(result[0]).encode())
             dist.broadcast(torch.tensor([text.numel()]), 0, group=self.group)
             dist.broadcast(text, 0, group=self.group)
             return result[0]
@@ -249,8 +261,8 @@ def first_line(error: BaseException) -> str:
     return re.sub(r"\[/\S+\]\s*|\. This is typically caused by.*", "", line)[:200] or type(error).__name__
 
 
-def _encode(value: Any) -> Tensor:
-    return torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
+def _to_tensor(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
 def _decode(data: Tensor) -> Any:

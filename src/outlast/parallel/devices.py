@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from itertools import takewhile
 
 import torch
@@ -195,11 +196,19 @@ def on_stream(stream: torch.cuda.Stream | None) -> Iterator[None]:
         stream.synchronize()
 
 
-def side_stream(device: torch.device) -> torch.cuda.Stream | None:
-    """Return a new stream for background work that starts after the currently queued work, or None on a CPU."""
+@cache
+def _stream_for(device: torch.device, purpose: str) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)
+
+
+def side_stream(device: torch.device, purpose: str = "") -> torch.cuda.Stream | None:
+    """Return a stream for background work that starts after the currently queued work, or None on a CPU.
+
+    Each purpose keeps its stream, because torch hands out 32 in turn, so a later one may already be in use.
+    """
     if device.type != "cuda":
         return None
-    stream = torch.cuda.Stream(device)
+    stream = _stream_for(device, purpose)
     stream.wait_stream(torch.cuda.current_stream(device))
     return stream
 

@@ -93,7 +93,7 @@ class PeerCollectives:
         self._is_single_threaded = transport.uses_nccl and self._ranks.size > 1
         """NCCL may deadlock if two threads use communicators of one GPU at the same time."""
         self._background = ThreadPoolExecutor(1, "background exchange")
-        self._stream = side_stream(self._ranks.device)
+        self._stream = side_stream(self._ranks.device, "exchange")
         """The background thread's only stream, because torch caches freed GPU memory separately for each stream."""
         self._overlapped: TimedExchange | BucketExchange | None = None
         """The exchange of an all-reduce that has started during the backward pass."""

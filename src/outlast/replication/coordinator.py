@@ -10,9 +10,10 @@ from collections.abc import Callable, Collection, Generator, Iterator, Mapping, 
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from itertools import compress, count
+from itertools import chain, compress, count
 from typing import Any, TypeVar
 
+import torch
 import xxhash
 from torch import Tensor
 
@@ -158,7 +159,7 @@ class ReplicatedCoordinator:
         values = [*plan.update_values.items()]
         self.replica.record_update_outcome(plan.update_hash, dict(values[:MAX_VALUES]))
         hashed = {name: xxhash.xxh32_hexdigest(text.encode())[:4] for name, text in values[MAX_VALUES:]}
-        self._publish_tensor_hashes({**({} if self.ranks.rank else hashed), **plan.tensor_hashes})
+        self._publish_tensor_hashes({**hashed, **plan.tensor_hashes})
 
     def end_run(self) -> None:
         if self.replica:
@@ -495,9 +496,12 @@ class ReplicatedCoordinator:
         return effects.Status(clocks[0], any(stopping), any(late), done[0], engine.checkpoints.durable)
 
     def _reduce(self, effect: effects.AllReduce) -> effects.AllReduced | OutOfRangeError | Failed:
+        began_at = time.perf_counter()
         result = self.collectives.reduce(effect, self._plan, self._overlaps)
         if isinstance(result, OutOfRangeError | Failed):
             return result
+        if not self._warnings.warned_of_exchange:  # without this group's time, a restarted peer doesn't warn again
+            self._protocol.exchange_us = round(1e6 * seconds_since(began_at))
         self.totals, self._previous_lineage, by_tensor = result, self.lineage, dict[str, str]()
         self.engine.checkpoints.awaits_peers = self.replica is not None and self.replica.needs_verification
         settled = effects.AllReduced(*self.recovery.hash_step(self._protocol.step, result.hash, result.seal, by_tensor))
@@ -514,9 +518,12 @@ class ReplicatedCoordinator:
         return state_hash
 
     def _publish_tensor_hashes(self, by_tensor: Mapping[str, str]) -> None:
-        """Put all ranks' per-tensor hashes in the next quorum request, so that an error can name a diverged tensor."""
+        """Sum the ranks' hashes of each tensor for the next quorum, so that an error can name a diverged tensor."""
         if self._protocol.rules.exact:
-            self._protocol.tensor_hashes = [pair for each in self.ranks.all([*by_tensor.items()]) for pair in each]
+            names = dict.fromkeys(chain.from_iterable(self.ranks.all([*by_tensor])))  # pipeline stages differ in them
+            self.ranks.sum_(sums := torch.tensor([int(by_tensor.get(name, "0"), 16) for name in names], device="cpu"))
+            hashes = (f"{total % 65521:04x}" for total in sums.tolist())  # a prime, so that equal terms lose no bits
+            self._protocol.tensor_hashes = dict(zip(names, hashes, strict=True))
 
     def emit(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Write a protocol event to the run's event log, and log a line if it matters to the user."""
@@ -527,6 +534,7 @@ class ReplicatedCoordinator:
             return
         if kind == "plan":
             self._warnings.inspect(self._plan.active, engine.step)
+            self._warnings.inspect_exchange(self._plan, engine.config.fault_tolerance, self.ranks.device.type == "cuda")
         common: dict[str, float] = {"step": engine.step + 1} if kind in ("plan", "retry") else {}
         if kind == "retry":
             common["seconds"] = seconds_since(self.quorums.requested_at)

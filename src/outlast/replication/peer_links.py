@@ -1,6 +1,7 @@
 """Sets up how a group reaches its peers: over direct connections, or through a bucket."""
 
 import json
+import os
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transport.bucket import BucketTransport
 from outlast.replication.transport.bucket_store import BucketStore
 from outlast.replication.transport.cross_group import CrossGroupTransport
-from outlast.utils.sockets import is_loopback, listen, serve_store
+from outlast.utils.sockets import address_of, is_loopback, listen, serve_store
 
 
 @dataclass(frozen=True)
@@ -49,17 +50,20 @@ def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Time
     lighthouse = lighthouse_address(ft)
     # Without a job token, anyone who can read the lighthouse's answers can also read the state.
     generated_token = "" if job_token() else ranks.first(secrets.token_hex(16))
-    server = PayloadServer(ft.host, job_token() or generated_token, timeouts.exchange)
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "")  # this rank's, which `configure_network` has chosen
+    host = address_of(interface) if interface and interface in ft.interface.split(",") else ft.host
+    server = PayloadServer(host, job_token() or generated_token, timeouts.exchange)
     store = serve_store(listen(ft.host))
+    store_address = host_port(ft.host, store.port)
     transport = CrossGroupTransport(name, timeouts, ft.process_group, ranks.device, ft.host)
     membership = MembershipWatcher(
-        lighthouse, name, server.address, timeouts.heartbeat_interval, transport.interrupt, transport.sending
+        lighthouse, name, store_address, timeouts.heartbeat_interval, transport.interrupt, transport.sending
     )
     recovery = Recovery(engine, heartbeat, timeouts, server)
     ports = {server.port, store.port, host_and_port(lighthouse)[1]}
     collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, ports)
     address = json.dumps({"ranks": ranks.all(server.address), "token": generated_token})
-    return PeerLinks(membership, collectives, recovery, address, host_port(ft.host, store.port), store)
+    return PeerLinks(membership, collectives, recovery, address, store_address, store)
 
 
 def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> BucketStore:

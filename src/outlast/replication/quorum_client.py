@@ -133,6 +133,8 @@ class QuorumClient:
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
             wait_phase = partial(self._heartbeat.phase, timeouts.phase, timeouts.exchange)  # of the other ranks
             reply = self._ranks.wait_first(partial(self._call, effect), timeouts.heartbeat, wait_phase)
+        if "oversized" in reply:
+            raise UserError(reply["oversized"])
         if "answer" not in reply:
             return Failed(reply["error"], reply["gone"])
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
@@ -176,6 +178,8 @@ class QuorumClient:
             answer = self._lighthouse.quorum(effect.request, self._ranks.size, should_cancel)
             participants = [vars(p) for p in answer.participants]
             return {"key": answer.key, "created_ns": answer.created_ns, "answer": participants}
+        except UserError as e:
+            return {"oversized": str(e)}
         except LighthouseError as e:
             # Wait until it hears this group again. torchft's must also hear the peers, or it forms a quorum of one.
             beats = 1 if self._lighthouse.client.remembers else 3

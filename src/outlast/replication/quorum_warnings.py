@@ -1,10 +1,40 @@
-"""Warnings about what a quorum reveals: a duplicate replica id, and steps that are computed again."""
+"""Warnings about what a quorum reveals: a duplicate replica id, steps that are computed again, and a slow exchange."""
 
 from collections.abc import Callable, Sequence
+from statistics import median_low
+
+from outlast.config import FaultTolerance
+from outlast.replication.protocol.quorum import Attempt
+from outlast.utils.sockets import interfaces, is_loopback
+
+TIMED_STEPS = 20
+MIN_SLOW_EXCHANGE_US = 50_000
+"""A shorter exchange consists mostly of latency, which no setting removes."""
+
+
+def slow_exchange_warning(exchange_us: int, step_us: int, ft: FaultTolerance, has_gpus: bool, links: int) -> str:
+    """Return a warning if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
+
+    `has_gpus` is whether each group has its own, and `links` counts this host's network interfaces, 0 on loopback.
+    """
+    if exchange_us <= max(step_us / 10, MIN_SLOW_EXCHANGE_US) or not (has_gpus or links):
+        return ""
+    remedies = {
+        "--fault_tolerance.process_group=nccl": has_gpus and ft.process_group == "gloo",
+        "NCCL_DEBUG=INFO to see which network NCCL uses": ft.process_group == "nccl",
+        "a list in --fault_tolerance.interface if a host has several ranks": (
+            ft.process_group == "gloo" and links > 1 and "," not in ft.interface
+        ),
+        "a new run with a larger batch or --fault_tolerance.semi_sync_method=diloco": True,
+    }
+    return (
+        f"warning: exchanging gradients between groups takes {exchange_us / 1e6:.2f} s of a {step_us / 1e6:.2f} s "
+        f"step: expected at most a tenth; try {', or '.join(text for text, fits in remedies.items() if fits)}"
+    )
 
 
 class QuorumWarnings:
-    """Warns, once each, if two groups share a replica id or if already committed steps are computed again.
+    """Warns, once each, of a shared replica id, of committed steps that are computed again, and of a slow exchange.
 
     Args:
         name: This group's member name, `g{replica id}:{incarnation}`.
@@ -17,7 +47,23 @@ class QuorumWarnings:
         self.lighthouse_step = 0
         """The highest step that the lighthouse had seen when this process started, possibly from an earlier run."""
         self._name, self._log = name, log
-        self._warned_of_duplicate = False
+        self._warned_of_duplicate = self.warned_of_exchange = False
+        self._exchanges_us = list[int]()
+
+    def inspect_exchange(self, plan: Attempt, ft: FaultTolerance, is_on_gpu: bool) -> None:
+        """Record the time of the last exchange, and warn on the first group if those of several steps were long."""
+        if plan.connect:  # so that all members have the same times
+            self._exchanges_us.clear()
+        elif plan.exchange_us:
+            self._exchanges_us.append(plan.exchange_us)
+        if len(self._exchanges_us) == TIMED_STEPS:
+            exchange_us, self._exchanges_us = median_low(self._exchanges_us), []
+            has_gpus = is_on_gpu and len({*plan.machines.values()}) == len(plan.machines)
+            links = 0 if is_loopback(ft.host) else len(interfaces().keys() - {"lo"})
+            if text := slow_exchange_warning(exchange_us, plan.step_us, ft, has_gpus, links):
+                self.warned_of_exchange = True
+                if plan.active[0] == self._name:
+                    self._log(text)
 
     def inspect(self, active: Sequence[str], step: int) -> None:
         """Log any warning that applies when the groups in `active` continue training from `step`."""

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 _SIOCGIFADDR = 0x8915
+_OTHER_FILES = 100
+"""The open files that a process needs besides its connections."""
 
 
 def listen(host: str) -> socket.socket:
@@ -104,6 +106,29 @@ def wait_for_listener(address: tuple[str, int], wait_s: float, pause_s: float) -
             time.sleep(pause_s)
 
 
+def raise_open_file_limit(ranks: int = 0, groups: int = 0) -> int:
+    """Raise this process's limit on open files to the hard limit, and return how many connections that allows.
+
+    Args:
+        ranks: The number of ranks per group. Each connects to its group's store, and to rank 0 in three Gloo groups.
+        groups: The number of replica groups. All their ranks connect to the first one's store.
+
+    Raises:
+        ConfigError: The hard limit is too low for rank 0 of such a group.
+    """
+    import resource  # not at the top: commands that run on Windows import this module
+
+    hard, needed = resource.getrlimit(resource.RLIMIT_NOFILE)[1], ranks * (4 + groups) + _OTHER_FILES
+    if ranks and 0 <= hard < needed:
+        raise ConfigError(
+            f"the hard limit on open files is {hard}: expected at least {needed} for {ranks * max(groups, 1)} ranks; "
+            "raise it with `ulimit -Hn`, systemd's LimitNOFILE or Docker's --ulimit nofile"
+        )
+    with contextlib.suppress(ValueError):  # macOS rejects an unlimited number
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0] - _OTHER_FILES
+
+
 def serve_store(listener: socket.socket, wait_s: float = 60.0) -> "TCPStore":
     """Start a rendezvous `TCPStore` that takes ownership of a listening socket.
 
@@ -111,6 +136,7 @@ def serve_store(listener: socket.socket, wait_s: float = 60.0) -> "TCPStore":
     """
     from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
+    raise_open_file_limit()
     host, port = listener.getsockname()[:2]
     return TCPStore(
         host,
@@ -145,18 +171,18 @@ def interfaces() -> dict[str, list[str]]:
 
 
 def address_of(interface: str) -> str:
-    """Return the address of a network interface, preferring IPv4.
+    """Return the address of a network interface, or of the first in a comma-separated list, preferring IPv4.
 
     Raises:
-        ConfigError: The interface doesn't exist or has no address.
+        ConfigError: An interface doesn't exist or has no address.
     """
-    addresses_by_interface = interfaces()
-    if interface not in addresses_by_interface:
+    addresses_by_interface, names = interfaces(), interface.split(",")
+    if missing := [name for name in names if name not in addresses_by_interface]:
         available = ", ".join(f"{name} ({', '.join(addresses)})" for name, addresses in addresses_by_interface.items())
         raise ConfigError(
-            f"fault_tolerance.interface = {interface!r} has no address on this host; available: {available}"
+            f"fault_tolerance.interface = {missing[0]!r} has no address on this host; available: {available}"
         )
-    return addresses_by_interface[interface][0]
+    return addresses_by_interface[names[0]][0]
 
 
 def address_towards(host: str) -> str:

@@ -98,9 +98,56 @@ def test_the_link_goes_down_for_a_while(network: Network, tmp_path: Path) -> Non
     assert [e for e in job.events(1, "heal") if e["step"] > steps[1]]
 
 
+@pytest.mark.full
+def test_ranks_exchange_and_heal_through_different_interfaces(network: Network, tmp_path: Path) -> None:
+    network.add_link()
+    options = {"fault_tolerance__interface": "eth1,eth2", "fault_tolerance__min_replica_size": 2}
+    job = Job(network, tmp_path, 12, training__min_unit_ms=100, **options)
+    job.wait_step(1, 3)
+    first, second = (network.received_bytes(1, link) for link in ("eth1", "eth2"))
+    assert first / 2 < second < first, "each link carries one rank's gradients, and the first also the quorums"
+    os.kill(job.groups[1].pid, signal.SIGKILL)
+    job.groups[1].end()
+    listeners = network.listeners(0)
+    (rank1,) = {process.split(",fd")[0] for address, process in listeners.items() if address.startswith("10.0.1.1:")}
+    on_first_link = [
+        address for address in listeners if address.startswith("10.0.0.1:") and rank1 in listeners[address]
+    ]
+    assert len(on_first_link) == 1, "only rank 1's store is there, and not the server for heals"
+    job.groups[1] = job.start(1)
+    job.same_bits()
+    assert job.events(1, "heal")
+
+
+@pytest.mark.full
+@pytest.mark.timing
+@pytest.mark.parametrize("cause", ["link", "straggler"])
+def test_a_slow_link_is_reported_once_and_a_straggler_never(network: Network, tmp_path: Path, cause: str) -> None:
+    module = (
+        "import time\n"
+        "from outlast.trainer import Trainer\n"
+        "class TakesTurns(Trainer):\n"
+        "    def batch(self, samples):\n"
+        "        is_slow = (self.step + self.config.fault_tolerance.replica_id) % 2\n"
+        f"        time.sleep({0.1 * (cause == 'straggler')} * is_slow)\n"
+        "        return super().batch(samples)\n"
+    )
+    for side in (0, 1):
+        (tmp_path / f"machine{side}").mkdir()
+        (tmp_path / f"machine{side}" / "straggler.py").write_text(module)
+    if cause == "link":
+        network.slow_down("8mbit")
+    options = {"job__trainer": "straggler:TakesTurns", "fault_tolerance__min_replica_size": 2}
+    job = Job(network, tmp_path, 45, (1, 1), fault_tolerance__detection=2, **options)
+    codes, output = [group.end() for group in job.groups], "".join(group.output() for group in job.groups)
+    assert codes == [0, 0], output
+    assert output.count("warning: exchanging gradients") == (cause == "link"), output
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        ({"interface": "lo,nope1"}, "interface = 'nope1' has no address on this host"),
         ({"interface": "nope0"}, "interface = 'nope0' has no address on this host; available: lo (127.0.0.1"),
         ({"interface": "lo", "host": "10.0.0.1"}, "host = '10.0.0.1', but fault_tolerance.interface = 'lo' has 127.0"),
         ({"host": "192.0.2.77"}, "host = '192.0.2.77' isn't an address of this host"),

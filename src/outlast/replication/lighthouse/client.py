@@ -16,7 +16,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC would log every broken c
 import grpc
 
 from outlast.config import host_and_port, host_port, lighthouse_ca
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, UserError
 from outlast.replication.lighthouse import messages
 from outlast.utils.process_state import pid_namespace_id
 
@@ -139,6 +139,7 @@ class LighthouseClient:
 
         Raises:
             LighthouseError: The call failed or was cancelled.
+            UserError: The request or the reply is too large, so retrying can't help.
         """
         request = messages.QuorumRequest(requester=member, packs=True)
         response = self._call(messages.QUORUM, request, messages.QuorumResponse, timeout_s, cancelled)
@@ -269,10 +270,13 @@ class LighthouseClient:
         return call.result()
 
 
-def _error(error: Any) -> LighthouseError:
+def _error(error: Any) -> Exception:
     code, details = error.code(), error.details() or ""
     if code == grpc.StatusCode.UNIMPLEMENTED:
         return UnknownCallError(details or "the lighthouse doesn't implement this gRPC method")
+    if code == grpc.StatusCode.OUT_OF_RANGE or "message larger than max" in details:
+        sizes = re.sub(r".*\((\d+) vs\. (\d+)\).*", r"\1 bytes, expected at most \2", details)
+        return UserError(f"a quorum's messages are too large: {sizes}; use fewer groups, or fewer hosts per group")
     text = "the request timed out" if code == grpc.StatusCode.DEADLINE_EXCEEDED else details
     text = re.sub(r"^failed to connect to all addresses; last error: [A-Z_]+: \S+: ", "", text)
     return LighthouseError(text or code.name.lower().replace("_", " "))

@@ -3,12 +3,11 @@
 import asyncio
 import hmac
 import re
-import resource
 import ssl
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from outlast.config import host_port
@@ -21,6 +20,7 @@ from outlast.replication.lighthouse.persistence import JobRecord, StateStore
 from outlast.replication.lighthouse.port_probe import has_closed, probe_address, probe_port
 from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.utils.process_state import is_stopped, pid_namespace_id, state
+from outlast.utils.sockets import raise_open_file_limit
 
 MAX_WAITING = 256 << 20
 """Maximum total bytes of pending quorum requests."""
@@ -123,10 +123,7 @@ class LighthouseServer:
         self._tasks: set[asyncio.Task[None]] = set()
         self._stopping = False
         self._last_response = (b"", _EMPTY)
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if soft != hard:  # each member has a few connections
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        max_connections = min(MAX_CONNECTIONS, hard - 100 if hard > 0 else MAX_CONNECTIONS)
+        max_connections = min(MAX_CONNECTIONS, raise_open_file_limit())  # each rank has a few
         self.net = http2.GrpcServer(self._dispatch, max_connections, metadata=(messages.JOB,))
         self._handlers: dict[str, Callable[[Call, bytes], None]] = {
             messages.QUORUM: self._quorum,
@@ -194,6 +191,9 @@ class LighthouseServer:
         entry = self._job_entry(call, request.requester.replica_id)
         size = len(data) + http2.CALL_BYTES
         if self._pending_bytes + size > MAX_WAITING:
+            own = size + sum(each.member.ByteSize() + http2.CALL_BYTES for each in entry.job.requests.values())
+            if own > MAX_WAITING:  # even without other jobs
+                raise RejectedError(f"at least {own} bytes, expected at most {MAX_WAITING}", "OUT_OF_RANGE")
             raise RejectedError(
                 "the lighthouse has too many pending quorum requests; retry later", "RESOURCE_EXHAUSTED"
             )
@@ -396,11 +396,14 @@ class LighthouseServer:
             self._store.save(entry.key, JobRecord(job.quorum_id, job.previous, dict(job.gone), dict(job.numbers)))
 
     async def _tick(self) -> None:
-        checked = time.monotonic()
+        checked, log_once = time.monotonic(), cache(self._log)
         while True:
             self.clock()
             for entry in self.jobs.values():
                 self._ping_late_members(entry)
+            if (limit := self.net.max_connections) <= len(self.net.connections):
+                remedy = "raise the hard limit on open files" if limit < MAX_CONNECTIONS else "use fewer ranks"
+                log_once(f"{limit} connections are open, which is the maximum, so further ones are closed: {remedy}")
             if time.monotonic() - checked > CHECK_S:
                 checked = time.monotonic()
                 self.net.check()

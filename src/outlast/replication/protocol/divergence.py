@@ -47,12 +47,11 @@ def _claims(member: MemberInfo) -> Iterator[tuple[tuple[str, int], str]]:
         yield ("state", member.step), member.state_hash
 
 
-def name_diverged_tensor(me: MemberInfo, members: Sequence[MemberInfo], tensor_names: Sequence[str]) -> str:
-    """Return an error message suffix that names a tensor whose hash differs between `me` and a peer, or ""."""
-    local = me.tensor_hashes.split()
+def name_diverged_tensor(me: MemberInfo, members: Sequence[MemberInfo], local: Mapping[str, str]) -> str:
+    """Return an error message suffix that names a tensor whose hash in `local` differs from a peer's, or ""."""
     for hashes in (m.tensor_hashes.split() for m in members if m.step == me.step):
-        if len(hashes) == len(local) == len(tensor_names) and hashes != local:
-            return differing_tensor(zip(tensor_names, local, hashes, strict=True))
+        if len(hashes) == len(local) and hashes != [*local.values()]:
+            return differing_tensor(zip(local, local.values(), hashes, strict=True))
     return ""
 
 

@@ -81,12 +81,13 @@ class MemberInfo:
     verified_steps: Mapping[str, int] = field(default_factory=dict)  # machine -> the last step at which it was verified
     rollbacks: Mapping[str, int] = field(default_factory=dict)  # rollback key -> step; see `events.rollback_log`
     state_hash: str = ""  # hash of its complete state at this step; empty unless a checkpoint is due
-    tensor_hashes: str = ""  # short hashes of the tensors that it hashed last, separated by spaces
+    tensor_hashes: str = ""  # short hashes of the tensors that it hashed last; see `state_machine.MAX_DETAILED`
     verified: int = 0  # the last step at which its state was compared with its peers', loaded or copied
     checkpoint: int = 0  # step of the newest checkpoint that it knows of, in any group's run directory
     stopping: bool = False  # it only asks to have its state verified, and takes no part in the next step
     needs_snapshot: bool = False  # its last update was excluded, or the bucket's log doesn't lead on from its state
     unchecked: UncheckedWork = field(default_factory=dict)  # only sent if `StepStateMachine.may_find_fault`
+    exchange_us: int = 0  # microseconds from its last microbatch to the end of that all-reduce; reported once
     restorable: tuple[int, ...] = ()  # steps of the checkpoints that it could roll back to; sent with `unchecked`
     changed_at: int = 0  # the last step after which a setting was deliberately changed; sent with `unchecked`
     step_us: int = 0  # microseconds per step; 0 if unknown
@@ -147,6 +148,7 @@ def parse_member(p: Participant) -> MemberInfo:
             stopping=bool(d.get("stopping")),
             needs_snapshot=bool(d.get("needs_snapshot")),
             unchecked=parse_unchecked(d.get("unchecked", {})),
+            exchange_us=min(max(int(d.get("exchange_us", 0)), 0), 1 << 50),
             restorable=tuple(map(int, d.get("restorable", ()))),
             changed_at=int(d.get("changed_at", 0)),
             step_us=min(max(int(d.get("step_us", 0)), 0), 1 << 50),

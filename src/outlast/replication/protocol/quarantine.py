@@ -61,8 +61,8 @@ def plan_quarantine(
             continue
         obstacle = _describe_cost(cost_s, budget_s) if restart >= changed_at else "undo a change of settings"
         detail = f" (recomputing all its work would {obstacle})"
-        peers = [m for m in healthy if m.step == step] or members
-        verified = max(first - 1, changed_at, min(m.verified_steps.get(host, 0) for m in peers))
+        records = [m.verified_steps for m in [m for m in healthy if m.step == step] or members if m.verified_steps]
+        verified = max(first - 1, changed_at, min((record.get(host, 0) for record in records), default=0))
         # No checkpoint is kept for a host that has long been absent, so that rollback could undo the entire run.
         is_long_gone = last < step and (step - last) * step_s > budget_s
         if rules.checkpoints and verified < last and not is_long_gone:

@@ -177,6 +177,7 @@ class Attempt:
         rollbacks: The rollbacks that any active group knows of; see `MemberInfo.rollbacks`.
         unchecked: The unchecked work of this attempt, and any that the groups have reported.
         step_us: The groups' typical microseconds per step, or 0 if unknown.
+        exchange_us: How long the last all-reduce went on after the slowest group had computed, or 0 if unknown.
     """
 
     active: tuple[str, ...]
@@ -202,6 +203,7 @@ class Attempt:
     rollbacks: Mapping[str, int] = field(default_factory=dict)
     unchecked: UncheckedWork = field(default_factory=dict)
     step_us: int = 0
+    exchange_us: int = 0
 
 
 Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave
@@ -222,12 +224,12 @@ def decide(
     members: Sequence[MemberInfo],
     rules: ProtocolRules,
     work: LeaseTable | None = None,
-    tensor_names: Sequence[str] = (),
+    tensor_hashes: Mapping[str, str] | None = None,
 ) -> Decision:
     """Decide from a quorum what the replica group `me` does next: train, recover, wait, roll back or exit.
 
     Every group calls this with the same `members`, which include `me`, so their decisions are consistent. `work` is the
-    work of the next step, if it varies by step. `tensor_names` name the entries of `me.tensor_hashes`.
+    work of the next step, if it varies by step. `tensor_hashes` are this group's, by name.
     """
     compatible = _reference_members(members)
     if me.fingerprint != compatible[0].fingerprint:
@@ -247,7 +249,7 @@ def decide(
     valid = [m for m in valid if all(unit < rules.units + rules.validation_units_after(m.step) for unit in m.held)]
 
     credible = agreeing_members(valid) if rules.exact else valid
-    tensor = name_diverged_tensor(me, valid, tensor_names) if len(credible) < len(valid) else ""
+    tensor = name_diverged_tensor(me, valid, tensor_hashes or {}) if len(credible) < len(valid) else ""
     if rules.verifies and (divergence := find_divergence(valid, credible, rollbacks)):
         if divergence.keys.get(me.name) == me.machine:
             return Faulty(f"{me.machine} diverged from its peers twice{tensor}; {HARDWARE_HINT}", retryable=False)
@@ -381,6 +383,7 @@ def decide(
         rollbacks={key: step for m in active for key, step in m.rollbacks.items()},
         unchecked=merge(*reported),
         step_us=typical_step_us(active),
+        exchange_us=min(m.exchange_us for m in active) if len(active) > 1 and not work else 0,
         longest_s=max(
             (len(assignment[name]) * pace / 1e6 if pace else math.inf for name, pace in paces.items()), default=0.0
         ),

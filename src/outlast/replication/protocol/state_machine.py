@@ -5,7 +5,7 @@ the state machine, both in real runs and in the simulator. `quorum.py` decides w
 """
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from outlast.events import to_ranges
@@ -41,6 +41,7 @@ from outlast.replication.protocol.quorum import (
 EXCLUSION_S = 2.0  # duration of a group's first exclusion; each further one lasts four times as long
 MAX_EXCLUSIONS = 3  # consecutive exclusions after which a group gives up
 MAX_FAILURES = 30  # consecutive failed attempts after which a group gives up
+MAX_DETAILED = 8  # groups that send what all have in common, so that a quorum doesn't repeat it for each member
 LONG_PAUSE_S = 0.5  # seconds between quorum requests while a group waits for peers
 SEAL_MISMATCH = "the all-reduce mixed two attempts, or two groups computed different gradients for a microbatch"
 ROOT_LINEAGE = "0" * 16  # lineage of the initial weights
@@ -105,7 +106,8 @@ class StepStateMachine:
     unresponsive: dict[str, int] = field(default_factory=dict)
     first_update: bool = False
     values: Mapping[str, str] = field(default_factory=dict)
-    tensor_hashes: Sequence[tuple[str, str]] = ()  # name and short hash; only the hashes are sent
+    tensor_hashes: Mapping[str, str] = field(default_factory=dict)  # name -> short hash; only the hashes are sent
+    is_detailed: bool = True  # it was among the first `MAX_DETAILED` groups of its last attempt, or has had none
     custom_loop: bool = False  # a custom loop applies the updates
     has_updated: bool = False  # that loop has made an update since a start or a heal
     gradient_hashes: dict[int, tuple[int, ...]] = field(default_factory=dict)
@@ -116,6 +118,7 @@ class StepStateMachine:
     changed_at: int = 0
     step_us: int = 0  # as the groups of the last attempt agreed
     measured_step_us: int = 0  # as this group has measured
+    exchange_us: int = 0
     state_hash: str = ""
     verified: int = field(init=False)
     checkpoint: int = 0
@@ -170,12 +173,13 @@ class StepStateMachine:
             "trained": self.work.committed if self.work else 0,
             "machine": r.machine,
             "seen": {str(unit): list(hashes) for unit, hashes in self.gradient_hashes.items()},
-            "sound": dict(self.verified_steps),
+            "sound": dict(self.verified_steps) if self.is_detailed or self.may_find_fault else {},
             "barred": dict(self.rollbacks),
             "state_hash": self.state_hash,
-            "tensor_hashes": " ".join(value for _, value in self.tensor_hashes),
+            "tensor_hashes": " ".join(self.tensor_hashes.values()) if self.is_detailed else "",
             "verified": self.verified,
             "checkpoint": self.checkpoint,
+            "exchange_us": self.exchange_us,
             "stopping": self.stopping,
             "needs_snapshot": self.needs_snapshot,
             "step_us": self.measured_step_us or self.step_us,
@@ -235,9 +239,9 @@ class StepStateMachine:
             )
             return Leave(f"rejected by the run: {problem}", retryable=False)
         self.num_quorums += 1
-        self.unresponsive = {}  # reported only once, because the next attempt may succeed
+        self.unresponsive, self.exchange_us = {}, 0  # reported only once, because the next attempt may succeed
         self.key, self.is_retry = quorum.key, any(m.failures for m in members)
-        decision = decide(me, members, self.rules, self.work, [name for name, _ in self.tensor_hashes])
+        decision = decide(me, members, self.rules, self.work, self.tensor_hashes)
         if isinstance(decision, Attempt | Heal | Finish):
             self.checkpoint = max(m.checkpoint for m in members if _same_history(m, me))
         match decision:
@@ -260,7 +264,7 @@ class StepStateMachine:
                 self.process_group, self.heal = None, decision
                 return decision
             case Attempt():
-                self.plan = decision
+                self.plan, self.is_detailed = decision, me.name in decision.active[:MAX_DETAILED]
                 self.ran, self.needs_snapshot = True, False
                 self.rollbacks |= {**decision.rollbacks, **dict.fromkeys(decision.faulty.values(), self.step)}
                 self.unchecked, self.step_us = merge(self.unchecked, decision.unchecked), decision.step_us
@@ -398,7 +402,7 @@ class StepStateMachine:
         """
         self.has_updated &= not full_state
         self.catch_ups += 1
-        self.tensor_hashes = ()
+        self.tensor_hashes = {}
         self.cached_from = None  # the updates that led to this state aren't cached here
         self.first_update = self.needs_snapshot = False
         self.work = work

@@ -133,7 +133,7 @@ class SnapshotCache:
         shards = {key: local(t.detach()) for key, t in state.items()}
         self._state_bytes = shard_bytes(shards)
         self._server.preparing, self._server.announced = name, ""
-        stream = next((side_stream(t.device) for t in shards.values() if t.is_cuda), None)
+        stream = next((side_stream(t.device, "snapshot") for t in shards.values() if t.is_cuda), None)
 
         def copy() -> None:
             started, failed = time.perf_counter(), {}

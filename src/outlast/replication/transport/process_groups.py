@@ -62,7 +62,7 @@ class Nccl:
         self.backend: Any = None
         """torch's process group, once `connect` has created it."""
         self._connected = False
-        self._wait_stream = side_stream(device)
+        self._wait_stream = side_stream(device, "NCCL waits")
         self.aborted = False
         """Whether the group was aborted. Pending operations may then finish without an error but with invalid data."""
 
@@ -138,21 +138,21 @@ class PinnedCopies:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._stream = torch.cuda.Stream(device)
 
     def start_copies(self, tensors: Sequence[torch.Tensor]) -> tuple[list[torch.Tensor], Callable[[], None]]:
         """Start copying tensors to pinned host memory, and return the copies and a function that waits for them.
 
         A tensor that appears several times is copied once.
         """
-        self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        stream = side_stream(self._device, "pinned copies")
+        assert stream is not None
         copies = {id(t): self.buffer_for(t) for t in tensors}
-        with torch.cuda.stream(self._stream):
+        with torch.cuda.stream(stream):
             for t in {id(t): t for t in tensors}.values():
                 if t.device.type == "cuda":
                     copies[id(t)].copy_(t, non_blocking=True)
-                    t.record_stream(self._stream)  # keep its memory from being reused during the copy
-        return [copies[id(t)] for t in tensors], self._stream.record_event().synchronize
+                    t.record_stream(stream)  # keep its memory from being reused during the copy
+        return [copies[id(t)] for t in tensors], stream.record_event().synchronize
 
     def buffer_for(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a pinned buffer like `tensor`, or the tensor itself if it isn't on a GPU."""

@@ -31,7 +31,8 @@ def test_a_mismatch_stops_the_healed_group_and_drops_its_microbatches():
 def test_a_divergence_names_the_tensor():
     members = [make_member(f"g{i}:a", 5, branch=i // 2, tensor_hashes=f"aaaa {i // 2:04x} cccc") for i in range(3)]
     names = ["model.embedding", "model.head", "optimizer.exp_avg"]
-    leaves = decide(members[2], members, make_rules("g2:a"), tensor_names=names)
+    hashes = [dict(zip(names, m.tensor_hashes.split(), strict=True)) for m in members]
+    leaves = decide(members[2], members, make_rules("g2:a"), tensor_hashes=hashes[2])
     assert isinstance(leaves, Leave) and "(model.head differs)" in leaves.reason
-    rolls_back = decide(members[0], members, make_rules("g0:a", checkpoints=True), tensor_names=names)
+    rolls_back = decide(members[0], members, make_rules("g0:a", checkpoints=True), tensor_hashes=hashes[0])
     assert isinstance(rolls_back, RollBack) and "model.head" in rolls_back.detail

@@ -1,0 +1,62 @@
+"""A slow exchange is reported once, with advice that fits, and only if a setting may help."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pytest
+
+from outlast.config import FaultTolerance
+from outlast.replication.protocol.quorum import Attempt, decide
+from outlast.replication.quorum_warnings import TIMED_STEPS, QuorumWarnings, slow_exchange_warning
+from tests.unit.replication.protocol.test_protocol import make_member, make_rules
+
+SECOND = 1_000_000
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_gpus", "links", "expected"),
+    [
+        ({}, True, 0, {"process_group=nccl", "larger batch"}),
+        ({}, True, 2, {"process_group=nccl", "interface", "larger batch"}),
+        ({"interface": "eth0,eth1"}, True, 2, {"process_group=nccl", "larger batch"}),
+        ({"process_group": "nccl"}, True, 2, {"NCCL_DEBUG", "larger batch"}),
+        ({}, False, 1, {"larger batch"}),
+        ({}, False, 2, {"interface", "larger batch"}),
+        ({}, False, 0, set()),
+    ],
+)
+def test_the_advice_fits(settings: dict, has_gpus: bool, links: int, expected: set[str]) -> None:
+    text = slow_exchange_warning(SECOND, 4 * SECOND, FaultTolerance(**settings), has_gpus, links)
+    assert {x for x in ("process_group=nccl", "NCCL_DEBUG", "interface", "larger batch") if x in text} == expected
+
+
+@pytest.mark.parametrize(("exchange_us", "step_us"), [(SECOND, 10 * SECOND), (20_000, 30_000)])
+def test_a_short_exchange_is_not_reported(exchange_us: int, step_us: int) -> None:
+    assert not slow_exchange_warning(exchange_us, step_us, FaultTolerance(), has_gpus=True, links=2)
+
+
+def logged(exchanges_s: Sequence[tuple[float, float]], machines: str = "ab") -> list[str]:
+    """Return what two groups on GPUs log, given how long each spent in the all-reduce of each step of 4 s."""
+    lines = list[str]()
+    groups = [QuorumWarnings(f"g{i}:a", lines.append) for i in range(2)]
+    for times in exchanges_s:
+        reported = [0 if group.warned_of_exchange else int(times[i] * SECOND) for i, group in enumerate(groups)]
+        members = [
+            make_member(f"g{i}:a", 1, step_us=4 * SECOND, machine=machines[i], exchange_us=reported[i]) for i in (0, 1)
+        ]
+        plan = decide(members[0], members, make_rules("g0:a"))
+        assert isinstance(plan, Attempt)
+        for group in groups:
+            group.inspect_exchange(replace(plan, connect=False), FaultTolerance(), is_on_gpu=True)
+    return lines
+
+
+def test_a_slow_exchange_is_reported_once() -> None:
+    (line,) = logged([(1.0, 1.5)] * 3 * TIMED_STEPS)
+    assert "takes 1.00 s of a 4.00 s step" in line
+
+
+def test_stragglers_outliers_and_groups_that_share_a_gpu_are_not_reported() -> None:
+    assert not logged([(0.1, 3.0), (3.0, 0.1)] * TIMED_STEPS)
+    assert not logged([(0.1, 0.1), (0.1, 0.1), (9.0, 9.0)] * TIMED_STEPS)
+    assert not logged([(1.0, 1.0)] * TIMED_STEPS, machines="aa")
