@@ -13,6 +13,7 @@ import outlast
 STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 300
 MICROBATCHES, BATCH_SIZE, CONTEXT = 4, 8, 64
 WIDTH, HEADS, LAYERS, DROPOUT = 128, 4, 2, 0.1
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
 text = torch.frombuffer(bytearray(b"".join(file.read_bytes() for file in files)), dtype=torch.uint8)
@@ -20,7 +21,7 @@ text = torch.frombuffer(bytearray(b"".join(file.read_bytes() for file in files))
 
 def get_batch():
     starts = torch.randint(len(text) - CONTEXT, (BATCH_SIZE, 1))
-    rows = text[starts + torch.arange(CONTEXT + 1)].long()
+    rows = text[starts + torch.arange(CONTEXT + 1)].long().to(DEVICE)
     return rows[:, :-1], rows[:, 1:]
 
 
@@ -53,7 +54,7 @@ class GPT(nn.Module):
 
 
 torch.manual_seed(1)
-model = GPT()
+model = GPT().to(DEVICE)
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, weight_decay=0.1)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
 

@@ -4,7 +4,6 @@ They receive immutable plain values, never the trainer or a tensor. Global state
 default dtype) is restored after each call. A callback that raises an exception is disabled.
 """
 
-import random
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -13,10 +12,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TypeVar
 
-import numpy as np
 import torch
 
 from outlast.config.class_loader import load_class
+from outlast.gradients.numerics.rng import RngState
 from outlast.utils.log import STDERR, logger
 
 T = TypeVar("T")
@@ -142,9 +141,7 @@ def _call_guarded(name: str, call: Callable[[], T]) -> T | None:
 @contextmanager
 def preserve_global_state() -> Iterator[None]:
     """Restore, on exit, the global state that affects numerics."""
-    cuda = torch.cuda.is_initialized()
-    rng_states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    cuda_rng_states = torch.cuda.get_rng_state_all() if cuda else []
+    rng = RngState()
     dtype, grad, threads = torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads()
     device = torch.get_default_device()
     precision = torch.get_float32_matmul_precision()
@@ -165,8 +162,4 @@ def preserve_global_state() -> Iterator[None]:
             torch.set_num_threads(threads)
         torch.set_grad_enabled(grad)
         torch.set_default_dtype(dtype)
-        if cuda:
-            torch.cuda.set_rng_state_all(cuda_rng_states)
-        torch.set_rng_state(rng_states[2])
-        np.random.set_state(rng_states[1])
-        random.setstate(rng_states[0])
+        rng.restore()

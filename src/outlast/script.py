@@ -46,7 +46,8 @@ from outlast.launch.rank_setup import (
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.supervision import prepare_script
 from outlast.parallel import first_line
-from outlast.parallel.devices import nondeterminism_message, pick_device, restrict_visible_gpu
+from outlast.parallel.determinism import nondeterminism_message
+from outlast.parallel.devices import pick_device, restrict_visible_gpu
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_start import fix_options
 from outlast.utils.import_hooks import when_imported
@@ -89,10 +90,11 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
     retain_freed_memory()
     Run.launched = (configure_network(config, rank_env), incarnation)
     if UNDER_TORCHRUN not in os.environ:
+        num_gpus = ScriptOptions.from_env().gpus_per_rank or 1
         if rank_env.size == 1:
-            restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance))
+            restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance), num_gpus)
         elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
-            pick_device("auto", rank_env.local_rank)
+            pick_device("auto", rank_env.local_rank, count=num_gpus)
         _set_up_rendezvous(rank_env, config)
     try:
         code = _complete(program, prepare(), config.checkpoint.stop_grace_s)
@@ -132,6 +134,11 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
                 raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
             if message := nondeterminism_message(e):
                 raise UserError(message) from None
+            if isinstance(e, RuntimeError) and "invalid device ordinal" in str(e):
+                raise UserError(
+                    f"{program.target} uses a GPU that its rank doesn't have (CUDA_VISIBLE_DEVICES="
+                    f'{os.environ.get("CUDA_VISIBLE_DEVICES")}): use "cuda" without an index, or pass --gpus-per-rank N'
+                ) from None
             raise
         traceback.print_exc()
         if message := nondeterminism_message(e):

@@ -2,10 +2,14 @@
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import cache
+
+import torch
 
 from outlast.api.step import Step
 from outlast.api.workload import CustomLoop
+from outlast.utils.patching import replaced
 
 _threads: list[threading.Thread] = []
 """The threads that are inside a run now."""
@@ -24,6 +28,25 @@ def warning_if_concurrent(log: Callable[[str], None]) -> Iterator[None]:
         yield
     finally:
         _threads.remove(current)
+
+
+def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManager[None]:
+    """Return a context manager that calls `reject` once if a CUDA graph takes the place of a training step.
+
+    `make_graphed_callables` and `torch.compile` replay their graphs inside autograd functions, where grad mode is off.
+    """
+    original, reject = torch.cuda.CUDAGraph.replay, cache(reject)
+
+    def replay(graph: torch.cuda.CUDAGraph) -> None:
+        if torch.is_grad_enabled():
+            reject(
+                "the script replays a CUDA graph, but a captured backward pass or optimizer step can't work, because "
+                "outlast replaces each p.grad: use torch.cuda.make_graphed_callables or torch.compile, or replay a "
+                "graph that doesn't train under torch.no_grad()"
+            )
+        original(graph)
+
+    return replaced(torch.cuda.CUDAGraph, "replay", replay)
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:

@@ -52,7 +52,6 @@ class CustomLoopState:
         evaluation_losses: The results of the evaluations that followed the last step.
         replayed_losses: The same results from a peer, which the evaluations of a replayed step return in order.
         is_ending: The script has called `run.end()`.
-        is_reproducible: No group has found that a kernel is nondeterministic.
         is_healed: The state that was loaded last is a peer's.
         last_rates: The number of a semi-synchronous run's last step -> its learning rates, once it has begun.
         origin: JSON about how the run began. It is checkpointed and healed, but not compared between groups.
@@ -69,7 +68,7 @@ class CustomLoopState:
         folds: bool = False,
     ) -> None:
         self._engine, self._ranks, self._may_reopen = engine, engine.ranks, may_reopen
-        self.objects, objects.ranks = objects, engine.ranks
+        self.objects, objects.ranks, objects.initial_device = objects, engine.ranks, engine.ranks.device
         config = engine.config
         self._fingerprint = script_fingerprint(config, objects, engine.ranks)
         self._omitted = omitted_settings([objects.model, *objects.others])
@@ -91,7 +90,6 @@ class CustomLoopState:
         self._initial: StoredState | None = None
         self.tracker = StateTracker(objects, lambda: self._captured.tensors, engine.log)
         self.verifier = ResumeVerifier(engine)
-        self.is_reproducible = True
 
     # Updates ---------------------------------------------------------------------------------------
 
@@ -131,7 +129,7 @@ class CustomLoopState:
 
         The check is skipped with nondeterministic kernels, which let replicas drift apart in plain PyTorch too.
         """
-        if not self._engine.config.training.deterministic:
+        if self._engine.nondeterminism or not self._engine.config.training.deterministic:
             return
         if self._ranks.layout:
             check_replicas(self.objects.trained_parameters(), self._ranks, is_initial=False)
@@ -230,7 +228,6 @@ class CustomLoopState:
             "losses": [],
             "ranges": self.gradients.state_dict(),
             **({"last_rates": self.last_rates} if self.last_rates else {}),
-            **({} if self.is_reproducible else {"reproducible": False}),
             **self.verifier.metadata(),
         }
 
@@ -243,7 +240,6 @@ class CustomLoopState:
         self.origin, self.end_salt = metadata.get("origin", {}), metadata.get("end_salt", [])
         self.loss = math.nan if metadata["loss"] is None else metadata["loss"]
         self.last_rates = metadata.get("last_rates", {})
-        self.is_reproducible &= metadata.get("reproducible", True)
         self.verifier.load_metadata(metadata, _is_checkpoint(metadata))
         self.gradients.load_state_dict(metadata.get("ranges", {}))
         self.is_ending = metadata["ends"] and not (_is_checkpoint(metadata) and self._reopen(metadata))

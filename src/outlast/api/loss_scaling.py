@@ -58,7 +58,8 @@ class LossScaling:
         params = self._loop.gradients.params
         grads = {i: _stored_values(p.grad) for i, p in enumerate(params) if p.grad is not None}
         peaks = {i: torch.linalg.vector_norm(grad, math.inf).float() for i, grad in grads.items() if grad.numel()}
-        is_finite = torch.stack([*peaks.values()]).isfinite().tolist() if peaks else []
+        together = [peak.to(self._loop.engine.ranks.device) for peak in peaks.values()]
+        is_finite = torch.stack(together).isfinite().tolist() if peaks else []
         if overflows := [i for i, finite in zip(peaks, is_finite, strict=True) if not finite]:
             record["parameters"] = overflows
         for i in overflows:

@@ -1,6 +1,7 @@
 """Yields single microbatches to a custom loop, with their RNG state, and checks that they are reproducible."""
 
 import copy
+import math
 from collections import defaultdict
 from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -8,6 +9,7 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
+from torch import Tensor
 
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.forward_buffers import ForwardBuffers
@@ -28,6 +30,7 @@ from outlast.gradients.numerics.microbatch_check import (
     module_hashes,
 )
 from outlast.gradients.rank_accumulator import ShardedModelAccumulator
+from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import batch_multiplier
 
@@ -37,6 +40,8 @@ CLEARED = "outlast.cleared"
 """The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
 
 Check = bool | Literal["buffers"]
+Result = tuple[float, int, int]
+"""A microbatch's loss, number of targets and gradient hash."""
 
 
 class MicrobatchRunner:
@@ -93,34 +98,30 @@ class MicrobatchRunner:
         with self._computing_first():
             before = module_hashes(self._loop.objects.modules())
             if self.check != "buffers":
-                samples = list[torch.Tensor | None]()
+                samples = list[Tensor | None]()
                 first = yield from self.trial(slot, number, before, samples)
                 second = yield from self.trial(slot, number, before, samples)
                 if repr(first) != repr(second):  # by repr, so that NaN equals NaN
-                    changed = summarize(sorted(self._loop.side_effects.accumulated))
-                    is_drift = bool(changed) and first[0] != second[0]  # such as a slow warm-up by a counter
-                    is_rounding = not is_drift and differ_by_rounding([first[0], second[0]], samples)
-                    if not is_rounding:
-                        raise impure_error(number, first, second, changed)
-                    self.note_irreproducible()
+                    self._explain_difference(number, first, second, samples)
         return before
 
-    def note_irreproducible(self, reason: str = "a kernel rounds differently each time") -> None:
-        """Stop comparing recomputed microbatches, and say so once in the run."""
-        if self._loop.state.is_reproducible:
-            self._engine.log(
-                f"warning: this program isn't reproducible: {reason}. It trains and resumes, but a restart may change "
-                "the result, and isn't verified"
-            )
-        self._loop.state.is_reproducible = self._loop.verifier.is_enabled = False
+    def _explain_difference(self, number: int, first: Result, second: Result, samples: list[Tensor | None]) -> None:
+        """Reject a microbatch that had two results, unless a nondeterministic kernel explains them."""
+        changed = summarize(sorted(self._loop.side_effects.accumulated))
+        # A changed value may explain a slightly different loss too, as in a slow warm-up by a counter.
+        tolerance = 1e-2 if nondeterministic_operation() else 0.0 if changed else 1e-5
+        if not (math.isclose(first[0], second[0], rel_tol=tolerance) and differ_by_rounding(samples)):
+            raise impure_error(number, first, second, changed)
+        if not self._loop.state.is_healed:  # otherwise its peers have passed, so this host may be faulty
+            self._engine.suspected_nondeterminism = "a kernel rounds differently each time"
 
     def _computing_first(self) -> AbstractContextManager[Any]:
         """Return a context manager in which peers wait only briefly, because compilation may take minutes."""
         return self._engine.coordinator.busy("computing its first microbatch", FIRST_MICROBATCH_WAIT_S)
 
     def trial(
-        self, slot: int, number: int, before: dict[str, int] | None, samples: list[torch.Tensor | None] | None = None
-    ) -> Generator[Microbatch, None, tuple[float, int, int]]:
+        self, slot: int, number: int, before: dict[str, int] | None, samples: list[Tensor | None] | None = None
+    ) -> Generator[Microbatch, None, Result]:
         """Compute a microbatch on all ranks without accumulating it. Return its loss, target count and gradient hash.
 
         If the modules' hashes from `before` are given, check that it leaves them unchanged. The first
@@ -159,7 +160,7 @@ class MicrobatchRunner:
         if task.is_padding:
             self._loop.accumulator.add_padding()
         else:
-            loss = torch.tensor(microbatch.loss, dtype=torch.float64)
+            loss = torch.tensor(microbatch.loss, dtype=torch.float64, device="cpu")
             self._loop.accumulator.add(task.index, loss, microbatch.weight, 0, factor, values)
 
     def _compute(

@@ -69,4 +69,4 @@ def _differentiated(tensors: Any, grad_tensors: Any) -> Tensor:
     seeds = grad_tensors if isinstance(grad_tensors, list | tuple) else [grad_tensors] * len(outputs)
     pairs = [(output, seed) for output, seed in zip(outputs, seeds, strict=False) if isinstance(output, Tensor)]
     terms = [(output if seed is None else output * seed).real.sum() for output, seed in pairs]
-    return sum(terms[1:], terms[0]) if terms else torch.zeros(())
+    return sum(terms[1:], terms[0]) if terms else torch.zeros((), device="cpu")

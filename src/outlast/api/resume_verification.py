@@ -56,15 +56,20 @@ class ResumeVerifier:
     """Records the losses of the step after each checkpoint, and compares them after a resume.
 
     Attributes:
-        is_enabled: Whether the program is taken to be reproducible.
+        is_requested: Whether the program is taken to be reproducible, until the engine finds otherwise.
         expected: The record that the open step must match, if any.
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self.is_enabled, self._file = engine, False, engine.run_dir / NEXT_LOSSES
+        self._engine, self.is_requested, self._file = engine, False, engine.run_dir / NEXT_LOSSES
         self.expected: Record | None = None
         self._state_id = self._resumed_id = ""
         self._has_checkpoint = self._is_resumed = False
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether losses are recorded and compared."""
+        return self.is_requested and not self._engine.nondeterminism
 
     def on_commit(self, update_hash: str) -> None:
         """Note that a step was committed."""

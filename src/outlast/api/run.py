@@ -37,7 +37,7 @@ from outlast.api.arguments import (
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.data_check import DataCheck
-from outlast.api.diagnostics import hint_for, warning_if_concurrent
+from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
@@ -58,7 +58,8 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, Hurr
 from outlast.events import EventLog, NullEventLog
 from outlast.gradients.optimizer import norm_by_rows
 from outlast.parallel import Ranks
-from outlast.parallel.devices import nondeterminism_message, use_script_device
+from outlast.parallel.determinism import nondeterminism_message
+from outlast.parallel.devices import use_script_device
 from outlast.parallel.mesh import MeshLayout
 from outlast.state.fingerprint.entries import has_integration
 from outlast.state.stateful_objects import StatefulObjects
@@ -108,7 +109,7 @@ class Run:
         self._unapplied, self._feed = built_in.unapplied, feed
         self._runner = runner = MicrobatchRunner(loop, built_in, check)
         for each in (o for o in built_in.in_order if isinstance(o, ScriptVariables)):
-            each.device, each.on_copies = self._ranks.device, self._warn_of_copies
+            each.on_copies = self._warn_of_copies
             runner.hooks.append(each)
         self._driver = driver = StepDriver(loop, runner, built_in)
         data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
@@ -230,6 +231,10 @@ class Run:
     def _begin_loop(self) -> None:
         self.state.update(self._resumed_values)  # what the script has set by now are the values of a new run
         self._resumed_values = {}
+        objects, training = self._loop.objects, self._engine.config.training
+        if (device := _device_of([objects.model, *objects.others])) != self._ranks.device:  # the script has moved it
+            self._ranks.device = device
+            self._until_exit.push(use_script_device(device, training.deterministic, training.require_deterministic))
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
@@ -255,6 +260,7 @@ class Run:
                 until_exit.callback(lock.close)
                 lock.start_heartbeat()
             until_exit.enter_context(warning_if_concurrent(engine.log))
+            until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
             until_exit.callback(install_graceful_stop(engine.stop))
             self._runner.accelerate_steps = until_exit.enter_context(
                 without_accumulation([objects.model, *objects.others], engine.log)
@@ -272,7 +278,7 @@ class Run:
                 until_exit.callback(self._loop.tracker.close)
             engine.resume()
             self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
-            self._loop.verifier.is_enabled = self._verifies and is_verifiable and not engine.checkpoints.is_read_only
+            self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.checkpoints.is_read_only
             engine.checkpoints.check_disk_space(engine.tensors())
             self._resumed_values = dict(self.state)
             if self._ranks.first(engine.is_done()):
@@ -426,8 +432,9 @@ def run(
         recheck: The fraction of microbatches that a second group computes too, to detect silent data corruption in
             synchronous training. Default: 0, or `--fault_tolerance.recheck` if that differs from its default.
         store: A bucket or directory to which checkpoints are uploaded in the background, and from which hosts resume.
-        deterministic: Whether to restrict a GPU to deterministic kernels. False disables `check` and `recheck` there,
-            and gives up bitwise reproducibility. Default: `training.deterministic`.
+        deterministic: Whether to restrict GPUs to deterministic kernels. By default they are preferred, and an
+            operation that has none gets a warning. True makes it an error. False disables `check` and `recheck` there,
+            and gives up bitwise reproducibility.
         load_step: Resume from this step's checkpoint instead of the newest; see `checkpoint.load_step`.
         resume: Continue a run that `run.end()` ended early. Other runs always resume. A function is asked
             once that run's state is loaded.
@@ -443,6 +450,7 @@ def run(
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """
+    settings = ExitStack()
     try:
         microbatches = either("microbatches", microbatches, "units", units, default=1)
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
@@ -451,15 +459,16 @@ def run(
         others = tuple(o for o in others if o is not None)
         is_integration = has_integration(others)
         microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
-        config, incarnation = _process_config(str(run_dir))
+        config, incarnation = _process_config(str(run_dir), settings)
         interval = checkpoint_interval(checkpoint_every, save_every, config.checkpoint.interval)
         allow_change = [*config.checkpoint.allow_change, *allow_change]
         allow_change += ["steps"] * ("epochs" in allow_change)
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
         is_deterministic = config.training.deterministic if deterministic is None else deterministic
-        device = next(iter(weights_of([model, *others]).values())).device
-        use_script_device(device, is_deterministic)
+        is_required = config.training.require_deterministic if deterministic is None else deterministic
+        device = _device_of([model, *others])
+        settings.push(use_script_device(device, is_deterministic, is_required))
         ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)
         if mesh is not None:
             ranks.layout = MeshLayout.of(mesh, ranks.rank, ranks.size)
@@ -483,6 +492,7 @@ def run(
             "local_batch_size": 1,
             "seq_len": NOMINAL_TARGETS,
             "deterministic": is_deterministic,
+            "require_deterministic": is_required,
         }
         if exact is not None:
             training["accumulation"] = "exact" if exact else "float"
@@ -521,13 +531,21 @@ def run(
         loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
             loop.tracker.program.scope.package = caller
-        return Run(loop, built_in, check, check_data, epochs)
+        new_run = Run(loop, built_in, check, check_data, epochs)
+        new_run._until_exit.push(settings.pop_all())
+        return new_run
     except UserError as e:
         raise exit_for_error(e) from None
+    finally:
+        settings.close()
 
 
-def _process_config(run_dir: str) -> tuple[Config, str]:
-    """Return the launcher's config and incarnation id, or set up a process that runs on its own."""
+def _device_of(objects: Sequence[Any]) -> torch.device:
+    return next(iter(weights_of(objects).values())).device
+
+
+def _process_config(run_dir: str, settings: ExitStack) -> tuple[Config, str]:
+    """Return the launcher's config and incarnation id, or set up a process that runs on its own for `settings`."""
     if Run.before_start:
         Run.before_start()
     if Run.launched:
@@ -538,6 +556,7 @@ def _process_config(run_dir: str) -> tuple[Config, str]:
             )
         config, incarnation = Run.launched
     else:
+        settings.callback(torch.set_num_threads, torch.get_num_threads())
         torch.set_num_threads(standalone_thread_count())
         retain_freed_memory()
         config, incarnation = Config(), uuid.uuid4().hex[:8]

@@ -422,7 +422,7 @@ class Evaluation:
 
         The int64 result has a column per microbatch: times computed, target count, and float64 bits of the loss.
         """
-        loop, results = self._loop, torch.zeros(3, self._microbatches, dtype=torch.int64)
+        loop, results = self._loop, torch.zeros(3, self._microbatches, dtype=torch.int64, device="cpu")
         models, ranks = loop.objects.modules(), loop.engine.ranks
         modes = [(module, module.training) for model in models for module in model.modules()]
         for model in models:

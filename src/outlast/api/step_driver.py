@@ -166,7 +166,7 @@ class StepDriver:
         self._numbers[slot] = number
         before = yield from runner.check_first(slot, number)
         if task.kind is TaskKind.RECHECK:
-            plan.gradient_hashes[task.index] = self._comparable((yield from runner.trial(slot, number, before)))
+            plan.gradient_hashes[task.index] = combine_hashes((yield from runner.trial(slot, number, before)))
             return
         needs_hash = engine.needs_gradient_hash(task)
         if needs_hash:
@@ -174,11 +174,11 @@ class StepDriver:
         microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         if needs_hash:
             result = microbatch.loss, microbatch.weight, loop.gradients.finish_hash()
-            plan.gradient_hashes[task.index] = self._comparable(result)
+            plan.gradient_hashes[task.index] = combine_hashes(result)
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
         proxy = microbatch.loss if engine.sync.is_synchronous and math.isfinite(microbatch.loss) else 0.0
         data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, microbatch.weight)) % 2**HASH_BITS
-        loss, samples = torch.tensor(microbatch.loss, dtype=torch.float64), range(number, number + 1)
+        loss, samples = torch.tensor(microbatch.loss, dtype=torch.float64, device="cpu"), range(number, number + 1)
         engine.record(task, MicrobatchResult(loss, microbatch.weight, data_hash, samples, started_at, factor, values))
         if loop.verifier.expected and runner.check == "buffers" and not slot and engine.ranks.size == 1:
             yield from self._check_reproducible(microbatch, loop.verifier.expected["losses"][0])
@@ -188,11 +188,7 @@ class StepDriver:
         if self._loop.verifier.is_enabled and not is_close(expected, repr(microbatch.loss / max(microbatch.weight, 1))):
             loss, *_ = yield from self.runner.trial(0, microbatch.number, None)
             if repr(loss) != repr(microbatch.loss):
-                self.runner.note_irreproducible(f"microbatch {microbatch.number} has another loss each time")
-
-    def _comparable(self, result: Sequence[object]) -> int:
-        """Return the hash by which groups compare a microbatch, which is constant if they can't reproduce it."""
-        return combine_hashes(result if self._loop.state.is_reproducible else ())
+                self._engine.suspected_nondeterminism = f"microbatch {microbatch.number} has another loss each time"
 
     def record_first_microbatch(self, step: Step) -> Iterator[Microbatch]:
         """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
@@ -304,8 +300,7 @@ class StepDriver:
     def report(self, step: Step, plan: StepPlan, totals: Totals) -> None:
         """Record a step's loss, and emit its `commit` event unless it is an inner step or a replay of a peer's step."""
         state, engine = self._loop.state, self._engine
-        if engine.ranks.any(not state.is_reproducible):  # a rank without a microbatch hasn't checked
-            self.runner.note_irreproducible()
+        engine.share_nondeterminism()
         if not totals.bad_units:
             state.replayed_losses, state.evaluation_losses = list(totals.evaluated), []
         state.loss = totals.loss
@@ -313,7 +308,7 @@ class StepDriver:
         if plan.is_inner:
             plan.skipped = step.skipped or ""
         elif not plan.is_replay:
-            if state.verifier.hashes_batch and state.is_reproducible and totals.tokens:
+            if state.verifier.hashes_batch and totals.tokens:
                 state.verifier.on_losses(self._loop.accumulator.mean_losses(), self._batch_hash)
             if engine.holds_events:
                 engine.holds_events = False

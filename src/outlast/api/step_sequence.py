@@ -116,7 +116,7 @@ class StepSequence:
     def _record_next_step(self) -> Iterator[Step]:
         """Write a stopped run's checkpoint, and then yield the next step as far as its first microbatch."""
         engine = self._engine
-        if engine.ranks.any(not (self._loop.verifier.is_enabled and self._loop.state.is_reproducible)):
+        if engine.ranks.any(not self._loop.verifier.is_enabled):
             return
         engine.discard()
         engine.finish(mark_done=False)

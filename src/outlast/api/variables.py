@@ -78,14 +78,13 @@ class ScriptVariables:
         is_per_epoch: Whether the script names them anew in each epoch.
 
     Attributes:
-        device: Where tensors go that weren't on the CPU in the group that assigned them.
         on_copies: Called with the name of a variable that several microbatches of a step have assigned.
     """
 
     _outlast_label = "Variables"
 
     def __init__(self, function: Callable[[], Any] | None = None, is_per_epoch: bool = False) -> None:
-        self.is_per_epoch, self.device = is_per_epoch, torch.device("cpu")
+        self.is_per_epoch = is_per_epoch
         self.key = "outlast.epoch_variables" if is_per_epoch else "outlast.variables"
         self.on_copies: Callable[[str], None] = lambda _: None
         self._namespace = Namespace(function)
@@ -143,7 +142,7 @@ class ScriptVariables:
         self._copies = self._current_copies(values)
         for name in sorted({name for record in records for name in record}):
             packed = {slot: record[name] for slot, record in enumerate(records) if name in record}
-            assigned = {slot: _unpacked(each, name, self.device) for slot, each in packed.items()}
+            assigned = {slot: each["value"] for slot, each in packed.items()}
             if len(records) > 1:
                 unchanged = dict.fromkeys(range(len(records)), values[name]) if name in values else {}
                 earlier = unchanged | self._copies.get(name, {})
@@ -216,12 +215,5 @@ def _is_equal(a: Any, b: Any) -> bool:
 
 
 def _packed(value: Any, name: str) -> dict[str, Any]:
-    tensors = _split(value, name)[1]
-    on_device = [key for key, t in tensors.items() if t.device.type != "cpu"]
     has_graph = any(isinstance(t, Tensor) and t.requires_grad for _, t in leaves(value, name))
-    return {"value": _mapped(value, name, Tensor.detach), "on_device": on_device, "has_graph": has_graph}
-
-
-def _unpacked(packed: Mapping[str, Any], name: str, device: torch.device) -> Any:
-    plain, tensors = _split(packed["value"], name)
-    return unflatten(plain, {key: t.to(device) if key in packed["on_device"] else t for key, t in tensors.items()})
+    return {"value": _mapped(value, name, Tensor.detach), "has_graph": has_graph}

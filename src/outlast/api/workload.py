@@ -96,7 +96,7 @@ class CustomLoop(Workload):
     def seed(self, *section: int) -> None:
         """Seed the global RNGs for a section of the run, identically on every group."""
         key = struct.pack(f"<{len(section)}q", *section)
-        seed_all(xxhash.xxh3_64_intdigest(key, seed=self.engine.config.training.seed), self.engine.ranks.device)
+        seed_all(xxhash.xxh3_64_intdigest(key, seed=self.engine.config.training.seed))
 
     def learning_rate(self, step: int) -> float | None:
         """Return the first optimizer's current learning rate. Semi-synchronous groups each have their own."""

@@ -68,18 +68,19 @@ def find_violations(run: RecordedRun) -> list[Finding]:
 
 
 def allowed_differences(run: RecordedRun) -> list[Finding]:
-    """Return a note for each step whose attempts gave different results in a run with float accumulation.
+    """Return a note for each step whose attempts gave different results in a run that isn't reproducible.
 
-    This is not a violation, because the order of a float summation varies between attempts.
+    This is not a violation, because the order of a float summation or a kernel's rounding varies between attempts.
     """
-    if run.exact:
+    if run.is_reproducible:
         return []
     notes: list[Finding] = []
     for step, commits in run.commits.items():
         for field in NUMERIC_FIELDS:
             pair = _first_mismatch(run, commits, field)
             if pair and pair[0].attempt != pair[1].attempt:
-                text = f"step {step}: {_describe_mismatch(field, *pair)}; this is allowed with float accumulation"
+                cause = "nondeterministic kernels" if run.nondeterminism else "float accumulation"
+                text = f"step {step}: {_describe_mismatch(field, *pair)}; this is allowed with {cause}"
                 notes.append(Finding(step, "bits", text))
                 break
     return notes
@@ -238,7 +239,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
                 )
                 yield Finding(u.step, "samples", text)
             other = first.setdefault(u.unit, u)
-            if other.hash != u.hash:
+            if other.hash != u.hash and not run.nondeterminism:  # a script's hash covers its loss
                 hashes = f"{other.hash} in {other.life}, {u.hash} in {u.life}"
                 yield Finding(u.step, "samples", f"microbatch {u.unit} of step {u.step} had different data: {hashes}")
 
@@ -273,7 +274,7 @@ def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
         reported: set[str] = set()
         for group, fields in [
             *((members, ("by", *SCHEDULE_FIELDS, *NUMERIC_FIELDS)) for members in attempts.values()),
-            (firsts, (*SCHEDULE_FIELDS, *NUMERIC_FIELDS) if run.exact else SCHEDULE_FIELDS),
+            (firsts, (*SCHEDULE_FIELDS, *NUMERIC_FIELDS) if run.is_reproducible else SCHEDULE_FIELDS),
         ]:
             for field in fields:
                 pair = _first_mismatch(run, group, field)
@@ -285,7 +286,7 @@ def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
 
 def _check_validation_losses(run: RecordedRun) -> Iterator[Finding]:
     """Check that, with exact accumulation, all groups report the same validation loss for a step."""
-    if not run.exact:
+    if not run.is_reproducible:
         return
     for step, validations in group_by(run.all(Validation), lambda v: v.step).items():
         if pair := _first_mismatch(run, validations, "loss"):
@@ -335,8 +336,8 @@ def _check_digests(run: RecordedRun) -> Iterator[Finding]:
         first_by_lineage: dict[str | None, Digest] = {}
         for d in found:
             # With float accumulation, only groups with the same commit history must have identical weights.
-            lineage = None if run.exact else _lineage(run, d)
-            if not run.exact and lineage is None:
+            lineage = None if run.is_reproducible else _lineage(run, d)
+            if not run.is_reproducible and lineage is None:
                 continue
             other = first_by_lineage.setdefault(lineage, d)
             if other.sha256 != d.sha256:

@@ -338,6 +338,13 @@ class Refused(Record):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Nondeterminism(Record):
+    """Event: a group has learned that the run isn't reproducible."""
+
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class Died(Record):
     """Event: the launcher saw a group's process exit."""
 
@@ -401,6 +408,7 @@ GROUP_KINDS: dict[str, type[Record]] = {
     "heal_failed": HealFailed,
     "bucket": Bucket,
     "refused": Refused,
+    "nondeterminism": Nondeterminism,
 }
 LAUNCHER_KINDS: dict[str, type[Record]] = {
     "died": Died,

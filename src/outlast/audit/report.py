@@ -187,6 +187,7 @@ def _summary(a: Audit, name: str) -> Table:
         ("each sample used once", _yes_no(a.samples_exactly_once)),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
         ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
+        *([("reproducible", _literal(f"no: {a.nondeterminism}"))] if a.nondeterminism else ()),
         ("final digest", _literal(a.final_digest or "none logged")),
         ("final loss", "none" if a.final_loss is None else repr(a.final_loss)),
         ("groups, process starts", f"{a.groups}, {a.lives}"),

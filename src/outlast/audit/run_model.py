@@ -17,6 +17,7 @@ from outlast.audit.records import (
     Committed,
     Digest,
     Heal,
+    Nondeterminism,
     R,
     Record,
     Start,
@@ -153,9 +154,19 @@ class RecordedRun:
 
     @property
     def exact(self) -> bool:
-        """Whether the run uses exact accumulation, so that all attempts at a step are bitwise identical."""
+        """Whether the run uses exact accumulation."""
         settings = self.reference.trajectory if self.reference else {}
         return settings.get("training.accumulation", settings.get("accumulation", "exact")) == "exact"
+
+    @cached_property
+    def nondeterminism(self) -> str:
+        """Why a microbatch of this run may have another result each time, or ""."""
+        return next((record.reason for record in self.all(Nondeterminism)), "")
+
+    @property
+    def is_reproducible(self) -> bool:
+        """Whether all attempts at a step must be bitwise identical."""
+        return self.exact and not self.nondeterminism
 
     @cached_property
     def skipped_batches(self) -> SkippedBatches:

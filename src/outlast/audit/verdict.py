@@ -70,6 +70,7 @@ class Audit:
         digests: The digest of each step that has one.
         rounds: Additional results for a semi-synchronous run.
         suspect: The steps to which a faulty host contributed work that was neither rechecked nor rolled back.
+        nondeterminism: Why the run isn't reproducible, such as an operation without a deterministic kernel, or "".
     """
 
     steps: int
@@ -95,6 +96,7 @@ class Audit:
     digests: Mapping[int, str]
     rounds: SemiSyncStats | None = None
     suspect: tuple[SuspectSteps, ...] = ()
+    nondeterminism: str = ""
 
 
 @dataclass(frozen=True)
@@ -210,6 +212,7 @@ def _common_results(
         "notes": (*map(_describe_change, run_changes(run)), *notes),
         "incidents": find_incidents(run, disruptions, history),
         "suspect": suspect,
+        "nondeterminism": run.nondeterminism,
     }
 
 

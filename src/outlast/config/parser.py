@@ -60,7 +60,10 @@ def load_config(
             the closest valid name.
     """
     fields = _flat_fields(cls)
-    config = _parse([*_toml_args(file, cls), *_normalize_args(args, fields)], cls, prog)
+    flags = _normalize_args(args, fields)
+    # The same setting in a file may be a stored default.
+    implied = ["--training.require_deterministic"] * ("--training.deterministic" in flags)
+    config = _parse([*_toml_args(file, cls), *implied, *flags], cls, prog)
     if last_value(args, "optimizer.lr") is None and value_in_file(file, "optimizer", "lr") is None:
         run_dir = getattr(config, "run_dir", "") or config.job.run_dir
         # Without a checkpoint, the directory's config is left over from an aborted start.

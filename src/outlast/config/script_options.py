@@ -33,13 +33,17 @@ class ScriptOptions:
     default_seed: int | None = None
     """Seed of the global random number generators when the script starts. A seed that the script sets replaces it.
     It is fixed for the run. Default: a random seed, or 0 with --lighthouse or --checkpoint.store."""
+    gpus_per_rank: int | None = None
+    """GPUs for each rank, for a model that spans several in one process. A single rank sees them as cuda:0, cuda:1
+    and so on. Default: 1."""
     survive: str | None = None
     """Whether to call `survive` on the transformers, Lightning or torchtitan trainer of a script that doesn't call
     outlast itself: true, false (the same as --no-survive), or arguments of `survive`, as in
     check=false,sequential=true. Default: true."""
 
     def __post_init__(self) -> None:
-        for name, low, high in (("batch_multiplier", 1, MAX_BATCH_MULTIPLIER), ("default_seed", 0, MAX_SEED)):
+        limits = ("batch_multiplier", 1, MAX_BATCH_MULTIPLIER), ("default_seed", 0, MAX_SEED), ("gpus_per_rank", 1, 128)
+        for name, low, high in limits:
             value = getattr(self, name)
             if value is not None and not (type(value) is int and low <= value <= high):
                 raise ConfigError(f"{flag_of(name)} {value}: expected an integer from {low} to {high}")

@@ -10,6 +10,7 @@ _SCRIPT_KEYS = (
     "job.run_dir",
     "training.accumulation",
     "training.deterministic",
+    "training.require_deterministic",
     "training.max_skipped_steps",
     "training.device",
     "training.threads",

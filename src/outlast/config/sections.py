@@ -166,9 +166,11 @@ class Training:
     seed: int = trajectory(0)
     """Random seed for weight initialization and data order."""
     deterministic: bool = trajectory(True)
-    """Use only deterministic algorithms on GPUs. Some are slower, and an operation that has none raises an error that
-    names it. CPUs are always deterministic.
+    """Use only deterministic algorithms on GPUs. Some are slower. An operation that has none gets a warning, and
+    the run is then not reproducible. CPUs are always deterministic.
     """
+    require_deterministic: bool = False
+    """Exit at an operation that has no deterministic kernel. The flag `--training.deterministic` turns this on too."""
     tf32: bool = trajectory(False)
     """Allow TF32 (a 10-bit mantissa) in float32 matrix multiplications on GPUs, which is several times faster."""
     max_skipped_steps: int = trajectory(10)

@@ -47,7 +47,7 @@ def _tensor_bytes(t: Tensor) -> Any:
         t = t.to_sparse_coo().coalesce().values()
     t = t.detach().cpu().resolve_conj().resolve_neg()
     is_viewable = t.is_contiguous() and t.numel() > 1
-    flat = t.reshape(-1) if is_viewable else torch.empty(t.numel(), dtype=t.dtype).copy_(t.flatten())
+    flat = t.reshape(-1) if is_viewable else torch.empty(t.numel(), dtype=t.dtype, device="cpu").copy_(t.flatten())
     return flat.view(torch.uint8).numpy() if flat.numel() else b""
 
 

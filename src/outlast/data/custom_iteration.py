@@ -8,16 +8,10 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_contents import copy_batch, hash_batch
-from outlast.data.loader_workers import CPU, isolated_rng
-from outlast.data.streams.hidden_state import (
-    find_generators,
-    generator_states,
-    global_generators,
-    hash_attributes,
-    load_generator_states,
-)
+from outlast.data.loader_workers import isolated_rng
+from outlast.data.streams.hidden_state import find_generators, hash_attributes
 from outlast.errors import DataError
-from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states, seed_all
 from outlast.utils.patching import replaced
 
 PROBED_BATCHES = 4
@@ -44,7 +38,7 @@ def apply_iter(loader: "DataLoader[Any]", batch: Any, seed: int) -> Any:
         DataError: It drops or divides the batch.
     """
     with isolated_rng():
-        seed_all(seed, CPU)
+        seed_all(seed)
         results = _iterate(loader, [batch])
     if len(results) != 1:
         raise DataError(
@@ -72,7 +66,7 @@ def is_per_batch(loader: "DataLoader[Any]", load: Callable[[int], list[Any]]) ->
         return [held, *map(hash_attributes, parts), hash_batch(generator_states(generators))]
 
     def outcome(passes: list[list[Any]]) -> list[Any]:
-        seed_all(0, CPU)
+        seed_all(0)
         results = [result for each in passes for result in _iterate(loader, copy_batch(each))]
         return [len(results), state(), hash_batch([results, generator_states(global_generators())])]
 

@@ -46,7 +46,7 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
 
     After `len(batches)` batches the next epoch begins, in a new order if the loader shuffles. A number always yields
     the same batch. That includes random augmentation and masking, if they draw from the global generators of Python,
-    NumPy or torch (on the CPU), or from those of the dataset, its transforms or the collate function, which are seeded
+    NumPy or torch, or from those of the dataset, its transforms or the collate function, which are seeded
     for each batch too. There is no state to checkpoint.
 
     The loader's `num_workers` processes prefetch, and one more loads the batches that weren't predicted. Unless they

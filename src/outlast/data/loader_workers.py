@@ -6,7 +6,6 @@ here too: `worker_init_fn`, `get_worker_info`, shared memory, timeouts.
 
 import multiprocessing
 import os
-import random
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -17,13 +16,12 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, _DatasetKind, get_worker_info
 
 from outlast.data.private_generators import PrivateGenerators
 from outlast.errors import DataError
-from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.parallel import Ranks
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals, shield_loader_workers
@@ -49,7 +47,7 @@ class BatchRequest(NamedTuple):
 
 def load_batch(dataset: Any, collate_fn: Callable[[Any], Any], request: BatchRequest) -> Any:
     """Seed the global RNGs from a batch request, then load it with `DataLoader`'s fetcher, which may be patched."""
-    seed_all(request.seed, CPU)
+    seed_all(request.seed)
     fetcher = _DatasetKind.create_fetcher(_DatasetKind.Map, dataset, request.is_batch, collate_fn, False)
     return fetcher.fetch(request.indices)
 
@@ -107,23 +105,23 @@ def isolated_rng() -> Iterator[None]:
 
     The thread count affects rounding, so a batch would otherwise depend on the process that loads it.
     """
-    python, numpy, threads = random.getstate(), np.random.get_state(), torch.get_num_threads()
-    with torch.random.fork_rng(devices=[]):
-        try:
-            if threads != 1:
-                torch.set_num_threads(1)
-            yield
-        finally:
-            random.setstate(python)
-            np.random.set_state(numpy)
-            if threads != 1:
-                torch.set_num_threads(threads)
+    rng, threads = RngState(), torch.get_num_threads()
+    try:
+        if threads != 1:
+            torch.set_num_threads(1)
+        yield
+    finally:
+        rng.restore()
+        if threads != 1:
+            torch.set_num_threads(threads)
 
 
 def pin_batch(batch: Any) -> Any:
     """Return a batch in pinned memory, as a loader with `pin_memory=True` would."""
     if torch.accelerator.is_available():
-        (batch,) = DataLoader(_OneBatch(batch), None, collate_fn=identity, pin_memory=True, generator=torch.Generator())
+        loader = DataLoader(_OneBatch(batch), None, collate_fn=identity, pin_memory=True, generator=torch.Generator())
+        with CPU:  # the loader draws its seed on the default device
+            (batch,) = loader
     return batch
 
 
@@ -362,7 +360,7 @@ def start_workers(loader: Any) -> Any:
     # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
     is_forked = loader.multiprocessing_context.get_start_method() == "fork"
     try:
-        with block_stop_signals() if is_forked else nullcontext():
+        with CPU, block_stop_signals() if is_forked else nullcontext():
             return iter(loader)
     except (TypeError, AttributeError, PicklingError) as e:
         raise DataError(

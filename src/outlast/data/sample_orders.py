@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.loader_workers import CPU, isolated_rng
+from outlast.data.loader_workers import isolated_rng
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import DataError
@@ -173,7 +173,7 @@ class SampleOrders:
         items: Any = range(count)
         if type(self._inner) is not SequentialSampler:
             generator = torch.Generator().manual_seed(derive_seed(self._seed, _EPOCH, epoch))
-            items = torch.randperm(count, generator=generator)[: self._inner.num_samples].numpy()
+            items = torch.randperm(count, generator=generator, device="cpu")[: self._inner.num_samples].numpy()
         return EpochOrder(self._seed, epoch, length, length, items, self._batch_size)
 
     def _sampled_order(self, epoch: int) -> EpochOrder:
@@ -193,7 +193,7 @@ class SampleOrders:
 
     def _iterate(self, epoch: int, seed: int) -> EpochOrder:
         with isolated_rng(), ExitStack() as cleanup:
-            seed_all(seed, CPU)
+            seed_all(seed)
             for sampler in _with_inner(self._sampler):
                 if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
                     cleanup.callback(generator.set_state, generator.get_state())

@@ -37,6 +37,7 @@ from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.numerics.host_description import describe_platform
 from outlast.parallel import Ranks
+from outlast.parallel.determinism import nondeterministic_operation, watch_warnings
 from outlast.state.checkpoint import mesh_state
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot, passes_multiple
 from outlast.state.checkpoint.numerics_version import ARITHMETIC
@@ -69,6 +70,9 @@ class Engine:
         plan: The current step.
         pinned_fingerprint: If set, it replaces the fingerprint of the state. A replay uses the recorded one.
         holds_events: Whether microbatch events wait, because the step may yet be rejected as another program's.
+        nondeterminism: Why the run isn't reproducible, or "". It is equal on all ranks, and turns off the checks that
+            compare recomputed results.
+        suspected_nondeterminism: A reason that this rank has found, for `share_nondeterminism`.
     """
 
     state: TrainState
@@ -88,6 +92,7 @@ class Engine:
         self.plan: StepPlan | None = None
         self.pinned_fingerprint: dict[str, Any] | None = None
         self.holds_events = False
+        self.nondeterminism = self.suspected_nondeterminism = ""
         self._microbatch_events: list[dict[str, Any]] = []
         self._committed_at = time.perf_counter()
         self.coordinator = make_coordinator(self)
@@ -123,6 +128,8 @@ class Engine:
     def emit_start(self, trainer_name: str, seq_len: int, num_parameters: int, total_steps: int) -> None:
         """Emit the `start` event, and start timing the first step."""
         warn_if_untested("torch", torch.__version__)
+        if self.ranks.device.type != "cpu" and not self.config.training.deterministic:
+            self.note_nondeterminism("deterministic kernels are turned off")
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
         has_user_code = self.workload.spec.is_user_program or self.config.job.trainer != DEFAULT_TRAINER
@@ -152,6 +159,7 @@ class Engine:
         with announcing_replays(self.coordinator.busy):
             for plan in chain(self.coordinator, self.sync.final_steps()):
                 self.plan = plan
+                watch_warnings()
                 yield plan
 
     @property
@@ -255,6 +263,25 @@ class Engine:
         self.workload.accumulator.clear()
         self.sync.discard()
 
+    def share_nondeterminism(self) -> None:
+        """Warn once if any rank has found that the run isn't reproducible, and record that."""
+        if self.nondeterminism:
+            return
+        operation = nondeterministic_operation()
+        reason = f"{operation} has no deterministic kernel" if operation else self.suspected_nondeterminism
+        if self.ranks.any(bool(reason)):
+            self.note_nondeterminism(reason := max(self.ranks.all(reason)))
+            self.log(
+                f"warning: this program isn't reproducible: {reason}. It trains and resumes, but a restart may change "
+                "the result, and neither that nor a microbatch is verified"
+            )
+
+    def note_nondeterminism(self, reason: str) -> None:
+        """Record why the run isn't reproducible, unless `reason` is empty or one is known already."""
+        if reason and not self.nondeterminism:
+            self.nondeterminism = reason
+            self.events.emit("nondeterminism", reason=reason)
+
     # Commits ---------------------------------------------------------------------------------------
 
     def skip_reason(self, totals: Totals, grad_norm: float) -> str | None:
@@ -318,6 +345,8 @@ class Engine:
         Raises:
             UserError: Too many consecutive updates were skipped.
         """
+        if not (self.workload.spec.is_user_program and self.sync.is_synchronous):  # that has done so before its update
+            self.share_nondeterminism()
         is_last = self.step == self.total_steps
         if is_last or self.reached_multiple(self.config.metrics.digest_every):
             self.digests = {self.step: self.digest()}
@@ -392,6 +421,7 @@ class Engine:
             "skipped_in_a_row": self.consecutive_skips,
             "changes": self.changes,
             "ranks": self.ranks.size,
+            **({"nondeterminism": self.nondeterminism} if self.nondeterminism else {}),
             **self.state.metadata(),
             **self.coordinator.metadata(),
             **self.sync.metadata(),
@@ -400,6 +430,7 @@ class Engine:
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the non-tensor training state, after the tensors were loaded or a peer's update was replayed."""
         self.consecutive_skips, self.changes = metadata["skipped_in_a_row"], metadata["changes"]
+        self.note_nondeterminism(metadata.get("nondeterminism", ""))
         self.coordinator.load_metadata(metadata)
         self.sync.load_metadata(metadata)
         self.state.load_metadata(metadata)

@@ -173,7 +173,7 @@ class GradientAccumulator:
         """
         n, ledger, status = self.num_slots, self.ledger, self.reduction.status
         on_host = torch.from_numpy(np.concatenate((ledger.layouts, status))).double()
-        rows = torch.zeros(self.ranks.size, len(self._device_stats) + len(on_host), dtype=torch.float64)
+        rows = torch.zeros(self.ranks.size, len(self._device_stats) + len(on_host), dtype=torch.float64, device="cpu")
         rows[self.ranks.rank] = torch.cat((self._device_stats.cpu(), on_host))
         self.ranks.sum_(rows)  # acts as an all-gather, so that the order of summation is fixed below
         ends = [n, 2 * n, len(self._device_stats), -len(status)]
@@ -286,7 +286,7 @@ class GradientAccumulator:
         """Record a microbatch's loss, target count and data hash. Return the last two, summed over the ranks."""
         self._losses[microbatch] += loss_sum.detach().to(self.device, torch.float64).reshape(())
         if self.ranks.size > 1:
-            counts = torch.tensor([tokens, data % 2**HASH_BITS])
+            counts = torch.tensor([tokens, data % 2**HASH_BITS], device="cpu")
             self.ranks.sum_(counts)
             tokens, data = counts.tolist()
         data %= 2**HASH_BITS

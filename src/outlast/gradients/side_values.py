@@ -10,7 +10,8 @@ from torch import Tensor
 
 from outlast.errors import UserError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
-from outlast.state.checkpoint.serialization import flatten, unflatten
+from outlast.parallel.devices import decode_device, encode_device
+from outlast.state.checkpoint.serialization import dtype_named, flatten, unflatten
 
 
 def encode(values: Mapping[str, Any]) -> bytes:
@@ -27,21 +28,21 @@ def encode(values: Mapping[str, Any]) -> bytes:
     except UserError as e:
         raise UserError(f"microbatch.values can't be sent to other groups: {e}") from None
     tensors = {name: t.to_dense().resolve_conj().resolve_neg() for name, t in tensors.items()}
-    layout = [[name, str(t.dtype).removeprefix("torch."), list(t.shape)] for name, t in tensors.items()]
+    layout = [[name, str(t.dtype), t.shape, encode_device(t.device)] for name, t in tensors.items()]
     return b"".join([json.dumps([plain, layout]).encode(), b"\n", *map(tensor_bytes, tensors.values())])
 
 
 def decode(encoded: bytes) -> dict[str, Any]:
-    """Deserialize a microbatch's `microbatch.values` from the bytes that `encode` produced. Tensors are on the CPU."""
+    """Deserialize a microbatch's `microbatch.values` from the bytes that `encode` produced."""
     if not encoded:
         return {}
     start = encoded.index(b"\n") + 1
     plain, layout = json.loads(encoded[:start])
     tensors: dict[str, Tensor] = {}
-    for name, dtype_name, shape in layout:
-        dtype = getattr(torch, dtype_name)
+    for name, dtype_name, shape, *device in layout:
+        dtype = dtype_named(dtype_name)
         end = start + math.prod(shape) * dtype.itemsize
         data = bytearray(encoded[start:end])
-        tensors[name] = torch.frombuffer(data, dtype=dtype).view(shape) if data else torch.empty(shape, dtype=dtype)
-        start = end
+        flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
+        tensors[name], start = flat.view(shape).to(decode_device(*device) if device else "cpu"), end
     return unflatten(plain, tensors)

@@ -11,10 +11,10 @@ from transformers import TrainerCallback
 from outlast.api.step import Step
 from outlast.config import remedies
 from outlast.errors import DataError
-from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
-from outlast.hf.hook_replay import RngState, preserved
+from outlast.hf.hook_replay import preserved
 
 
 class EpochPosition:
@@ -125,8 +125,8 @@ class EpochHooks:
         A stream's first batch isn't hashed, because a process that starts in mid-epoch can't go back to it.
         """
         t, steps, self._epoch = self._trainer, self._steps, epoch
-        rng = RngState(t.args.device)
-        seed_all(xxhash.xxh3_64_intdigest(f"epoch {epoch}".encode(), seed=t.args.seed % 2**64), t.args.device)
+        rng = RngState()
+        seed_all(xxhash.xxh3_64_intdigest(f"epoch {epoch}".encode(), seed=t.args.seed % 2**64))
         with self._attributes.tracker.opening_code(epoch):
             self._notify("on_epoch_begin")
             steps.start_epoch(epoch)

@@ -1,33 +1,13 @@
 """Helpers for rerunning a callback hook after a resume without applying its effect on the training state twice."""
 
 import copy
-import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
-import torch
 from torch import Tensor, nn
 
 from outlast.parallel.parallelize import local
-
-
-class RngState:
-    """A snapshot of the global random number generators of Python, NumPy and torch."""
-
-    def __init__(self, device: torch.device) -> None:
-        self._device: Any = None if device.type == "cpu" else torch.get_device_module(device)
-        self._python, self._numpy, self._cpu = random.getstate(), np.random.get_state(), torch.get_rng_state()
-        self._device_state = self._device and self._device.get_rng_state()
-
-    def restore(self) -> None:
-        """Reset the global random number generators to this snapshot."""
-        random.setstate(self._python)
-        np.random.set_state(self._numpy)
-        torch.set_rng_state(self._cpu)
-        if self._device:
-            self._device.set_rng_state(self._device_state)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from torch.utils.hooks import RemovableHandle
 
 from outlast.api.integrations.callback_setup import RECORDS, SetupHook
 from outlast.api.run import Run
-from outlast.hf.hook_replay import RngState
+from outlast.gradients.numerics.rng import RngState
 from outlast.state.tracking.objects import holds_resource
 from outlast.utils.patching import replaced
 
@@ -60,7 +60,7 @@ class LeaderSetup:
     def _undone(self, kept: Collection[str]) -> Iterator[None]:
         """Context manager that removes new torch hooks, and undoes changes except to resources and the `kept` names."""
         t, program, initialize = self._trainer, self._run._loop.tracker.program, RemovableHandle.__init__
-        before, rng = program.snapshot(), RngState(t.args.device)
+        before, rng = program.snapshot(), RngState()
 
         def remove_later(handle: RemovableHandle, *args: Any, **kwargs: Any) -> None:
             initialize(handle, *args, **kwargs)

@@ -20,9 +20,9 @@ from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
 from outlast.errors import UserError
 from outlast.gradients import side_values
+from outlast.gradients.numerics.rng import RngState
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
-from outlast.hf.hook_replay import RngState
 from outlast.hf.trl import TrlMetrics
 from outlast.state.tracking.side_effects import SideEffects
 from outlast.utils.log import logger
@@ -33,7 +33,12 @@ class Placeholder(dict[str, Tensor]):
     """An empty dummy batch for the `Trainer` loop to iterate over; outlast loads the real batches itself."""
 
     def __init__(self, main_input: str, index: int, is_last: bool) -> None:
-        super().__init__({main_input: torch.empty(0), "attention_mask": torch.zeros(1, dtype=torch.int64)})
+        super().__init__(
+            {
+                main_input: torch.empty(0, device="cpu"),
+                "attention_mask": torch.zeros(1, dtype=torch.int64, device="cpu"),
+            }
+        )
         self.index, self.is_last = index, is_last
 
 
@@ -144,7 +149,7 @@ class MicrobatchRunner:
                 self._apply(microbatch.values)
             if microbatch.number == number:
                 return
-        self._next, self._rng = microbatch, RngState(self._trainer.args.device)  # callbacks run before it
+        self._next, self._rng = microbatch, RngState()  # callbacks run before it
 
     def _finish(self, model: Any) -> None:
         while microbatch := self._next_microbatch():
@@ -370,7 +375,9 @@ class MicrobatchRunner:
         t = self._trainer
         if t.args.logging_nan_inf_filter and not math.isfinite(loss):
             loss = self.loss / (1 + t.state.global_step - t._globalstep_last_logged)
-        self.loss = float(torch.tensor(self.loss) + torch.tensor(loss))  # rounded as in the trainer's loop
+        self.loss = float(
+            torch.tensor(self.loss, device="cpu") + torch.tensor(loss, device="cpu")
+        )  # rounded as in the trainer's loop
 
     def _log_once(self, line: str) -> None:
         if line not in self._logged and self._trainer.is_world_process_zero():

@@ -200,14 +200,14 @@ class Session:
         if norm_type != 2 or step is None or not step.settled:
             return self._clip_grad_norm(parameters, max_norm, norm_type)
         if step.skipped:
-            return torch.tensor(step.grad_norm)
+            return torch.tensor(step.grad_norm, device="cpu")
         self._trainer.accelerator.unscale_gradients()
         parameters = [parameters] if isinstance(parameters, torch.Tensor) else parameters
         grads = [p.grad for p in parameters if p.grad is not None]
         if (factor := max_norm / ((norm := self.run.norm(grads)) + 1e-6)) < 1:
             for grad in grads:
                 grad.mul_(factor)
-        return torch.tensor(norm)
+        return torch.tensor(norm, device="cpu")
 
     def _end(self) -> None:
         """Commit the last update and close the run. Later changes are not part of its state."""

@@ -45,8 +45,6 @@ _SET_BY_LAUNCHER = (
 )
 _SCRIPT_DESCRIPTIONS = {
     "training.threads": "CPU threads per rank. 0: OUTLAST_THREADS, or 1. The number affects how sums are rounded.",
-    "training.deterministic": "Restrict GPUs to deterministic kernels. Set it to false if an operation has none; "
-    "the result then isn't bitwise reproducible.",
 }
 _BASIC_SEMI_SYNC = ("fault_tolerance.semi_sync_method", "fault_tolerance.sync_steps")
 

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,8 @@ from outlast.events import EventLog, NullEventLog
 from outlast.launch.rank_setup import configure_network, is_collective_error, start_heartbeat, uses_nccl
 from outlast.launch.rank_setup import new_incarnation_id as new_incarnation_id
 from outlast.parallel import Ranks, first_line
-from outlast.parallel.devices import nondeterminism_message, pick_device, set_numerics
+from outlast.parallel.determinism import nondeterminism_message
+from outlast.parallel.devices import pick_device, set_numerics
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.trainer import Trainer
 from outlast.trainer.loader import load_trainer
@@ -45,6 +46,7 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
     group = config.fault_tolerance.replica_id if config.fault_tolerance.enable else 0
     events: EventLog | None = None
     trainer: Trainer | None = None
+    settings = ExitStack()
     try:
         rank_env = RankEnv.from_env()
         if config.fault_tolerance.enable:  # must come first: it forks, which is unsafe once there are threads
@@ -52,7 +54,7 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         may_have_threads()
         torch.set_num_threads(config.training.threads or max(1, usable_cores() // max(1, rank_env.local_size)))
         retain_freed_memory()
-        set_numerics(config.training)
+        settings.push(set_numerics(config.training))
         config = configure_network(config, rank_env)
         nccl = rank_env.size > 1 or uses_nccl(config.fault_tolerance)
         device = pick_device(config.training.device, rank_env.local_rank, nccl)
@@ -100,6 +102,8 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         else:
             raise
         report_exit(reason, code)
+    finally:
+        settings.close()
     if trainer is not None:
         trainer.metrics.close()  # the metrics of a failed run are the most useful ones
     if events is not None:

@@ -174,7 +174,7 @@ class UserAttributes(DeferredState):
                 apply_change(roots, path, action, value)
 
     def _decode(self, text: str, tensors: Any = ()) -> Any:
-        return decode((text, tensors), self._trainer.strategy.root_device)
+        return decode((text, tensors))
 
 
 def _needs_thorough_snapshot(change: Change) -> bool:

@@ -135,7 +135,7 @@ class BatchEffects:
     def replay(self, recorded: Mapping[str, Any]) -> Any:
         """Apply a batch's recorded side effects, and return the output of `training_step` if it was recorded."""
         roots, result = self._attributes.roots, None
-        for event in decode(recorded["events"], self._trainer.strategy.root_device):
+        for event in decode(recorded["events"]):
             match event:
                 case ("log", hook, name, value, path, reduction, options):
                     reduce_fx = BUILTIN_REDUCTIONS.get(reduction.partition(" ")[2], reduction)

@@ -182,7 +182,7 @@ class DeviceStrategy(ABC, Mixin):
         sent = self._ranks.all(_to_json(obj) if self.rank_env.rank == src else None)[src]
         if isinstance(sent, str):
             raise UserError(f"strategy.broadcast was given a {sent}: expected plain values, arrays or tensors")
-        return obj if self.rank_env.rank == src else _from_json(sent, self.device)
+        return obj if self.rank_env.rank == src else _from_json(sent)
 
     def all_gather(self, tensor: Tensor, *_: Any, **__: Any) -> Tensor:
         """Add the dimension of the ranks, with size 1: this process has evaluated all samples."""
@@ -254,10 +254,10 @@ def _to_json(value: Any) -> list[Any] | str:
     return [text, [[str(t.dtype).removeprefix("torch."), t.shape, part] for t, part in zip(tensors, data, strict=True)]]
 
 
-def _from_json(sent: Any, device: torch.device) -> Any:
+def _from_json(sent: Any) -> Any:
     text, parts = sent
     tensors = [
         torch.frombuffer(bytearray(base64.b64decode(data)), dtype=getattr(torch, dtype)).view(shape)
         for dtype, shape, data in parts
     ]
-    return decode((text, tensors), device)
+    return decode((text, tensors))

@@ -157,7 +157,7 @@ class DeviceWindow(ReplicatedWindow):
             if recording.obstacle.startswith("the input of"):
                 events.append(("notice", f"{recording.obstacle} can't be sent, so only device 0's batches update it"))
             for encoded in recording._events:
-                match event := decode(encoded, self._strategy.root_device):
+                match event := decode(encoded):
                     case ("metric", _, "forward" | "update", _, _):
                         events.append(event)
                     case ("log", hook, name, Tensor() as value, _, _, options) if _is_synced(options):
@@ -175,7 +175,7 @@ class DeviceWindow(ReplicatedWindow):
         logged: dict[tuple[str, str, int], list[tuple[Tensor, int | None]]] = {}
         for encoded in others:
             seen = Counter[tuple[str, str]]()
-            for event in decode(encoded, self._strategy.root_device):
+            for event in decode(encoded):
                 match event:
                     case ("metric", path, method, args, kwargs):
                         getattr(resolve(self._context.attributes.roots, path), method)(*args, **kwargs)

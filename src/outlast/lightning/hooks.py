@@ -67,4 +67,4 @@ def reseed(trainer: Any, *position: int) -> None:
     if device := getattr(trainer.strategy, "device_index", None):
         position = (*position, Phase.OTHER_DEVICE, device)
     digest = xxhash.xxh3_64_intdigest(struct.pack(f"<{len(position)}q", *position), seed=seed)
-    seed_all(digest, trainer.strategy.root_device)
+    seed_all(digest)

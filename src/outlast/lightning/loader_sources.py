@@ -13,7 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from outlast.api.integrations.starting_point import launched_run_dir, run_dir_in
 from outlast.data.batch_source import BatchSource
-from outlast.data.loader_workers import CPU, isolated_rng
+from outlast.data.loader_workers import isolated_rng
 from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import ConfigError
 from outlast.gradients.numerics.rng import seed_all
@@ -146,7 +146,7 @@ class _EpochSampler:
         """Return the sample indices of the current epoch's batches."""
         seed = xxhash.xxh3_64_intdigest(str(self._epoch).encode(), seed=self._seed % 2**64)
         with isolated_rng(), ExitStack() as stack:
-            seed_all(seed, CPU)
+            seed_all(seed)
             for sampler in self._samplers:
                 if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
                     stack.callback(generator.set_state, generator.get_state())

@@ -55,9 +55,12 @@ class LoggedMetrics(DeferredState):
         self._results.clear()
         if "sums" in values:
             self._sums = dict(values["sums"])
-            results, latest = {}, {"_callback_metrics": {n: torch.tensor(v) for n, v in values["newest"].items()}}
+            results, latest = (
+                {},
+                {"_callback_metrics": {n: torch.tensor(v, device="cpu") for n, v in values["newest"].items()}},
+            )
         else:
-            results, latest = decode(values["results"], trainer.strategy.root_device)
+            results, latest = decode(values["results"])
         for name, metrics in latest.items():
             setattr(trainer._logger_connector, name, metrics)
         for key, (options, reduction, is_torch, is_tensor, fields) in results.items():

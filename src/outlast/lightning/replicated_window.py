@@ -6,7 +6,6 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from outlast.api.step import Microbatch, Step
@@ -23,6 +22,7 @@ from outlast.lightning.accumulation_window import (
 )
 from outlast.lightning.hooks import reseed
 from outlast.lightning.weight_changes import StagedWeights, Weights
+from outlast.parallel.determinism import nondeterministic_operation
 from outlast.utils.patching import replaced
 
 
@@ -137,9 +137,7 @@ class ReplicatedWindow(Window):
 
     def _check_loss(self, i: int, loss: Tensor | None, recorded: Mapping[str, Any], suspect: str) -> None:
         """Raise a `UserError` if a batch's loss depends on whether the step's earlier batches ran before it."""
-        is_reproducible = (
-            self._trainer.strategy.root_device.type == "cpu" or torch.are_deterministic_algorithms_enabled()
-        )
+        is_reproducible = not (self._step._loop.engine.nondeterminism or nondeterministic_operation())
         if i and is_reproducible and not self.span.leased and loss_repr(loss) != recorded["loss"]:
             raise UserError(
                 f"batch {self.span.indices[i]} has the loss {loss_repr(loss)} after the preceding batches of its "

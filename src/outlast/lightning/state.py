@@ -174,7 +174,7 @@ def _unpack(value: Any) -> Any:
     """Return a copy of a saved callback state, with its scalar tensors rebuilt from their value and dtype."""
     match value:
         case {"values": values, "dtype": str(dtype)}:
-            return torch.tensor(values, dtype=getattr(torch, dtype))
+            return torch.tensor(values, dtype=getattr(torch, dtype), device="cpu")
         case Mapping():
             return {key: _unpack(item) for key, item in value.items()}
         case _:

@@ -111,7 +111,7 @@ class Ranks:
         """Return whether `flag` is true on any rank."""
         if self.size == 1:
             return flag
-        count = torch.tensor([int(flag)])
+        count = torch.tensor([int(flag)], device="cpu")
         dist.all_reduce(count, group=self.group)
         return bool(count.item())
 
@@ -120,7 +120,9 @@ class Ranks:
         if self.size == 1:
             return [value]
         encoded = _encode(value)
-        heads = self._gather(torch.cat((torch.tensor([len(encoded)]).view(torch.uint8), encoded)), 8 + _SHORT_BYTES)
+        heads = self._gather(
+            torch.cat((torch.tensor([len(encoded)], device="cpu").view(torch.uint8), encoded)), 8 + _SHORT_BYTES
+        )
         sizes = [int(head[:8].view(torch.int64)) for head in heads]
         parts = [head[8:] for head in heads] if max(sizes) <= _SHORT_BYTES else self._gather(encoded, max(sizes))
         return [_decode(part[:size]) for part, size in zip(parts, sizes, strict=True)]
@@ -199,17 +201,17 @@ class Ranks:
             caller.start()
             caller.join(beat_s)
             while caller.is_alive():
-                dist.broadcast(torch.zeros(1, dtype=torch.int64), 0, group=self.group)
+                dist.broadcast(torch.zeros(1, dtype=torch.int64, device="cpu"), 0, group=self.group)
                 caller.join(beat_s)
             text = _encode(result[0])
-            dist.broadcast(torch.tensor([text.numel()]), 0, group=self.group)
+            dist.broadcast(torch.tensor([text.numel()], device="cpu"), 0, group=self.group)
             dist.broadcast(text, 0, group=self.group)
             return result[0]
-        size = torch.zeros(1, dtype=torch.int64)
+        size = torch.zeros(1, dtype=torch.int64, device="cpu")
         while not size.item():
             with patience():
                 dist.broadcast(size, 0, group=self.group)
-        text = torch.zeros(int(size.item()), dtype=torch.uint8)
+        text = torch.zeros(int(size.item()), dtype=torch.uint8, device="cpu")
         dist.broadcast(text, 0, group=self.group)
         return _decode(text)
 

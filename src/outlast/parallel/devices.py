@@ -1,27 +1,26 @@
-"""Device selection, determinism settings and CUDA stream helpers."""
+"""Device selection and CUDA stream helpers."""
 
 import os
-import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import takewhile
 
 import torch
 
 from outlast.config import Training
 from outlast.errors import ConfigError
+from outlast.parallel.determinism import deterministic_kernels
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 
-_NO_DETERMINISTIC_KERNEL = re.compile(r"^(.+?) does not have a deterministic implementation", re.MULTILINE)
 
-
-def pick_device(requested: str, local_rank: int, nccl: bool = False) -> torch.device:
+def pick_device(requested: str, local_rank: int, nccl: bool = False, count: int = 1) -> torch.device:
     """Select this rank's device, and make it the current one if it is a GPU.
 
     Args:
         requested: The value of `training.device`.
         local_rank: This rank's index among all ranks on the host.
         nccl: Whether NCCL will connect this rank to others, which rules out sharing a GPU.
+        count: The number of consecutive GPUs that each rank has. The first is selected.
 
     Raises:
         ConfigError: A GPU is requested but unavailable, or NCCL ranks would have to share one.
@@ -33,63 +32,74 @@ def pick_device(requested: str, local_rank: int, nccl: bool = False) -> torch.de
         raise ConfigError(error)
     if not num_gpus:
         return torch.device("cpu")
-    device = torch.device("cuda", _gpu_index(local_rank, num_gpus, nccl))
+    device = torch.device("cuda", _gpu_index(local_rank, num_gpus, nccl, count))
     torch.cuda.set_device(device)
     return device
 
 
-def set_numerics(training: Training) -> None:
-    """Apply the TF32 and determinism settings. Call before CUDA initializes: cuBLAS reads its environment only then."""
-    # Check for MIG first: is_available() would pin the MIG instance.
-    if training.device == "cpu" or not (_mig_names() or torch.cuda.is_available()):
-        return
-    torch.set_float32_matmul_precision("high" if training.tf32 else "highest")
-    torch.backends.cudnn.allow_tf32 = training.tf32
-    if training.deterministic:
-        _use_deterministic_kernels()
+def set_numerics(training: Training) -> ExitStack:
+    """Apply the TF32 and determinism settings, and return a context manager that undoes the latter on exit.
 
-
-def use_script_device(device: torch.device, deterministic: bool) -> None:
-    """Make the device of a script's model the current one. The script's matmul precision is left unchanged.
-
-    Triton launches kernels on the current GPU, and the RNG is seeded there, regardless of which GPU holds the model.
+    Call before CUDA initializes: cuBLAS reads its environment only then.
     """
-    set_thread_device(device)
-    if deterministic and device.type == "cuda":
-        _use_deterministic_kernels()
+    stack = ExitStack()
+    # Check for MIG first: is_available() would pin the MIG instance.
+    if training.device != "cpu" and (_mig_names() or torch.cuda.is_available()):
+        torch.set_float32_matmul_precision("high" if training.tf32 else "highest")
+        torch.backends.cudnn.allow_tf32 = training.tf32
+        if training.deterministic:
+            stack.enter_context(deterministic_kernels(training.require_deterministic))
+    return stack
 
 
-def _use_deterministic_kernels() -> None:
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    os.environ["FLASH_ATTENTION_DETERMINISTIC"] = "1"  # transformers reads this for flash-attn, not torch's flag
-    torch.backends.cudnn.benchmark = False
-    torch.backends.cudnn.deterministic = True
-    torch.use_deterministic_algorithms(True)
-    # Nothing reads uninitialized memory, and filling it takes time.
-    setattr(torch.utils.deterministic, "fill_uninitialized_memory", False)  # noqa: B010
+def use_script_device(device: torch.device, deterministic: bool, is_required: bool = False) -> ExitStack:
+    """Make the device of a script's model the current one, and select deterministic kernels if any GPU is in use.
+
+    Returns:
+        A context manager that undoes both on exit.
+
+    Raises:
+        ConfigError: The device is neither the CPU nor a CUDA GPU.
+    """
+    if device.type not in ("cpu", "cuda", "meta"):
+        raise ConfigError(
+            f"the model is on {device}, but outlast supports only CPUs and CUDA GPUs: move it to one of those"
+        )
+    stack = ExitStack()
+    if device.type == "cuda":
+        stack.enter_context(torch.cuda.device(device))
+    if deterministic and torch.cuda.is_initialized():
+        stack.enter_context(deterministic_kernels(is_required))
+    return stack
 
 
-def nondeterminism_message(error: BaseException) -> str:
-    """Return an explanation if torch raised `error` because an operation has no deterministic kernel, else ""."""
-    found = _NO_DETERMINISTIC_KERNEL.search(str(error)) if isinstance(error, RuntimeError) else None
-    if not found:
-        return ""
-    return (
-        f"{found[1].strip()} has no deterministic kernel, which bitwise identical recovery needs: replace the "
-        "operation, or turn determinism off with --training.deterministic=false (deterministic=False in outlast.run "
-        "or survive) and remove any request for it from the script"
-    )
+def gpu_offset(device: torch.device) -> int:
+    """Return a GPU's index relative to the current one. Unlike the index, that is equal in all groups and ranks."""
+    return device.index - torch.cuda.current_device() if device.type == "cuda" and device.index is not None else 0
 
 
-def restrict_visible_gpu(local_rank: int, nccl: bool = False) -> None:
-    """Set `CUDA_VISIBLE_DEVICES` to this rank's GPU alone, so that "cuda" in a script refers to that GPU.
+def encode_device(device: torch.device) -> int:
+    """Return how a device is stored and sent: True for the CPU, and otherwise the `gpu_offset`."""
+    return device.type == "cpu" or gpu_offset(device)
+
+
+def decode_device(encoded: int) -> torch.device:
+    """Return this process's device for a result of `encode_device`. That is the CPU if it uses no GPU."""
+    if encoded is True or not torch.cuda.is_initialized():
+        return torch.device("cpu")
+    return torch.device("cuda", (torch.cuda.current_device() + encoded) % torch.cuda.device_count())
+
+
+def restrict_visible_gpu(local_rank: int, nccl: bool = False, count: int = 1) -> None:
+    """Set `CUDA_VISIBLE_DEVICES` to this rank's GPUs alone, so that "cuda" in a script refers to the first of them.
 
     The arguments are those of `pick_device`.
     """
-    num_gpus = _count_without_cuda()
+    num_gpus = count_visible_gpus()
     if num_gpus:
         names = _visible_names() or [str(number) for number in range(num_gpus)]
-        os.environ["CUDA_VISIBLE_DEVICES"] = names[_gpu_index(local_rank, min(num_gpus, len(names)), nccl)]
+        first = _gpu_index(local_rank, min(num_gpus, len(names)), nccl, count)
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(names[first : first + count])
 
 
 def _visible_names() -> list[str]:
@@ -102,7 +112,7 @@ def _mig_names() -> list[str]:
     return list(takewhile(lambda name: name.startswith("MIG-"), names))
 
 
-def _count_without_cuda() -> int:
+def count_visible_gpus() -> int:
     """Count the visible GPUs without initializing CUDA, which reads `CUDA_VISIBLE_DEVICES` only once.
 
     `torch.cuda.device_count()` initializes CUDA whenever the management library fails, as it does for MIG names.
@@ -204,8 +214,10 @@ def side_stream(device: torch.device) -> torch.cuda.Stream | None:
     return stream
 
 
-def _gpu_index(local_rank: int, num_gpus: int, nccl: bool) -> int:
-    """Return the index of a rank's GPU. With more ranks than GPUs, some ranks share one."""
-    if nccl and (error := gpu_shortage_error(num_gpus, "cuda", local_rank + 1)):
+def _gpu_index(local_rank: int, num_gpus: int, nccl: bool, count: int) -> int:
+    """Return the index of the first of a rank's `count` GPUs. If there are too few for all ranks, some ranks share."""
+    if count > num_gpus:
+        raise ConfigError(f"--gpus-per-rank {count}: expected at most {num_gpus}, the number of visible GPUs")
+    if nccl and (error := gpu_shortage_error(num_gpus // count, "cuda", local_rank + 1)):
         raise ConfigError(error)
-    return local_rank % num_gpus
+    return local_rank % (num_gpus // count) * count

@@ -50,7 +50,7 @@ def distribute_(into: Tensor, value: Tensor | None, ranks: Ranks) -> None:
         shard.copy_(value)
         return
     if value is None:
-        value = torch.empty(into.shape, dtype=into.dtype)
+        value = torch.empty(into.shape, dtype=into.dtype, device="cpu")
     value = value.to(shard.device, into.dtype)
     if isinstance(into, DTensor):
         shard.copy_(distribute_tensor(value, into.device_mesh, into.placements).to_local())

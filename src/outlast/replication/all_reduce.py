@@ -187,7 +187,7 @@ class PeerCollectives:
         if self._transport.size > 1:
             timeout_s = min(self._arrival_s(plan), self._timeouts.exchange)
             with self._heartbeat.phase(timeout_s + self._timeouts.exchange), suppress(TransportError):
-                self._exchange(None, timeout_s).add(torch.zeros(1, dtype=torch.int64))
+                self._exchange(None, timeout_s).add(torch.zeros(1, dtype=torch.int64, device="cpu"))
 
     def submit(self, work: Callable[[Exchange], T], plan: Attempt) -> Future[T] | None:
         """Run `work`, which communicates with peers, in a background thread. Return None unless all are connected.

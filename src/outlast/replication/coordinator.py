@@ -310,6 +310,7 @@ class ReplicatedCoordinator:
 
     def _gather_hashes(self, hashes: Mapping[int, int]) -> dict[int, int]:
         """Merge the ranks' gradient hashes. The lowest rank that has one for a microbatch takes precedence."""
+        self.engine.share_nondeterminism()  # the quorum after a mismatch must know the cause
         return {index: value for pairs in reversed(self.ranks.all([*hashes.items()])) for index, value in pairs}
 
     def _advance_within_step(self, plan: StepPlan) -> Generator[Task, None, bool]:
@@ -405,6 +406,9 @@ class ReplicatedCoordinator:
         Within a step the state must not change, so a peer's state is fetched now and loaded after the step.
         """
         while True:
+            self.engine.note_nondeterminism(self._protocol.rules.nondeterminism)  # a peer's
+            if reason := self.engine.nondeterminism:
+                self._protocol.rules = self._protocol.rules.with_nondeterminism(reason)
             try:
                 self.effect = effect = self._effects.send(self._result)
             except StopIteration:

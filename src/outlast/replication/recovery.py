@@ -164,7 +164,7 @@ class Recovery(StateLoader):
             loss=math.nan if loss is None else loss,
             tokens=0,
             data=0,
-            grad=fetched.tensors.get("gradient", torch.empty(0)),
+            grad=fetched.tensors.get("gradient", torch.empty(0, device="cpu")),
             bad_units=tuple(metadata["bad_units"]),
             seal=0,
             hash=metadata["hash"],

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from outlast.engine.core import Engine
 from outlast.gradients.accumulator import Exchange, IncompleteStepError
-from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.replication.transport.bucket import BucketExchange, Contribution
 from outlast.semisync.average import EncodedChunk, average_, average_in_bucket_, part_sizes
 from outlast.semisync.codec import Segments
@@ -108,7 +108,7 @@ class FragmentExchanger:
             stored, verdict = average_in_bucket_(flat, size, recent, segments, exchange, residual)
             weight = verdict.weights[exchange.rank]
             return FragmentMean(flat, verdict, weight, _hash(flat), residual, (), stored, part_sizes(segments))
-        gathered = torch.zeros(exchange.size, len(size), dtype=torch.float64)
+        gathered = torch.zeros(exchange.size, len(size), dtype=torch.float64, device="cpu")
         gathered[exchange.rank] = gathered.new_tensor(size)
         exchange.add(gathered.view(torch.int64).view(-1))  # one row per group, so summing their bits gathers them
         verdict = exclude_outliers([UpdateSize(int(tokens), *norms) for tokens, *norms in gathered.tolist()], recent)
@@ -171,15 +171,18 @@ class FragmentExchanger:
 
 
 def _hash(flat: Tensor) -> int:
-    return xxhash.xxh3_64_intdigest(tensor_bytes(flat)) >> 1
+    h = xxhash.xxh3_64()
+    for chunk in byte_chunks(flat):
+        h.update(chunk)
+    return h.intdigest() >> 1
 
 
 def _gather_and_sum(exchange: Exchange, gathered: Sequence[int], summed: Sequence[int]) -> list[list[int]]:
     """Return all groups' values of each item of `gathered`, followed by the sums of `summed`, in one all-reduce."""
     n = exchange.size
-    buffer = torch.zeros(len(gathered) * n + len(summed), dtype=torch.int64)
+    buffer = torch.zeros(len(gathered) * n + len(summed), dtype=torch.int64, device="cpu")
     for i, value in enumerate(gathered):
         buffer[i * n + exchange.rank] = value
-    buffer[len(gathered) * n :] = torch.tensor(summed)
+    buffer[len(gathered) * n :] = torch.tensor(summed, device="cpu")
     exchange.add(buffer)
     return [part.tolist() for part in buffer.split([*[n] * len(gathered), len(summed)])]

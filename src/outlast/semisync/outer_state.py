@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from outlast.config import METHODS, Config, FaultTolerance
 from outlast.config.class_loader import load_class
 from outlast.errors import ConfigError, UserError
-from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
 from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local, reshard
@@ -369,7 +369,8 @@ class OuterState:
             return group_digest(self.weights, self._ranks, self._ranks.size, device_independent=True)[:16]
         h = xxhash.xxh3_64()
         for name, t in sorted(self.weights.items()):
-            h.update(tensor_bytes(full_tensor(from_local_like(t, self._model_tensors[name]))))
+            for chunk in byte_chunks(full_tensor(from_local_like(t, self._model_tensors[name]))):
+                h.update(chunk)
         return h.hexdigest()
 
     def state(self) -> dict[str, Tensor]:

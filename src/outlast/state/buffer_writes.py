@@ -148,16 +148,15 @@ def _encode(old: Tensor | None, new: Tensor | None, is_in_place: bool) -> dict[s
         old_bytes, new_bytes = (t.flatten().contiguous().view(torch.uint8).view(t.numel(), -1) for t in (old, new))
         indices = (old_bytes != new_bytes).any(dim=1).nonzero().flatten()
         if 4 * len(indices) < new.numel():
-            return write | {"indices": indices.cpu(), "values": new.flatten()[indices].cpu()}
-    return write | {"values": new.to("cpu", copy=True, memory_format=torch.contiguous_format), "on_cpu": new.is_cpu}
+            return write | {"indices": indices, "values": new.flatten()[indices]}
+    return write | {"values": new.clone(memory_format=torch.contiguous_format)}
 
 
 def _assign(module: nn.Module, name: str, write: Mapping[str, Any]) -> None:
     """Repeat a write in the microbatch's own manner, in place or by assignment, which matters to tied tensors."""
     old, new = module._buffers[name], write["values"]
     if new is not None:
-        fallback = "cpu" if write.get("on_cpu") else torch.accelerator.current_accelerator()
-        new = new.to(fallback if old is None else old.device, copy=True)
+        new = new.to(new.device if old is None else old.device, copy=True)
     if old is not None and new is not None and "indices" in write:
         new = old.detach().flatten().index_put((write["indices"].to(old.device),), new).view(old.shape)
     if old is None or new is None or not write["in_place"]:

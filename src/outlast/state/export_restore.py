@@ -14,6 +14,7 @@ from torch.distributed.tensor import DTensor
 
 from outlast.errors import DataError, StorageError, UserError
 from outlast.parallel import first_line
+from outlast.parallel.devices import decode_device
 from outlast.state.checkpoint.serialization import dtype_named, flatten, memory_of, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe, matches
@@ -54,7 +55,7 @@ def export_state(
         "parameters": capture.parameter_names,
         "in_eval_mode": capture.in_eval_mode,
         "wrappers": wrappers(objects.named_modules),
-        "device": objects.ranks.device.type,
+        "device": objects.initial_device.type,
         "tensors": specs,
     }
     metadata = {"plain": objects.expanded(capture), "layout": layout}
@@ -166,8 +167,7 @@ class _Restore:
             elif isinstance(t, DTensor) and [*t.shape] == spec["shape"]:
                 targets[name] = torch.empty_like(t, dtype=dtype_named(spec["dtype"]))
             else:
-                fallback = t.device if t is not None else self._objects.ranks.device
-                targets[name] = allocator.allocate(spec, self._device(spec, fallback))
+                targets[name] = allocator.allocate(spec, self._device(spec, None if t is None else t.device))
         return targets
 
     def _may_reuse(self, t: Tensor, spec: Spec, is_optimizer_state: bool) -> bool:
@@ -195,7 +195,7 @@ class _Restore:
         If it was stored with its parameter's strides and sharding, it gets those that the parameter has now.
         """
         if p is None:
-            return allocator.allocate(spec, self._device(spec, self._objects.ranks.device))
+            return allocator.allocate(spec, self._device(spec, None))
         p_spec = self._specs.get(owner, {})
         if not spec["shape"]:
             is_on_device = not spec["name"].endswith(".step") or any(
@@ -209,12 +209,16 @@ class _Restore:
             return torch.empty_like(p.detach(), dtype=dtype_named(spec["dtype"]))
         return allocator.allocate(spec, device, p, replicated=isinstance(p, DTensor) and "shards" not in p_spec)
 
-    def _device(self, spec: Spec, fallback: torch.device) -> torch.device:
-        """Return the device to load a stored tensor onto; `fallback` if it was saved on other or unknown hardware."""
-        main = self._objects.ranks.device
-        if self._layout["device"] != main.type or spec["device"] == fallback.type:
-            return fallback
-        return torch.device("cpu") if spec["device"] == "cpu" else main
+    def _device(self, spec: Spec, usual: torch.device | None) -> torch.device:
+        """Return the device on which a stored tensor was, or `usual` if it was saved on other or unknown hardware.
+
+        `usual` is the device of the live tensor or of its parameter, if there is one. It also decides between GPUs.
+        """
+        if self._layout["device"] != self._objects.initial_device.type or (usual and usual.type == spec["device"]):
+            return usual or self._objects.ranks.device
+        if spec["device"] != "cpu" and torch.cuda.is_available():
+            torch.cuda.init()  # the script may not have moved its model yet
+        return decode_device(spec["device"] == "cpu" or spec.get("gpu", 0))
 
     # Objects ---------------------------------------------------------------------------------------
 

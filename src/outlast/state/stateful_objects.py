@@ -98,6 +98,8 @@ class StatefulObjects:
         self.model, self.others = _without_ddp(model), list(others)
         self.ranks = Ranks()
         """The ranks of this replica group. `CustomLoop` sets them."""
+        self.initial_device = self.ranks.device
+        """Where the model was when the run began. The script may move it after a checkpoint is loaded."""
         self.named = {object_key(i, o): o for i, o in enumerate(self.others)}
         """All stateful objects except the model, by checkpoint key (argument position and class, as in `0.AdamW`)."""
         self.named_optimizers = {key: o for key, o in self.named.items() if isinstance(o, torch.optim.Optimizer)}

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.serialization import dtype_named, unflatten
 from outlast.state.export_restore import load_object
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
@@ -30,7 +31,7 @@ def export_uncompared(objects: StatefulObjects, capture: CapturedState) -> dict[
     return {
         "plain": {key: node for key, node in capture.plain.items() if key not in skipped},
         "tensors": {
-            name: [str(t.dtype), [*t.shape], t.is_cpu, tensor_bytes(t).hex()]
+            name: [str(t.dtype), [*t.shape], encode_device(t.device), tensor_bytes(t).hex()]
             for name, t in tensors.items()
             if 0 < t.nbytes <= MAX_BYTES and not isinstance(t, DTensor)
         },
@@ -42,9 +43,9 @@ def load_uncompared(objects: StatefulObjects, capture: CapturedState, exported: 
     if not objects.ranks.any(exported != export_uncompared(objects, capture)):
         return False
     tensors: dict[str, Tensor] = dict(capture.tensors)
-    for name, (dtype, shape, is_cpu, digits) in exported["tensors"].items():
+    for name, (dtype, shape, device, digits) in exported["tensors"].items():
         t = torch.frombuffer(bytearray.fromhex(digits), dtype=dtype_named(dtype)).view(shape)
-        tensors[name] = t if is_cpu else t.to(objects.ranks.device)
+        tensors[name] = t.to(decode_device(device))
     for key, node in exported["plain"].items():
         try:
             state = unflatten(node, tensors, objects.references)

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import dtype_named, find_class
 
@@ -52,10 +53,10 @@ def encode(value: Any) -> Encoded:
         raise UnsupportedValue("a cycle") from None
 
 
-def decode(encoded: Sequence[Any], device: torch.device) -> Any:
-    """Rebuild a value from the JSON text and tensors made by `encode`. Non-CPU tensors are placed on `device`."""
+def decode(encoded: Sequence[Any]) -> Any:
+    """Rebuild a value from the JSON text and tensors made by `encode`."""
     text, tensors = encoded
-    return Decoder(tensors, device).decode(json.loads(text))
+    return Decoder(tensors).decode(json.loads(text))
 
 
 def join(items: Sequence[Encoded]) -> Encoded:
@@ -85,10 +86,10 @@ class Encoder:
     def _tensor(self, tensor: Tensor) -> list[Any]:
         if tensor.numel() > MAX_INLINE_ELEMENTS:
             self.tensors.append(tensor)
-            return ["large tensor", tensor.is_cpu]
+            return ["large tensor", encode_device(tensor.device)]
         flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu").copy_(tensor.reshape(-1))
         data = base64.b64encode(flat.view(torch.uint8).numpy().tobytes()).decode()
-        return ["tensor", tensor.is_cpu, str(tensor.dtype).removeprefix("torch."), tensor.shape, data]
+        return ["tensor", encode_device(tensor.device), str(tensor.dtype).removeprefix("torch."), tensor.shape, data]
 
 
 def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
@@ -124,20 +125,20 @@ def _is_record(kind: type) -> bool:
 
 
 class Decoder:
-    """Rebuilds values from the JSON and the tensors of an `Encoder`. Non-CPU tensors are placed on `device`."""
+    """Rebuilds values from the JSON and the tensors of an `Encoder`."""
 
-    def __init__(self, tensors: Iterable[Tensor], device: torch.device) -> None:
-        self._tensors, self._device = iter(tensors), device
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        self._tensors = iter(tensors)
 
     def decode(self, plain: Any) -> Any:
         """Return the value that some JSON stands for."""
         match plain:
-            case ["large tensor", is_cpu]:
-                return next(self._tensors).to("cpu" if is_cpu else self._device, copy=True)
-            case ["tensor", is_cpu, dtype_name, shape, text]:
+            case ["large tensor", device]:
+                return next(self._tensors).to(decode_device(device), copy=True)
+            case ["tensor", device, dtype_name, shape, text]:
                 data, dtype = bytearray(base64.b64decode(text)), dtype_named(dtype_name)
-                flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
-                return flat.view(shape).to("cpu" if is_cpu else self._device, copy=True)
+                flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
+                return flat.view(shape).to(decode_device(device), copy=True)
             case ["numpy", dtype, shape, is_scalar, text]:
                 array = np.frombuffer(base64.b64decode(text), dtype).reshape(shape).copy()
                 return array[()] if is_scalar else array

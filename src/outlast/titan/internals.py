@@ -201,7 +201,7 @@ FORWARD_BACKWARD = "forward_backward_step" if IS_03 else "forward_backward"
 def placeholder_batches() -> Iterator[Any]:
     """Yield batches of one target for `train_step` to read and count. They are never computed."""
     while True:
-        one = torch.ones(1, dtype=torch.int64)
+        one = torch.ones(1, dtype=torch.int64, device="cpu")
         yield ({}, one) if IS_03 else SimpleNamespace(loss_token_counts=one[0], routing_token_counts=one)
 
 

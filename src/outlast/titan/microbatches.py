@@ -107,7 +107,7 @@ class MicrobatchLoop:
         A semi-synchronous group's microbatches aren't known in advance, so each has its own ratios.
         """
         if not (self._has_aux_loss or internals.has_several_objectives(batches[0])):
-            return torch.ones(len(counts), dtype=torch.float64)
+            return torch.ones(len(counts), dtype=torch.float64, device="cpu")
         if is_semi_sync():
             return self._relative(counts)
         if self._step_ratios is None:

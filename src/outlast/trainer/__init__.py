@@ -33,7 +33,7 @@ from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, GradientAccumulator, Totals, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
-from outlast.gradients.numerics.rng import seed_torch
+from outlast.gradients.numerics.rng import RngState, seed_torch
 from outlast.gradients.optimizer import build_optimizer, clip_, learning_rate, set_lr, sum_of_squares
 from outlast.models import (
     Llama,
@@ -101,9 +101,10 @@ class Trainer(ReleasedTrainerApi):
         check_opened_data(self, Trainer)
         for prompt in config.validation.prompts:
             encode_prompt(self.corpus, prompt)  # reject a bad prompt now, not at the first validation
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(training.seed)
-            self.model = self.build_model()
+        rng = RngState()
+        seed_torch(training.seed)
+        self.model = self.build_model()
+        rng.restore()
         if cls.build_model is Trainer.build_model and cls.init_weights is Trainer.init_weights:
             check_training_fits(self.model, config, self.ranks.size, self.device, is_standard=cls is Trainer)
         if config.data.document_mask:
@@ -333,7 +334,7 @@ class Trainer(ReleasedTrainerApi):
 
         If `counts` is false, the loss, the count and the gradients are multiplied by zero.
         """
-        seed_torch(microbatch_seed(samples, self.config.training.seed), self.device)
+        seed_torch(microbatch_seed(samples, self.config.training.seed))
         with self.metrics.timed("data"):
             batch = self.ahead.get(samples) if self.ahead else self.batch(samples)
         loss, num_targets = self.loss_of(batch)

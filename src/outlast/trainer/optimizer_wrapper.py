@@ -124,7 +124,7 @@ class CustomOptimizer(TrainerOptimizer):
         for p in self._parameters.values():
             if p.grad is not None:
                 p.grad = p.grad.clone()  # the accumulator reuses its buffer in the next step
-        seed_torch(xxhash.xxh3_64_intdigest(f"optimizer {self._seed} {number}".encode()) >> 1, self._ranks.device)
+        seed_torch(xxhash.xxh3_64_intdigest(f"optimizer {self._seed} {number}".encode()) >> 1)
         before = [{key: _scalars(v) for key, v in g.items() if key != "params"} for g in self.optimizer.param_groups]
         self.optimizer.step()
         for group, old in zip(self.optimizer.param_groups, before, strict=False):

@@ -12,6 +12,7 @@ from outlast.engine.core import Engine
 from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.models.probe_weights import use_probe_weights
+from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.checkpoint.state_dict import digest
 from outlast.trainer.trainer_type import AnyTrainer
 
@@ -43,7 +44,8 @@ def probe(trainer: AnyTrainer, engine: Engine) -> str:
     empty if neither is used, or if groups needn't be bitwise identical.
     """
     chooses_kernels = engine.ranks.device.type != "cpu" or engine.config.compile.enable
-    return probe_gradients(trainer) if chooses_kernels and engine.sync.is_synchronous else ""
+    gradient_hash = probe_gradients(trainer) if chooses_kernels and trainer.repeats else ""
+    return "" if nondeterministic_operation() else gradient_hash
 
 
 def probe_gradients(trainer: AnyTrainer) -> str:

@@ -99,9 +99,9 @@ def test_loading_leaves_the_rng_state_of_the_script_unchanged() -> None:
         return Noisy()[0]
 
     for workers in (0, 1):
-        seed_all(1, torch.device("cpu"))
+        seed_all(1)
         undisturbed = draw()
-        seed_all(1, torch.device("cpu"))
+        seed_all(1)
         generator = torch.Generator().manual_seed(8)
         sampler = WeightedRandomSampler([1.0] * 23, 23, generator=generator)
         batches(Noisy(), sampler=sampler, num_workers=workers)[0]

@@ -68,20 +68,19 @@ PIPELINES = {
     ),
     "own generator": with_own_generator,
 }
-QUICK = ("shuffled",)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=full)])
-@pytest.mark.parametrize("name", [pytest.param(name, marks=() if name in QUICK else full) for name in PIPELINES])
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("name", PIPELINES)
 def test_datasets_streams_resume_exactly_from_snapshots(name, workers, capsys):
     def make():
         return DataLoader(PIPELINES[name](), 2, num_workers=workers)
 
     assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
     # datasets 5 can't load a worker's state of a concatenation, which has one entry for each of that worker's shards.
-    may_replay = (name, workers) == ("concatenated", 2) or not _matches_library()
-    assert may_replay or "replays the stream" not in capsys.readouterr().out
+    if _matches_library():
+        assert ("replays the stream" in capsys.readouterr().out) == ((name, workers) == ("concatenated", 2))
 
 
 def test_the_pinned_datasets_has_the_resumable_shuffle():

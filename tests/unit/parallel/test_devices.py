@@ -98,6 +98,16 @@ def test_a_script_sees_the_gpu_of_its_group(
     assert not cuda_saw
 
 
+def test_a_rank_with_several_gpus_gets_consecutive_ones(cuda_saw: list[str | None], monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(torch.cuda, "_raw_device_count_nvml", lambda: 8)
+    for rank, names in enumerate(["7,6", "5,4", "7,6"]):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,6,5,4,3")
+        restrict_visible_gpu(rank, count=2)
+        assert os.environ["CUDA_VISIBLE_DEVICES"] == names
+    with pytest.raises(ConfigError, match="--gpus-per-rank 3: expected at most 2"):
+        restrict_visible_gpu(0, count=3)
+
+
 def test_the_built_in_trainer_selects_its_mig_instance_before_cuda_starts(
     cuda_saw: list[str | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,22 +119,22 @@ def test_the_built_in_trainer_selects_its_mig_instance_before_cuda_starts(
 
 
 @pytest.mark.parametrize("deterministic", [True, False])
-@pytest.mark.parametrize("front_end", ["built-in", "script"])
 def test_flash_attention_follows_the_deterministic_setting(
-    two_gpus: list[torch.device], monkeypatch: pytest.MonkeyPatch, front_end: str, deterministic: bool
+    two_gpus: list[torch.device], monkeypatch: pytest.MonkeyPatch, deterministic: bool
 ) -> None:
     utils = pytest.importorskip("transformers.modeling_flash_attention_utils")
     monkeypatch.setenv("FLASH_ATTENTION_DETERMINISTIC", "0")
-    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":16:8")
-    monkeypatch.setattr(torch, "use_deterministic_algorithms", lambda _: None)
     monkeypatch.setattr(torch, "set_float32_matmul_precision", lambda _: None)
-    if front_end == "built-in":
-        set_numerics(Training(deterministic=deterministic, tf32=True))
-    else:
-        use_script_device(torch.device("cuda", 0), deterministic)
     supports = defaultdict(bool, deterministic=True)
-    arguments = utils._process_flash_attention_kwargs(8, 8, is_causal=True, supports_mapping=supports)
+    with set_numerics(Training(deterministic=deterministic, tf32=True)):
+        arguments = utils._process_flash_attention_kwargs(8, 8, is_causal=True, supports_mapping=supports)
     assert arguments["deterministic"] is deterministic
+    assert os.environ["FLASH_ATTENTION_DETERMINISTIC"] == "0"
+
+
+def test_other_accelerators_are_rejected() -> None:
+    with pytest.raises(ConfigError, match="the model is on mps, but outlast supports only CPUs and CUDA GPUs"):
+        use_script_device(torch.device("mps"), deterministic=True)
 
 
 def test_checkpoint_writer_selects_the_gpu_that_holds_the_state(
@@ -172,20 +182,6 @@ def test_launch_without_a_gpu_prints_one_line_and_starts_nothing(tmp_path: Path)
     done = outlast("launch", "--fault_tolerance.process_group=nccl", cwd=tmp_path, CUDA_VISIBLE_DEVICES="")
     assert done.returncode == EXIT_REFUSED and not done.stdout and not list(tmp_path.iterdir())
     assert done.stderr.count("\n") == 1 and "torch sees no GPU" in done.stderr
-
-
-@pytest.mark.parametrize("deterministic", [True, False])
-def test_script_uses_its_models_gpu_and_deterministic_kernels(
-    two_gpus: list[torch.device], monkeypatch: pytest.MonkeyPatch, deterministic: bool
-) -> None:
-    asked = list[bool]()
-    monkeypatch.setattr(torch, "use_deterministic_algorithms", asked.append)
-    monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":16:8")
-    monkeypatch.setenv("FLASH_ATTENTION_DETERMINISTIC", "0")
-    use_script_device(torch.device("cpu"), deterministic)
-    assert not asked and not two_gpus
-    use_script_device(torch.device("cuda", 1), deterministic)
-    assert two_gpus == [torch.device("cuda", 1)] and any(asked) is deterministic
 
 
 def test_a_script_waits_for_its_loss_and_not_for_the_backward(monkeypatch: pytest.MonkeyPatch) -> None:

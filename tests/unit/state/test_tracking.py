@@ -298,7 +298,7 @@ def test_records_rebuild_an_object_graph_as_deepcopy_does_and_undoing_resets_it(
         writer, restarted = RecordWriter(snapshot, {}, ClockReadings(), committed), copy.deepcopy(initial)
         records, fresh = [*map(writer.write, snapshot.changes(committed))], Snapshot(restarted, Scope())
         for _ in range(2):  # before and after an epoch's opening code
-            reader = RecordReader(fresh, {}, torch.device("cpu"))
+            reader = RecordReader(fresh, {})
             assert all(map(reader.apply, records)), seed
             assert structure(restarted, {}) == structure(changed, {}), seed
         assert all(change.undo() for change in snapshot.changes())

@@ -6,7 +6,7 @@ import logging
 import random
 import types
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_contents import hash_batch
+from outlast.gradients.numerics.rng import global_generators
 
 MAX_OBJECTS = 5000
 """How many objects a search visits."""
@@ -26,12 +27,6 @@ _SCALARS = (bool, int, float, str, bytes, type(None))
 _OPAQUE = (type, types.ModuleType, logging.Logger, torch.nn.Module, torch.Tensor, np.ndarray, *_SCALARS, *GENERATORS)
 
 
-def global_generators() -> dict[str, Any]:
-    """Return the global CPU generators of Python, NumPy and torch, by name."""
-    python, numpy = random.random.__self__, np.random.random.__self__  # pyright: ignore
-    return {"random": python, "numpy": numpy, "torch": torch.default_generator}
-
-
 def find_generators(*roots: Any, children: Children | None = None) -> dict[str, Any]:
     """Return the generators that objects or functions refer to, except the global ones, by the path to each."""
     shared = [*map(id, global_generators().values())]
@@ -40,32 +35,6 @@ def find_generators(*roots: Any, children: Children | None = None) -> dict[str, 
         for path, value in reachable(*roots, children=children)
         if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom) and id(value) not in shared
     }
-
-
-def generator_states(generators: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of each generator's state."""
-    states = {}
-    for name, generator in generators.items():
-        if isinstance(generator, np.random.Generator):
-            states[name] = generator.bit_generator.state
-        else:
-            states[name] = generator.getstate() if isinstance(generator, random.Random) else generator.get_state()
-    return states
-
-
-def load_generator_states(generators: Mapping[str, Any], states: Mapping[str, Any]) -> None:
-    """Load the result of `generator_states`.
-
-    Raises:
-        KeyError: A generator is missing.
-    """
-    for generator, state in [(generators[name], state) for name, state in states.items()]:
-        if isinstance(generator, np.random.Generator):
-            generator.bit_generator.state = state
-        elif isinstance(generator, random.Random):
-            generator.setstate(state)
-        else:
-            generator.set_state(state)
 
 
 def hash_attributes(dataset: Any) -> int | None:

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from outlast.data.loader_workers import CPU, identity, isolated_rng, process_options, start_workers
 from outlast.data.sample_orders import derive_seed
-from outlast.data.streams.hidden_state import generator_states, global_generators, load_generator_states, reachable
+from outlast.data.streams.hidden_state import reachable
 from outlast.data.streams.worker import (
     Stream,
     WorkerOutput,
@@ -20,7 +20,7 @@ from outlast.data.streams.worker import (
     is_stateful,
     read_pass,
 )
-from outlast.gradients.numerics.rng import seed_all
+from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states, seed_all
 from outlast.utils.log import logger
 from outlast.utils.signals import shield_loader_workers
 
@@ -127,13 +127,13 @@ class StreamReader:
             outputs._shutdown_workers()  # DataLoader has no public way to do so
 
     def _read_here(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
-        generators, states, output = global_generators(), None, None
+        states, output = None, None
         with closing(read_pass(self._stream, 0, start[0])) as outputs:
             while not (output and output.is_end):
                 with isolated_rng():
-                    seed_all(seed, CPU) if states is None else load_generator_states(generators, states)
+                    seed_all(seed) if states is None else load_generator_states(global_generators(), states)
                     output = next(outputs)
-                    states = generator_states(generators)
+                    states = generator_states(global_generators())
                 yield output
 
     def _read_workers(self, seed: int, start: list[WorkerState]) -> Generator[WorkerOutput, None, None]:
@@ -170,5 +170,5 @@ class _WorkerDataset(IterableDataset[WorkerOutput]):
         info: Any = get_worker_info()
         start, self._start[info.id] = self._start[info.id], WorkerState()
         if self._is_persistent:  # otherwise DataLoader has just seeded this process
-            seed_all(int(self.seed) + info.id, CPU)
+            seed_all(int(self.seed) + info.id)
         return read_pass(self._stream, info.id, start)

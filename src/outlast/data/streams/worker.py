@@ -13,15 +13,9 @@ from torch.utils.data import _DatasetKind
 
 from outlast.data.batch_contents import hash_batch
 from outlast.data.loader_workers import identity
-from outlast.data.streams.hidden_state import (
-    find_generators,
-    generator_states,
-    global_generators,
-    hash_attributes,
-    load_generator_states,
-    reachable,
-)
+from outlast.data.streams.hidden_state import find_generators, hash_attributes, reachable
 from outlast.data.streams.state_encoding import decode_state, encode_state
+from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states
 
 STATE_INTERVAL = 32
 """The number of a worker's batches between two saved states."""

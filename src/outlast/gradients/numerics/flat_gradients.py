@@ -89,8 +89,10 @@ def gradient_of(param: Tensor, mean: Tensor, indices: Sequence[Tensor] = ()) -> 
     if indices:
         where = torch.cat(list(indices), dim=1).unique(dim=1).to(mean.device)
         values = mean[tuple(where)].to(param.dtype)
-        grad = torch.sparse_coo_tensor(where, values, param.shape, is_coalesced=True, check_invariants=False)
-        return grad.to(param.device) if param.layout != torch.sparse_csr else grad.to(param.device).to_sparse_csr()
+        grad = torch.sparse_coo_tensor(
+            where, values, param.shape, device=param.device, is_coalesced=True, check_invariants=False
+        )
+        return grad if param.layout != torch.sparse_csr else grad.to_sparse_csr()
     dtype = getattr(param, "grad_dtype", None) or param.dtype
     if mean.stride() == param.stride():
         return mean if mean.dtype is dtype and mean.is_cpu and param.is_cpu else mean.to(param.device, dtype)

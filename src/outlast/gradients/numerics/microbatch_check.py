@@ -1,6 +1,5 @@
 """Checks that a microbatch of a user's script is a pure function of its number and the weights."""
 
-import math
 from collections.abc import Sequence
 
 import torch
@@ -66,10 +65,10 @@ def gradient_sample(params: Sequence[Tensor]) -> Tensor | None:
     return torch.cat(parts) if parts else None
 
 
-def differ_by_rounding(losses: Sequence[float], samples: Sequence[Tensor | None]) -> bool:
-    """Return whether two computations of a microbatch are as close as a nondeterministic kernel leaves them."""
+def differ_by_rounding(samples: Sequence[Tensor | None]) -> bool:
+    """Return whether two gradients of a microbatch are as close as a nondeterministic kernel leaves them."""
     first, second = samples
-    if first is None or second is None or first.shape != second.shape or not math.isclose(*losses, rel_tol=1e-5):
+    if first is None or second is None or first.shape != second.shape:
         return False
     return bool((first - second).norm() <= 1e-2 * first.norm())
 

@@ -73,8 +73,8 @@ def _attend(*projections: Tensor) -> Tensor:
 
 def _rotate(x: Tensor) -> Tensor:
     """Apply the rotary embedding to `x`, [B, T, heads, head_dim]."""
-    rate = 500000.0 ** -(torch.arange(0, _HEAD_DIM, 2, dtype=torch.float64) / _HEAD_DIM)
-    angle = torch.outer(torch.arange(_SEQ_LEN, dtype=torch.float64), rate)
+    rate = 500000.0 ** -(torch.arange(0, _HEAD_DIM, 2, dtype=torch.float64, device="cpu") / _HEAD_DIM)
+    angle = torch.outer(torch.arange(_SEQ_LEN, dtype=torch.float64, device="cpu"), rate)
     table = torch.view_as_complex(torch.stack((angle.cos(), angle.sin()), -1).float().to(x.device))
     pairs = torch.view_as_complex(_upcast(x).unflatten(-1, (-1, 2)))
     return torch.view_as_real(pairs * table.unsqueeze(1)).flatten(-2).to(x.dtype)

@@ -1,5 +1,7 @@
 """Tensor hashing on the tensor's device: a GPU reads its memory about 100 times faster than it copies to the host."""
 
+from collections.abc import Iterator
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -10,6 +12,8 @@ from outlast.parallel.parallelize import local
 MULTIPLIERS = (-0x40A7B892E31B1A47, -0x6B2FB644ECCEEE15, -0x61C8864680B583EB)
 """Multipliers of splitmix64 (Steele, Lea and Flood 2014), as signed integers."""
 _CHUNK = 1 << 24
+_PINNED_BYTES = 64 << 20
+"""The most that is pinned to copy a tensor. torch caches pinned memory, and never returns it."""
 _NUMPY_DTYPES = frozenset({torch.float64, torch.float32, torch.float16, torch.int64, torch.int32})
 
 torch.library.define("outlast::mix_words", "(Tensor words) -> Tensor")
@@ -25,9 +29,14 @@ def tensor_bytes(t: Tensor) -> memoryview:
     if _is_array(t) and t.is_contiguous():  # same result, with fewer operator calls
         return t.numpy().ravel().view(np.uint8).data
     part = local(t.detach())
-    if part.is_cuda:  # copying to pinned memory is about ten times faster
+    if part.is_cuda and part.nbytes <= _PINNED_BYTES:  # copying to pinned memory is about ten times faster
         part = torch.empty_like(part, device="cpu", pin_memory=True).copy_(part)
     return flat_bytes(part.cpu()).numpy().data
+
+
+def byte_chunks(t: Tensor) -> Iterator[memoryview]:
+    """Yield the result of `tensor_bytes` in parts, so that a large GPU tensor is never copied to the host at once."""
+    return map(tensor_bytes, [t] if t.is_cpu else flat_bytes(local(t.detach())).split(_PINNED_BYTES))
 
 
 def digest_input(t: Tensor) -> memoryview:

@@ -1,6 +1,7 @@
 """Triton kernels that accumulate, average and hash gradients on a GPU, each in one pass over memory.
 
 `fixed_point.py` and `tensor_hash.py` have bitwise identical eager implementations, and choose between the two.
+Triton launches a kernel on the current GPU, wherever its arguments are.
 """
 
 # pyright: reportMissingImports=false, reportIndexIssue=false
@@ -66,7 +67,8 @@ def add(total: Tensor, grad: Tensor, peak: Tensor, scale: float, first: bool) ->
     `peak` must be a float32 zero; it receives the gradient's largest magnitude. `first` overwrites the sum.
     """
     count = grad.numel()
-    _add[(triton.cdiv(count, _BLOCK),)](grad, total, peak.view(torch.int32), count, scale, int(first), BLOCK=_BLOCK)
+    with torch.cuda.device_of(grad):
+        _add[(triton.cdiv(count, _BLOCK),)](grad, total, peak.view(torch.int32), count, scale, int(first), BLOCK=_BLOCK)
 
 
 def mean(total: Tensor, grad: Tensor, factor: int) -> None:
@@ -75,7 +77,8 @@ def mean(total: Tensor, grad: Tensor, factor: int) -> None:
     `factor` holds a float64's bits, because Triton would round a float to float32.
     """
     count = grad.numel()
-    _mean[(triton.cdiv(count, _BLOCK),)](total, grad, count, factor, BLOCK=_BLOCK)
+    with torch.cuda.device_of(grad):
+        _mean[(triton.cdiv(count, _BLOCK),)](total, grad, count, factor, BLOCK=_BLOCK)
 
 
 def mix(words: Tensor, multipliers: tuple[int, int, int]) -> Tensor:
@@ -83,5 +86,6 @@ def mix(words: Tensor, multipliers: tuple[int, int, int]) -> Tensor:
     count = words.numel()
     programs = triton.cdiv(count, _BLOCK)
     sums = words.new_empty(programs, 2)
-    _mix[(programs,)](words, sums, count, *multipliers, BLOCK=_BLOCK)
+    with torch.cuda.device_of(words):
+        _mix[(programs,)](words, sums, count, *multipliers, BLOCK=_BLOCK)
     return sums.sum(0)

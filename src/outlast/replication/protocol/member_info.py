@@ -1,7 +1,7 @@
 """A replica's fixed settings, and validation of what quorum members report about themselves."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from outlast.config import MAX_LEASED
 from outlast.events import from_ranges
@@ -36,6 +36,11 @@ class ProtocolRules:
     recheck_after_heal: bool = False  # a custom loop that has loaded its state must reproduce a peer's microbatch
     checkpoints: bool = False  # whether the run writes checkpoints
     has_log: bool = False  # committed rounds are kept in a bucket, which a lagging group tries to replay first
+    nondeterminism: str = ""  # why a microbatch may have another gradient each time, if it may
+
+    def with_nondeterminism(self, reason: str) -> "ProtocolRules":
+        """Return the rules for a run that isn't reproducible: there are no rechecks, and a minority heals."""
+        return replace(self, nondeterminism=reason, exact=False, recheck=0.0, recheck_after_heal=False)
 
     @property
     def verifies(self) -> bool:
@@ -90,6 +95,7 @@ class MemberInfo:
     restorable: tuple[int, ...] = ()  # steps of the checkpoints that it could roll back to; sent with `unchecked`
     changed_at: int = 0  # the last step after which a setting was deliberately changed; sent with `unchecked`
     step_us: int = 0  # microseconds per step; 0 if unknown
+    nondeterminism: str = ""  # as in `ProtocolRules`
 
     @property
     def lineage(self) -> str:
@@ -150,6 +156,7 @@ def parse_member(p: Participant) -> MemberInfo:
             restorable=tuple(map(int, d.get("restorable", ()))),
             changed_at=int(d.get("changed_at", 0)),
             step_us=min(max(int(d.get("step_us", 0)), 0), 1 << 50),
+            nondeterminism=str(d.get("nondeterminism", "")),
         )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:
         raise ValueError(f"{p.name}: {type(e).__name__}: {e}") from None

@@ -287,7 +287,7 @@ def decide(
             return Leave(problem, retryable=False)
         active = [m for m in active if m.name not in failed]
 
-    verdict = compare_hashes({m.name: m.gradient_hashes for m in active})
+    verdict = compare_hashes({} if rules.nondeterminism else {m.name: m.gradient_hashes for m in active})
     faulty_machines = {m.machine for m in active if m.name in verdict.faulty}  # other groups may share one
     faulty = {m.name: m.machine for m in active if m.machine in faulty_machines}
     if decision := _handle_corruption(me, active, behind, verdict, faulty, rules):

@@ -179,6 +179,7 @@ class StepStateMachine:
             "stopping": self.stopping,
             "needs_snapshot": self.needs_snapshot,
             "step_us": self.measured_step_us or self.step_us,
+            "nondeterminism": r.nondeterminism,
         }
         if self.may_find_fault:
             data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
@@ -237,6 +238,8 @@ class StepStateMachine:
         self.num_quorums += 1
         self.unresponsive = {}  # reported only once, because the next attempt may succeed
         self.key, self.is_retry = quorum.key, any(m.failures for m in members)
+        if reason := max(m.nondeterminism for m in members if m.fingerprint == me.fingerprint):
+            self.rules, self.gradient_hashes = self.rules.with_nondeterminism(reason), {}
         decision = decide(me, members, self.rules, self.work, [name for name, _ in self.tensor_hashes])
         if isinstance(decision, Attempt | Heal | Finish):
             self.checkpoint = max(m.checkpoint for m in members if _same_history(m, me))

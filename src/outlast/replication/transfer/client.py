@@ -79,7 +79,7 @@ def tensors_in(body: memoryview, entries: Sequence[Mapping[str, Any]]) -> dict[s
             aligned = data.clone() if offset % dtype.itemsize else data
             tensors[t["name"]] = aligned.view(dtype).view(t["shape"])
         else:
-            tensors[t["name"]] = torch.empty(t["shape"], dtype=dtype)
+            tensors[t["name"]] = torch.empty(t["shape"], dtype=dtype, device="cpu")
         offset += t["bytes"]
     return tensors
 

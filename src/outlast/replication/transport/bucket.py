@@ -139,7 +139,7 @@ class BucketExchange:
     def add(self, tensor: Tensor) -> None:
         """All-reduce a small integer tensor in place, by summation."""
         if self.size > 1:
-            tensor.copy_(torch.tensor(self._all_gather(tensor.tolist()), dtype=tensor.dtype).sum(0))
+            tensor.copy_(torch.tensor(self._all_gather(tensor.tolist()), dtype=tensor.dtype, device="cpu").sum(0))
 
     def swap(self, give: Sequence[Tensor], take: Sequence[Tensor]) -> Wait:
         """Reject an all-to-all: in a bucket, one upload serves all peers. Use `publish`."""

@@ -156,4 +156,6 @@ class PinnedCopies:
 
     def buffer_for(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a pinned buffer like `tensor`, or the tensor itself if it isn't on a GPU."""
-        return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True) if tensor.is_cuda else tensor
+        return (
+            torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True, device="cpu") if tensor.is_cuda else tensor
+        )

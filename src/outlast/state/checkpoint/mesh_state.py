@@ -77,7 +77,7 @@ def unpack(stored: StoredState, ranks: Ranks) -> StoredState:
         return {name: in_files[stored_name] for name, stored_name in names.items()}
 
     blobs = {f"metadata/{digest}" for key, digest in own.items() if digest != hashes[0].get(key)}
-    data = {name: torch.empty(in_files[name][0], dtype=torch.uint8) for name in sorted(blobs)}
+    data = {name: torch.empty(in_files[name][0], dtype=torch.uint8, device="cpu") for name in sorted(blobs)}
     stored.read_into(data)
     first = {_LAYOUT: stored.facts["layout"], **stored.facts["plain"]}
     parts = {

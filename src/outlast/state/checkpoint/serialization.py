@@ -392,7 +392,9 @@ class _Decoder:
                 return self.decode(compact).expand(shape)
             case {"sparse": parts, "layout": "torch.sparse_coo", "shape": shape, "coalesced": coalesced}:
                 indices, values = self.decode(parts)
-                return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=coalesced, check_invariants=True)
+                return torch.sparse_coo_tensor(
+                    indices, values, shape, device=values.device, is_coalesced=coalesced, check_invariants=True
+                )
             case {"sparse": parts, "layout": name, "shape": shape}:
                 (compressed, plain, values), layout = self.decode(parts), vars(torch)[name.removeprefix("torch.")]
                 return torch.sparse_compressed_tensor(

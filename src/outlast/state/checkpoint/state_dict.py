@@ -20,7 +20,7 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
 from outlast.errors import DataError
-from outlast.gradients.numerics.tensor_hash import digest_input, flat_bytes, tensor_bytes
+from outlast.gradients.numerics.tensor_hash import byte_chunks, digest_input, flat_bytes, tensor_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import FullStateView
 from outlast.parallel.parallelize import full_tensor, local
@@ -57,7 +57,8 @@ def digest(state: Mapping[str, Tensor], device_independent: bool = False) -> str
     for name in sorted(state):
         t = state[name]
         h.update(f"{name} {t.dtype} {tuple(local(t).shape)}\n".encode())
-        h.update(tensor_bytes(t) if device_independent else digest_input(t))
+        for chunk in byte_chunks(t) if device_independent else [digest_input(t)]:
+            h.update(chunk)
     return h.hexdigest()
 
 
@@ -223,7 +224,10 @@ class SavedCheckpoint:
 
     def tensors(self, model_only: bool = False) -> dict[str, Tensor]:
         """Read the checkpoint's unsharded tensors into memory."""
-        out = {name: torch.empty(shape, dtype=dtype) for name, (shape, dtype) in self.layout(model_only).items()}
+        out = {
+            name: torch.empty(shape, dtype=dtype, device="cpu")
+            for name, (shape, dtype) in self.layout(model_only).items()
+        }
         self.load_into(out)
         return out
 

@@ -9,12 +9,13 @@ from torch import Tensor
 from torch.distributed import tensor as dtensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from outlast.parallel.devices import gpu_offset
 from outlast.state.checkpoint.serialization import dtype_named, memory_of
 
 Spec = Mapping[str, Any]
 """JSON that describes a tensor by `name`, `dtype` and `shape`, and optionally:
 
-- `stride`, and `device`: the device type.
+- `stride`, and `device`: the device type, with `gpu`: its `gpu_offset`, unless that is 0.
 - `shards`: for a DTensor, the sharded dimension for each mesh dimension, or None. `mesh`: their names.
 - `view`: for tensors that share a storage, the first one's name, this one's offset, and the storage's size in bytes.
 - `aliases`: the tensor's other names.
@@ -35,6 +36,8 @@ def describe(tensors: Mapping[str, Tensor], initial_storages: Mapping[str, int])
             continue
         spec = {"name": name, "dtype": str(t.dtype), "shape": [*t.shape], "stride": [*t.stride()]}
         specs[memory] = spec | {"device": t.device.type, "in_place": initial_storages.get(name) == memory[0]}
+        if offset := gpu_offset(t.device):
+            specs[memory]["gpu"] = offset
         if isinstance(t, DTensor):
             specs[memory]["shards"] = _shards(t)
             specs[memory]["mesh"] = _mesh_names(t)

@@ -171,7 +171,7 @@ class TrackedProgram:
         for change, record in zip(others, self.write(others), strict=True):
             if not record.problem:
                 change.undo()
-        reader = RecordReader(self.initial, self._saved(), self._objects.ranks.device)
+        reader = RecordReader(self.initial, self._saved())
         failed = [r for r in records if self.is_tracked(r.name) and not (r.text and reader.apply(r))]
         self.frames.write()
         return failed

@@ -8,7 +8,7 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 - `initial`, `saved`, `detached`, `id`: an object that every process has, an alias of its memory, or its `id()`.
 - `new`, `same`: the first mention of a mutable object, and a later one.
 - `keep`, `clock`, `device`: something of which each process has its own.
-- `object`, `subclass`, `with factory`, `generator`, `weakref`, `leaf`, `array`, `on device`, `int`: further types.
+- `object`, `subclass`, `with factory`, `generator`, `weakref`, `leaf`, `array`, `int`: further types.
 """
 
 import dataclasses
@@ -31,6 +31,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.errors import UserError
+from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import class_path, find_class, flatten, memory_of
 from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill
@@ -205,7 +206,7 @@ class RecordWriter(_References, Encoder):
             return Encoder.encode(self, value)
         except UnsupportedValue:
             if isinstance(value, torch.device):
-                return ["device", value.type]
+                return ["device", encode_device(value)]
             if not isinstance(value, int):
                 raise
             return ["int", int(value)]  # such as a `Step`
@@ -225,7 +226,8 @@ class RecordWriter(_References, Encoder):
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
         if kind is Kind.GENERATOR:
-            return ["generator", cls.__name__, str(getattr(value, "device", "")), self.encode(contents)]
+            device = encode_device(value.device) if isinstance(value, torch.Generator) else None
+            return ["generator", cls.__name__, device, self.encode(contents)]
         if cls is defaultdict and value.default_factory not in FACTORIES.values():
             factory = value.default_factory
             known = self.encode(factory) if id(factory) in self._snapshot.entries else ["keep"]
@@ -258,10 +260,8 @@ class RecordWriter(_References, Encoder):
         flatten(value := value.detach(), "", {})  # raises for what a checkpoint can't hold
         if isinstance(value, DTensor) or value.layout is not torch.strided:
             self.tensors.append(value)
-            return ["large tensor", value.is_cpu]
-        is_elsewhere = not value.is_cpu and value.device.index != torch.get_device_module(value.device).current_device()
-        plain = Encoder.encode(self, value)
-        return ["on device", str(value.device), plain] if is_elsewhere else plain
+            return ["large tensor", encode_device(value.device)]
+        return Encoder.encode(self, value)
 
     @cached_property
     def _saved_memory(self) -> dict[Any, str]:
@@ -277,13 +277,13 @@ class RecordWriter(_References, Encoder):
 class RecordReader(_References):
     """Applies records to this process's objects. See `RecordWriter` for the arguments."""
 
-    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any], device: torch.device) -> None:
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
         super().__init__(snapshot, saved)
-        self._device, self._decoded, self._used = device, dict[tuple[str, int], Any](), set[int]()
+        self._decoded, self._used = dict[tuple[str, int], Any](), set[int]()
 
     def apply(self, record: Record) -> bool:
         """Make a recorded change. Return False if this process lacks the object, or a part that isn't stored."""
-        self._name, self._decoder = record.name, Decoder(record.tensors, self._device)
+        self._name, self._decoder = record.name, Decoder(record.tensors)
         path, action, plain = json.loads(record.text)
         try:
             *path, key = (*self._decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
@@ -341,8 +341,9 @@ class RecordReader(_References):
                     return present
                 now = CLOCKS[clock]() + offset_s
                 return datetime.fromtimestamp(now, self._decode(example).tzinfo) if example else now
-            case ["device", kind]:
-                return present if isinstance(present, torch.device) and present.type == kind else self._place(kind)
+            case ["device", device]:
+                is_like = isinstance(present, torch.device) and (present.type == "cpu") == (device is True)
+                return present if is_like else decode_device(device)
             case ["int", number] if type(present).__module__.startswith("outlast.api."):
                 vars(value := present if present == number else cast(Any, type(present))(number)).update(vars(present))
                 return value
@@ -356,7 +357,7 @@ class RecordReader(_References):
                 return nn.Parameter(value, requires_grad) if is_parameter else value.requires_grad_()
             case ["generator", name, device, state]:
                 state, is_like = self._decode(state), is_free and type(present).__name__ == name
-                value = present if is_like else _new_generator(name, device and self._place(device), state)
+                value = present if is_like else _new_generator(name, device, state)
                 fill(value, state)
                 return value
             case ["with factory", factory, items]:
@@ -384,8 +385,6 @@ class RecordReader(_References):
                 return value
             case ["array", data]:
                 value = self._decode(data).numpy()
-            case ["on device", device, data]:
-                value = self._decode(data).to(device if self._device.type != "cpu" else "cpu")
             case [*head, list(items)]:
                 return self._collection(head, items, present, is_free)
             case _:
@@ -405,9 +404,6 @@ class RecordReader(_References):
             fill(present, value)
             return present
         return present if is_ordered and len(own) == len(parts) and all(map(is_same, own, parts)) else value
-
-    def _place(self, device: str) -> torch.device:
-        return torch.device("cpu") if device == "cpu" else self._device
 
     def _create(self, name: str, can_create: bool, buffers: Mapping[str, bool]) -> Any:
         cls = find_class(name, object, lambda cls: can_create and self._can_create(cls))
@@ -441,9 +437,9 @@ def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:
     return is_helper or _is_blank(attributes(value)) or '["keep"]' in json.dumps(members)
 
 
-def _new_generator(name: str, device: Any, state: Any) -> Any:
-    if device:
-        return torch.Generator(device)
+def _new_generator(name: str, device: int | None, state: Any) -> Any:
+    if device is not None:
+        return torch.Generator(decode_device(device))
     if name == "Generator":
         return np.random.Generator(_BIT_GENERATORS[state["bit_generator"]]())  # pyright: ignore
     return {"Random": random.Random, "RandomState": np.random.RandomState}[name]()

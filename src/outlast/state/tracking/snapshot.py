@@ -20,7 +20,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.streams.hidden_state import generator_states
+from outlast.gradients.numerics.rng import generator_states
+from outlast.gradients.numerics.tensor_hash import device_hash
 from outlast.parallel.parallelize import local
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, is_table, kind_of_class
@@ -409,17 +410,17 @@ def is_readable(array: Any) -> bool:
 
 
 def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
-    """Return a hash of a tensor or array. For one that is large or on a GPU, it covers evenly spaced elements."""
+    """Return a hash of a tensor or array. For a parameter or a large one, it covers evenly spaced elements."""
     if max_bytes is None or not is_readable(array):
         return False
     if isinstance(array, np.ndarray):
         sample = array if array.nbytes <= max_bytes else array.flat[:: array.size // _SAMPLED_ELEMENTS | 1]
         return array.shape, xxhash.xxh3_64_intdigest(sample.tobytes())
     t = local(array.detach())
-    if t.numel() > _SAMPLED_ELEMENTS and (t.nbytes > max_bytes or not t.is_cpu or isinstance(array, nn.Parameter)):
+    if t.numel() > _SAMPLED_ELEMENTS and (t.nbytes > max_bytes or isinstance(array, nn.Parameter)):
         span = 1 + sum((size - 1) * stride for size, stride in zip(t.shape, t.stride(), strict=True))
         t = t.as_strided([span], [1])[:: span // _SAMPLED_ELEMENTS | 1]
-    return hash_batch(t)
+    return hash_batch(t if t.is_cpu or t.numel() <= _SAMPLED_ELEMENTS else device_hash(t.resolve_conj().resolve_neg()))
 
 
 def _position(value: Any, depth: int) -> Any:

@@ -113,9 +113,9 @@ class StateTracker:
             records, budget = {change.subject: Record.unstored(change) for change in changes}, _EPOCH_START_BYTES
             short = [c for c in changes if c.action != "append" or len(c.value) <= _EPOCH_START_ITEMS]
             for record in self.program.write(short):
-                is_on_cpu = all(type(t) is Tensor and t.is_cpu and t.layout is torch.strided for t in record.tensors)
-                if is_on_cpu and (size := sum(t.nbytes for t in record.tensors)) <= budget:
-                    records[record.subject] = record._replace(tensors=[t.clone() for t in record.tensors])
+                is_dense = all(type(t) is Tensor and t.layout is torch.strided for t in record.tensors)
+                if is_dense and (size := sum(t.nbytes for t in record.tensors)) <= budget:
+                    records[record.subject] = record._replace(tensors=[t.to("cpu", copy=True) for t in record.tensors])
                     budget -= size
             self._epoch_starts = {number: each for number, each in self._epoch_starts.items() if int(number) in kept}
             self._epoch_starts[str(epoch)] = [*records.values()]

@@ -64,7 +64,7 @@ def rounding_causes(
     """Return the reasons why a replay may round differently than the run did.
 
     Args:
-        recorded: The run's `trajectory` and `ranks`, and whether it had `several_groups`.
+        recorded: The run's `trajectory`, `ranks` and `nondeterminism`, and whether it had `several_groups`.
         replayed: The replay's `trajectory`, `ranks` and `platform`.
         platforms: The platforms of the groups that computed the step. They agreed, so it suffices to match one.
     """
@@ -82,6 +82,8 @@ def rounding_causes(
         causes.append("the run summed gradients as floats, whose rounding depends on how its groups shared the work")
     if any(each.get("deterministic") is False and each.get("device") != "cpu" for each in platforms):
         causes.append("the run allowed nondeterministic GPU kernels")
+    elif recorded.get("nondeterminism"):
+        causes.append(f"the run isn't reproducible: {recorded['nondeterminism']}")
     return causes
 
 

@@ -67,7 +67,7 @@ class StepInspector:
         """Yield this rank's tasks. They are yielded again if the fixed-point range changes."""
         engine = self._engine
         for index in engine.microbatch_order():
-            squares = torch.zeros(len(self._names), dtype=torch.float64)
+            squares = torch.zeros(len(self._names), dtype=torch.float64, device="cpu")
             with ExitStack() as stack:
                 for accumulator in single_rank_accumulators(engine):
                     observe = partial(self._observe, squares, accumulator.params)

@@ -11,7 +11,7 @@ from outlast.audit.run_model import RecordedRun, split_at_changes
 from outlast.errors import UserError
 from outlast.state.storage.program_record import ProgramRecord, launched_program, read_program
 
-_KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint", "wrong")
+_KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint", "wrong", "nondeterminism")
 
 
 @dataclass(frozen=True)
@@ -109,6 +109,7 @@ class RunRecord:
         if not self.last_step:
             raise UserError(f"{run_dir} has no committed step to replay")
         self.started_at = min(x.first_t for x in recorded.incarnations)
+        self.nondeterminism = recorded.nondeterminism
         self._faulty = {finding.wrong for finding in recorded.all(Wrong)}
         self._reopened = {c.step for c in self._run.all(Checkpoint) if c.action == "reopen"}
 
