@@ -52,8 +52,7 @@ PRELOAD = (
 _NOT_FORKED = {"outlast.tools.alerts.process"}
 """Modules that don't import torch and get a real interpreter. A fork would inherit more than the pipe to its parent."""
 
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload([*PRELOAD])
+multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOAD])
 
 
 class Forked:
@@ -66,6 +65,7 @@ class Forked:
         env: The complete environment.
         cwd: The working directory.
         machine: The network namespace to run in.
+        start_method: "fork" if the caller is itself a server that has imported what the process needs.
     """
 
     def __init__(
@@ -76,10 +76,12 @@ class Forked:
         env: Mapping[str, str],
         cwd: Path = ROOT,
         machine: str = "",
+        start_method: str = "forkserver",
     ) -> None:
         for file in (out, err or out):
             file.open("ab").close()
-        self._process = _context.Process(target=_child_main, args=([*words], out, err or out, dict(env), cwd, machine))
+        args = ([*words], out, err or out, dict(env), cwd, machine)
+        self._process = multiprocessing.get_context(start_method).Process(target=_child_main, args=args)
         self._process.start()
         assert self._process.pid
         self.pid: int = self._process.pid

@@ -1,0 +1,18 @@
+"""A simulated GPU for the CPU build of torch. CONTRIBUTING.md shows how tests use it.
+
+Tensors report the device "cuda", `torch.cuda` is unchanged, and torch's CPU kernels do the arithmetic.
+
+| Part | Modules |
+|---|---|
+| The backend that torch dispatches to | `csrc/`, which `build` compiles and `library` loads |
+| What a CUDA build has in `torch._C` | `cuda_bindings` and `nccl`, which `import_hook` installs |
+| The tests' side | `plugin` for pytest, the `monitor` of hazards, and the `runner` with its `server` |
+
+| Variable | Meaning |
+|---|---|
+| `SIMGPU_COUNT` | The number of GPUs, up to 8. The default is 1, and `CUDA_VISIBLE_DEVICES` applies. |
+| `SIMGPU_LOG` | The file to which stream hazards are appended. By default they go to stderr. |
+| `SIMGPU_USAGE` | A file of 8 bytes in which all processes count the kernels of their backward passes. |
+
+A process has the simulator if `site/` is in its `PYTHONPATH`.
+"""

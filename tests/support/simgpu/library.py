@@ -1,0 +1,63 @@
+"""Loads the compiled backend, and reads its counters. Use this only in a process that has the simulator."""
+
+import atexit
+import ctypes
+import functools
+import json
+import os
+import sys
+import traceback
+
+from simgpu.build import ensure_library
+
+_STACK_DEPTH = 20
+
+
+class Counters(ctypes.Structure):
+    """What this process has done on all its GPUs so far.
+
+    Attributes:
+        kernels: The number of kernels, copies included.
+        host_waits: How often any thread has waited for a GPU, explicitly or by reading a result.
+        thread_host_waits: How often the calling thread has.
+        allocated_bytes: The device memory in use.
+        peak_bytes: Its maximum since `torch.cuda.reset_peak_memory_stats`.
+    """
+
+    _fields_ = tuple(
+        (name, ctypes.c_int64)
+        for name in ("kernels", "host_waits", "thread_host_waits", "allocated_bytes", "peak_bytes")
+    )
+
+
+@functools.cache
+def backend() -> ctypes.CDLL:
+    """Return the library, whose functions are at the end of csrc/simgpu.cpp."""
+    return ctypes.CDLL(str(ensure_library()))
+
+
+def counters() -> Counters:
+    """Return the current values of the counters."""
+    result = Counters()
+    backend().simgpu_read_counters(ctypes.byref(result))
+    return result
+
+
+def install() -> None:
+    """Register the backend with torch's dispatcher."""
+    # torch has loaded its libraries' dependencies by now. This finds the libraries themselves, wherever torch is.
+    ctypes.CDLL(f"{sys.modules['torch'].__path__[0]}/lib/libtorch_cpu.so")
+    backend().simgpu_install()
+    backend().simgpu_set_hazard_handler(_log_hazard)
+    atexit.register(backend().simgpu_set_hazard_handler, None)
+
+
+@ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+def _log_hazard(message: bytes) -> None:
+    """Append a hazard and the Python stack to the log, as one line of JSON."""
+    stack = "".join(traceback.format_stack(limit=_STACK_DEPTH)[:-1])
+    if path := os.environ.get("SIMGPU_LOG"):
+        with open(path, "ab", buffering=0) as log:  # noqa: PTH123
+            log.write(f"{json.dumps({'message': message.decode(), 'stack': stack})}\n".encode())
+    else:
+        print(f"stream hazard: {message.decode()}\n{stack}", file=sys.stderr)
