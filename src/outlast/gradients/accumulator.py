@@ -286,7 +286,7 @@ class GradientAccumulator:
         """Record a microbatch's loss, target count and data hash. Return the last two, summed over the ranks."""
         self._losses[microbatch] += loss_sum.detach().to(self.device, torch.float64).reshape(())
         if self.ranks.size > 1:
-            counts = torch.tensor([tokens, data % 2**HASH_BITS])
+            counts = torch.tensor([tokens, data % 2**HASH_BITS], device="cpu")
             self.ranks.sum_(counts)
             tokens, data = counts.tolist()
         data %= 2**HASH_BITS

@@ -119,7 +119,7 @@ class Ranks:
         """Return whether `flag` is true on any rank."""
         if self.size == 1:
             return flag
-        count = torch.tensor([int(flag)])
+        count = torch.tensor([int(flag)], device="cpu")
         dist.all_reduce(count, group=self.group)
         return bool(count.item())
 
@@ -211,17 +211,17 @@ class Ranks:
             caller.start()
             caller.join(beat_s)
             while caller.is_alive():
-                dist.broadcast(torch.zeros(1, dtype=torch.int64), 0, group=self.group)
+                dist.broadcast(torch.zeros(1, dtype=torch.int64, device="cpu"), 0, group=self.group)
                 caller.join(beat_s)
             text = _to_tensor(json.dumps(result[0]).encode())
-            dist.broadcast(torch.tensor([text.numel()]), 0, group=self.group)
+            dist.broadcast(torch.tensor([text.numel()], device="cpu"), 0, group=self.group)
             dist.broadcast(text, 0, group=self.group)
             return result[0]
-        size = torch.zeros(1, dtype=torch.int64)
+        size = torch.zeros(1, dtype=torch.int64, device="cpu")
         while not size.item():
             with patience():
                 dist.broadcast(size, 0, group=self.group)
-        text = torch.zeros(int(size.item()), dtype=torch.uint8)
+        text = torch.zeros(int(size.item()), dtype=torch.uint8, device="cpu")
         dist.broadcast(text, 0, group=self.group)
         return _decode(text)
 
