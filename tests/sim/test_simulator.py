@@ -651,6 +651,12 @@ def test_an_intermittent_fault_is_rolled_back_or_reported(seeds: range, budget_s
     assert seen[ending] > len(seeds) / 10
 
 
+@pytest.mark.full
+def test_an_intermittent_fault_is_handled_if_few_groups_send_details(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.replication.protocol.state_machine.MAX_DETAILED", 1)
+    assert first_violation(range(60), max_rollback_s=0.5, **INTERMITTENT) is None
+
+
 class TrustsPassedRechecks(StepStateMachine):
     """It forgets a machine's unchecked work whenever that machine passes a recheck."""
 

@@ -84,7 +84,7 @@ class PerRankAccumulator:
         ranks.sum_(torch.from_numpy(slots))
         ranks.max_(torch.from_numpy(maxima))
         status, layouts, peaks = np.split(maxima, np.cumsum([len(self.reduction.status), len(counters.layouts)]))
-        self.reduction.merge_status(status)
+        self.reduction.merge_status(status.astype(np.int64))
         ledger = StepCounters(slots, layouts.astype(np.int16), peaks.astype(np.int16))
         ledger.gather_values(ranks.sum_, counters.values)
         if ledger.slots[:, COUNT].any():
