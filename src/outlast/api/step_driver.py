@@ -300,7 +300,8 @@ class StepDriver:
     def report(self, step: Step, plan: StepPlan, totals: Totals) -> None:
         """Record a step's loss, and emit its `commit` event unless it is an inner step or a replay of a peer's step."""
         state, engine = self._loop.state, self._engine
-        engine.share_nondeterminism()
+        if state.verifier.hashes_batch:
+            engine.share_nondeterminism()
         if not totals.bad_units:
             state.replayed_losses, state.evaluation_losses = list(totals.evaluated), []
         state.loss = totals.loss

@@ -45,6 +45,7 @@ from outlast.state.checkpoint.state_dict import SavedCheckpoint
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.program_record import record_program
 from outlast.utils.log import logger
+from outlast.utils.startup_notices import NOT_REPRODUCIBLE
 from outlast.utils.stop_token import StopToken
 from outlast.utils.tested_versions import warn_if_untested
 
@@ -272,8 +273,8 @@ class Engine:
         if self.ranks.any(bool(reason)):
             self.note_nondeterminism(reason := max(self.ranks.all(reason)))
             self.log(
-                f"warning: this program isn't reproducible: {reason}. It trains and resumes, but a restart may change "
-                "the result, and neither that nor a microbatch is verified"
+                f"{NOT_REPRODUCIBLE}: {reason}. It trains and resumes, but a restart may change the result, and "
+                "rechecks are off; see `outlast docs gpus`"
             )
 
     def note_nondeterminism(self, reason: str) -> None:
@@ -345,8 +346,7 @@ class Engine:
         Raises:
             UserError: Too many consecutive updates were skipped.
         """
-        if not (self.workload.spec.is_user_program and self.sync.is_synchronous):  # that has done so before its update
-            self.share_nondeterminism()
+        self.share_nondeterminism()
         is_last = self.step == self.total_steps
         if is_last or self.reached_multiple(self.config.metrics.digest_every):
             self.digests = {self.step: self.digest()}

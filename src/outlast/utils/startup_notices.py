@@ -7,12 +7,13 @@ MULTIPLIED_BATCH = "--batch-multiplier"
 OMITTED_SETTINGS = "notice: a resume doesn't compare"
 IDLE_GROUPS = "warning: a step has"
 UNTESTED_VERSION = "warning: outlast was tested with"
+NOT_REPRODUCIBLE = "warning: this program isn't reproducible"
+NO_TRITON = "outlast: Triton can't run here"
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
 
 
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
-    return line.endswith(SEE_STATE) or line.startswith(
-        (SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNTESTED_VERSION)
-    )
+    starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS
+    return line.endswith(SEE_STATE) or line.startswith((*starts, UNTESTED_VERSION, NOT_REPRODUCIBLE, NO_TRITON))
