@@ -9,6 +9,7 @@ from lightning.pytorch.plugins.precision import MixedPrecision
 from parity.programs import STEPS, Program
 from parity.traces import Checker, Recorder
 from parity.workload import Workload
+from simgpu.device import DEVICE
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -51,12 +52,13 @@ def _fit(workload: Workload, folder: Path, wrap: Any) -> None:
     program = workload.program
     trainer = L.Trainer(
         default_root_dir=folder,
-        accelerator="cpu",
+        accelerator=DEVICE,
+        devices=1,
         max_steps=STEPS,
         accumulate_grad_batches=program.microbatches,
         gradient_clip_val=program.clip_threshold if program.clip else None,
         gradient_clip_algorithm=program.clip,
-        plugins=[MixedPrecision("16-mixed", "cpu", workload.scaler)] if workload.scaler.is_enabled() else None,
+        plugins=[MixedPrecision("16-mixed", DEVICE, workload.scaler)] if workload.scaler.is_enabled() else None,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,

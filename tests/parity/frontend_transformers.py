@@ -6,6 +6,7 @@ from typing import Any
 from parity.programs import STEPS, Program
 from parity.traces import Checker, Recorder
 from parity.workload import Workload
+from simgpu.device import DEVICE
 from torch import Tensor, nn
 from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
@@ -61,10 +62,11 @@ def _build(workload: Workload, folder: Path) -> Trainer:
         train_sampling_strategy="sequential",
         save_strategy="no",
         report_to=[],
-        use_cpu=True,
+        use_cpu=DEVICE == "cpu",
         fp16=workload.scaler.is_enabled(),
         disable_tqdm=True,
     )
+    args._n_gpu = min(args.n_gpu, 1)  # with more, transformers would use DataParallel
     optimizers = (workload.optimizer, workload.scheduler)
     trainer = Trainer(
         model, args, train_dataset=workload.dataset(), optimizers=optimizers, callbacks=[Callbacks(model)]

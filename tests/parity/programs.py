@@ -7,11 +7,14 @@ from typing import Any
 import xxhash
 from hypothesis import strategies as st
 from parity.optimizers import OPTIMIZERS, SCHEDULERS
+from simgpu.device import DEVICE
 
 FRONTENDS = ("run", "epochs", "transformers", "lightning", "trainer")
 LOOPS = ("run", "epochs")
 """The custom loops: over numbered microbatches, and over the epochs of a loader with plain backward passes."""
 STEPS = 5
+HAS_SPARSE = DEVICE == "cpu"
+"""The simulated GPU has no sparse tensors."""
 LOSS_SCALES = (1.0, 1e-12, 1e9, 1e-6, 1e4)
 FP16_LOSS_SCALES = (1.0, 1e-2, 30.0)
 """With the scaler of `Workload`, these overflow in some steps."""
@@ -123,7 +126,8 @@ def optimizers_for(frontend: str) -> list[str]:
         "transformers": ("LBFGS", "SparseAdam"),  # it passes no closure, and takes the norm of each gradient
         "trainer": ("LBFGS",),
     }
-    return [name for name in OPTIMIZERS if name not in unsupported[frontend]]
+    usable = [name for name, spec in OPTIMIZERS.items() if spec.dense or HAS_SPARSE]
+    return [name for name in usable if name not in unsupported[frontend]]
 
 
 @st.composite
@@ -141,7 +145,7 @@ def programs(draw: st.DrawFn, frontend: str, optimizer: str | None = None) -> Pr
     is_static = name == "SGD" and {"fused", "momentum"} <= options.keys()  # it creates all buffers in its first step
     is_flat = name == "LBFGS"  # it concatenates views of all gradients, in one parameter group
     is_sparse_only = not OPTIMIZERS[name].dense
-    bodies = ["mlp", "conv", "embedding", *["sparse"] * (frontend != "transformers")]
+    bodies = ["mlp", "conv", "embedding", *["sparse"] * (HAS_SPARSE and frontend != "transformers")]
     body = "sparse" if is_sparse_only else pick(*bodies)
     freezings = [
         "always",

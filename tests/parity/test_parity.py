@@ -13,7 +13,7 @@ import torch
 from parity.checks import check, check_as_large, for_programs, frontend_of
 from parity.optimizers import OPTIMIZERS, SCHEDULERS
 from parity.plants import PLANTS
-from parity.programs import FRONTENDS, Program
+from parity.programs import FRONTENDS, Program, optimizers_for
 
 TESTS = Path(__file__).resolve().parents[1]
 ENV = os.environ | {
@@ -46,7 +46,7 @@ def test_every_optimizer_and_scheduler_of_torch_is_listed() -> None:
 
 
 @pytest.mark.variations
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+@pytest.mark.parametrize("optimizer", optimizers_for("run"))
 def test_custom_loops(optimizer: str) -> None:
     for_programs(check, 1, optimizer, "run", optimizer, shrinks=SHRINKS)
 

@@ -16,6 +16,7 @@ import torch
 import xxhash
 from parity.programs import STEPS, Program
 from parity.workload import Workload
+from simgpu.device import DEVICE
 from torch import Tensor
 
 FINAL = STEPS + 1
@@ -38,7 +39,7 @@ def updates(program: Program, steps: Iterable[int]) -> list[float]:
 def describe(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
     """Yield the path and a description of each part of a nested value: its type, layout and exact contents."""
     if isinstance(value, Tensor):
-        data = value.detach().to_dense().contiguous().flatten().view(torch.uint8).numpy()
+        data = value.detach().to_dense().contiguous().flatten().view(torch.uint8).cpu().numpy()
         yield path, f"{_layout(value)} {xxhash.xxh3_64_hexdigest(data)}"
     elif isinstance(value, Mapping | list | tuple):
         yield path, type(value).__name__
@@ -54,7 +55,7 @@ def _layout(tensor: Tensor | None) -> str:
     if tensor.is_sparse:
         return f"{tensor.dtype} {[*tensor.shape]} rows {tensor.coalesce().indices().tolist()}"
     strides = [stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if size > 1]
-    return f"{tensor.dtype} {[*tensor.shape]} strides {strides}"
+    return f"{tensor.device.type} {tensor.dtype} {[*tensor.shape]} strides {strides}"
 
 
 def snapshot(workload: Workload) -> Snapshot:
@@ -88,11 +89,12 @@ class Recorder:
 
     def draw_seed(self, step: float, first_sample: int) -> int:
         """Draw a microbatch's dropout seed from the global RNG, which outlast seeds."""
-        self.seeds[step, first_sample] = seed = int(torch.randint(2**31, ()))
+        self.seeds[step, first_sample] = seed = int(torch.randint(2**31, (), device=DEVICE))
         return seed
 
     def before_update(self, step: float, loss: float | None = None) -> float | None:
         assert step not in self.states, f"step {step} is applied twice"
+        assert {p.device.type for p in self.workload.params.values()} == {DEVICE}
         self.states[step], self.losses[step] = snapshot(self.workload), loss
         self.gradients[step] = {n: _copy(p.grad) for n, p in self.workload.params.items()}
         self.statistics[step] = {name: t.clone() for name, t in self.workload.statistics().items()}

@@ -7,6 +7,7 @@ from typing import Any, Protocol
 import torch
 from parity.optimizers import OPTIMIZERS, SCHEDULERS
 from parity.programs import LOOPS, STEPS, Program
+from simgpu.device import DEVICE
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import IterableDataset
@@ -64,7 +65,7 @@ class Annealer(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("decay", torch.ones(()))
+        self.register_buffer("decay", torch.ones((), device=DEVICE))
         self.history: dict[int, tuple[float, Tensor]] = {}
 
     def get_extra_state(self) -> dict[int, tuple[float, Tensor]]:
@@ -75,7 +76,7 @@ class Annealer(nn.Module):
 
     def update(self, step: int) -> None:
         self.decay.mul_(0.9)
-        self.history[step] = (0.1 / step, torch.full((step,), 0.01))
+        self.history[step] = (0.1 / step, torch.full((step,), 0.01, device=DEVICE))
 
     def forward(self, x: Tensor) -> Tensor:
         return x * (float(self.decay) + sum(number + float(t.sum()) for number, t in self.history.values()))
@@ -115,10 +116,10 @@ class Workload:
     def __init__(self, program: Program, observer: Observer) -> None:
         self.program, self.observer = program, observer
         torch.manual_seed(0)
-        self.network = network = Network(program)
+        self.network = network = Network(program).to(DEVICE)
         self.dtype = network.norm.weight.dtype
-        self.projector = nn.Linear(WIDTH, WIDTH, dtype=self.dtype) if program.second_module else None
-        self.temperature = nn.Parameter(torch.ones((), dtype=self.dtype)) if program.free_parameter else None
+        self.projector = nn.Linear(WIDTH, WIDTH, dtype=self.dtype).to(DEVICE) if program.second_module else None
+        self.temperature = nn.Parameter(torch.ones((), dtype=self.dtype).to(DEVICE)) if program.free_parameter else None
         self.params = dict(network.named_parameters())
         self.params |= dict(self.projector.named_parameters("projector")) if self.projector else {}
         self.params |= {} if self.temperature is None else {"temperature": self.temperature}
@@ -128,13 +129,14 @@ class Workload:
             network.teacher = copy.deepcopy(network.hidden[0]).requires_grad_(False)
         self.ema = AveragedModel(network.heads, multi_avg_fn=get_ema_multi_avg_fn(0.5))
         self.modules = [network, *[self.projector] * program.second_module]
-        self.scaler = torch.amp.GradScaler("cpu", 2.0**14, 8.0, 0.125, 1, enabled=program.dtype == "fp16")
+        self.scaler = torch.amp.GradScaler(DEVICE, 2.0**14, 8.0, 0.125, 1, enabled=program.dtype == "fp16")
         """It grows after each good step, so that it soon overflows."""
 
         self.num_samples = program.batch_size * (program.epoch_batches or STEPS * program.microbatches)
         self.num_samples -= program.short_batch
-        self.images, self.values = torch.randn(self.num_samples, 2, 3, 4), torch.randn(self.num_samples, OUTPUTS)
-        self.tokens = torch.randint(VOCABULARY, (self.num_samples, 3))
+        self.images = torch.randn(self.num_samples, 2, 3, 4, device=DEVICE)
+        self.values = torch.randn(self.num_samples, OUTPUTS, device=DEVICE)
+        self.tokens = torch.randint(VOCABULARY, (self.num_samples, 3), device=DEVICE)
 
         self._register_hook()
         observer.attach(self)  # before freezing: a frozen parameter accepts no hooks
@@ -192,13 +194,13 @@ class Workload:
 
     def loss(self, step: float, index: Tensor, labels: Tensor) -> tuple[Tensor, int]:
         """Return the summed loss of a microbatch and its number of targets."""
-        program, first = self.program, int(index[0])
+        program, first, labels = self.program, int(index[0]), labels.to(DEVICE)
         head = first // program.batch_size // program.microbatches_per_head % program.heads
         seed = self.observer.draw_seed(step, first)
         if program.norm == "late":
             self.network.extra_norm.train(step >= program.change_step)
         half = torch.float16 if program.dtype == "fp16" else torch.bfloat16
-        with torch.autocast("cpu", half, enabled=program.dtype in ("autocast", "fp16")):
+        with torch.autocast(DEVICE, half, enabled=program.dtype in ("autocast", "fp16")):
             outputs = self._forward(index, head, seed)
         outputs = outputs.to(torch.promote_types(outputs.dtype, torch.float32))
         scale = program.scales[head % len(program.scales)]
@@ -218,7 +220,7 @@ class Workload:
         for _ in range(bool(program.norm) + (program.norm == "twice")):
             x = (x + network.extra_norm(x.unflatten(1, (2, -1))).flatten(1)).to(self.dtype)
         if program.dropout:
-            x = x * (torch.rand(x.shape, generator=torch.Generator().manual_seed(seed)) > 0.2)
+            x = x * (torch.rand(x.shape, device=DEVICE, generator=torch.Generator(DEVICE).manual_seed(seed)) > 0.2)
         if program.average == "teacher":
             x = x + network.teacher(x)
         for layer in [*network.hidden, *self.modules[1:]]:

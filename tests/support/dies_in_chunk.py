@@ -10,6 +10,7 @@ import os
 import sys
 
 import torch
+from simgpu.device import DEVICE
 from struck import FAULT_DIR, inject_fault
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -41,14 +42,14 @@ def install_fault_points() -> None:
             inject_fault(now["group"], now["step"], f"chunk{len(self._buffer.final)}")
 
     ChunkExchange._store_oldest = patched_store
-    sum_buffer.PIECE_BYTES["cpu"] = 2736  # 256 elements
+    sum_buffer.PIECE_BYTES[DEVICE] = 2736  # 256 elements
 
 
 install_fault_points()
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Sequential(nn.Linear(48, 48), nn.Tanh()) for _ in range(4)), nn.Linear(48, 1))
+    model = nn.Sequential(*(nn.Sequential(nn.Linear(48, 48), nn.Tanh()) for _ in range(4)), nn.Linear(48, 1)).to(DEVICE)
     for block in model[:-1] if sys.argv[1] == "sharded" else ():
         fully_shard(block)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -57,7 +58,7 @@ if __name__ == "__main__":
         for step in run:
             now.update(group=run.group, step=step)
             for microbatch in step:
-                x = torch.randn(3 + microbatch.number % 5, 48)
+                x = torch.randn(3 + microbatch.number % 5, 48, device=DEVICE)
                 microbatch.backward((model(x) - x[:, :1]).square().mean(), len(x))
             step.clip(1.0)
             optimizer.step()

@@ -13,8 +13,8 @@ from pathlib import Path
 
 SOURCES = Path(__file__).resolve().with_name("csrc")
 CACHE = SOURCES.parents[3] / ".venv/simgpu"
-FLAGS = ("-std=c++20", "-O0", "-w", "-shared", "-fPIC", "-Wl,-soname,libcuda.so.1")
-"""Optimization would save the tests less time than it takes, since torch's own kernels do the arithmetic."""
+FLAGS = ("-std=c++20", "-O1", "-w", "-shared", "-fPIC", "-fvisibility-inlines-hidden", "-Wl,-soname,libcuda.so.1")
+"""Most of the compiler's time goes into torch's headers, so -O0 would save little, and it halves the tests' speed."""
 TIMEOUT_S = 500.0
 
 
@@ -68,8 +68,8 @@ def _compile(path: Path) -> None:
         directory = Path(name)
         overloads = "".join(f'"aten::{overload}",\n' for overload in _same_device_overloads())
         (directory / "same_device_overloads.inc").write_text(overloads)
-        command = [_compiler(), *FLAGS, f"-I{directory}", f"-I{torch_dir}/include", SOURCES / "simgpu.cpp"]
-        command += [f"-L{torch_dir}/lib", "-ltorch_cpu", "-lc10", "-o", directory / path.name]
+        command = [_compiler(), *FLAGS, f"-I{directory}", f"-I{torch_dir}/include"]
+        command += [SOURCES / "simgpu.cpp", f"-L{torch_dir}/lib", "-ltorch_cpu", "-lc10", "-o", directory / path.name]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
         if result.returncode:
             raise RuntimeError(f"the simulated GPU doesn't compile against {torch_dir}:\n{result.stderr}")

@@ -7,10 +7,13 @@ import json
 import os
 import sys
 import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from simgpu.build import ensure_library
 
 _STACK_DEPTH = 20
+_Handler = ctypes.CFUNCTYPE(None, ctypes.c_char_p)
 
 
 class Counters(ctypes.Structure):
@@ -43,6 +46,17 @@ def counters() -> Counters:
     return result
 
 
+@contextmanager
+def on_host_wait(callback: Callable[[], None]) -> Iterator[None]:
+    """Context manager in which each thread that waits for a GPU calls `callback`, which can inspect the stack."""
+    handler = _Handler(lambda message: callback())
+    backend().simgpu_set_host_wait_handler(handler)
+    try:
+        yield
+    finally:
+        backend().simgpu_set_host_wait_handler(None)
+
+
 def install() -> None:
     """Register the backend with torch's dispatcher."""
     # torch has loaded its libraries' dependencies by now. This finds the libraries themselves, wherever torch is.
@@ -52,7 +66,7 @@ def install() -> None:
     atexit.register(backend().simgpu_set_hazard_handler, None)
 
 
-@ctypes.CFUNCTYPE(None, ctypes.c_char_p)
+@_Handler
 def _log_hazard(message: bytes) -> None:
     """Append a hazard and the Python stack to the log, as one line of JSON."""
     stack = "".join(traceback.format_stack(limit=_STACK_DEPTH)[:-1])

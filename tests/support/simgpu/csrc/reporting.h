@@ -56,12 +56,14 @@ inline void count_backward_kernel() {
   }
 }
 
-using HazardHandler = void (*)(const char* message);
-inline HazardHandler hazard_handler = nullptr;
+// Python functions, or null.
+using Handler = void (*)(const char* message);
+inline Handler hazard_handler = nullptr;
+inline Handler host_wait_handler = nullptr;
 
-// Passes a message to Python, unless it is empty. This takes the GIL, so the caller must not hold `state_mutex`.
-inline void report_hazard(const std::string& message) {
-  if (message.empty() || !hazard_handler) {
+// This takes the GIL, so the caller must not hold `state_mutex`.
+inline void call_handler(Handler handler, const char* message) {
+  if (!handler) {
     return;
   }
   // Tensors are also freed while an exception propagates, and Python code can't run until that is set aside.
@@ -70,9 +72,16 @@ inline void report_hazard(const std::string& message) {
   void* traceback = nullptr;
   int gil_state = PyGILState_Ensure();
   PyErr_Fetch(&type, &value, &traceback);
-  hazard_handler(message.c_str());
+  handler(message);
   PyErr_Restore(type, value, traceback);
   PyGILState_Release(gil_state);
+}
+
+// Reports a hazard, unless the message is empty.
+inline void report_hazard(const std::string& message) {
+  if (!message.empty()) {
+    call_handler(hazard_handler, message.c_str());
+  }
 }
 
 }  // namespace simgpu

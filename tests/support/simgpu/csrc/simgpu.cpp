@@ -63,8 +63,12 @@ void simgpu_install() {
   register_kernels();
 }
 
-void simgpu_set_hazard_handler(HazardHandler handler) {
+void simgpu_set_hazard_handler(Handler handler) {
   hazard_handler = handler;
+}
+
+void simgpu_set_host_wait_handler(Handler handler) {
+  host_wait_handler = handler;
 }
 
 void simgpu_read_counters(Counters* result) {

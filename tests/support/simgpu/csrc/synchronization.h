@@ -76,6 +76,7 @@ inline void synchronize_event(const VectorClock& event) {
     counters.host_waits++;
     thread_host_waits++;
   }
+  call_handler(host_wait_handler, "");
   observe_event(event);
 }
 
