@@ -1,6 +1,7 @@
 """A loop on the GPU with BatchNorm, dropout, a pinned loader and a tensor that it carries from step to step.
 
-`outlast launch gpu_loop.py -- KIND`, where KIND is "scaled" for float16, "in_backward", "ddp" or "fsdp".
+`outlast launch gpu_loop.py -- KIND`, where KIND is "scaled" for float16, "in_backward", "ddp" or "fsdp". Its
+fault point for `struck.py` is `update`.
 """
 
 import os
@@ -9,12 +10,13 @@ import sys
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from struck import inject_fault
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import outlast
 
-STEPS = 12
+STEPS = 6
 
 
 def main(kind: str) -> None:
@@ -32,7 +34,8 @@ def main(kind: str) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), 1e-2, fused=True)
     scaler = torch.amp.GradScaler(enabled=kind != "in_backward", init_scale=2.0**18)
     previous = torch.zeros(4, 2, device="cuda")
-    options = {"steps": STEPS, "microbatches": 4, "accumulate_in_backward": kind == "in_backward", "recheck": 0.3}
+    options = {"steps": STEPS, "microbatches": 4, "recheck": 0.3, "digest_every": 1}
+    options["accumulate_in_backward"] = kind == "in_backward"
     with outlast.run("run", model, optimizer, scaler, data=loader, variables=lambda: previous, **options) as run:
         for step in run:
             for inputs, labels in step:
@@ -41,6 +44,7 @@ def main(kind: str) -> None:
                     loss = F.cross_entropy(logits, labels.cuda(non_blocking=True))
                 scaler.scale(loss).backward()
                 previous = logits.detach().float()
+            inject_fault(run.group, step, "update")
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()

@@ -12,9 +12,18 @@ from importlib import import_module
 from typing import Any
 
 import torch
+from simgpu.device import DEVICE
 from titan_jobs import VOCAB_SIZE
+from torch.nn.attention.flex_attention import create_mask
+from torchtitan.tools.utils import get_local_device
 
 from outlast.examples.titan import cpu as titan_cpu
+
+if DEVICE == "cuda":  # the simulated GPU needs the CPU's replacements for kernels, but not those for the device
+    titan_cpu.replace_everywhere("device_type", DEVICE)
+    titan_cpu.replace_everywhere("device_module", torch.cuda)
+    titan_cpu.replace_everywhere("get_local_device", get_local_device)
+    titan_cpu.create_mask = lambda *args: create_mask(*args[:-1], DEVICE)
 
 DEFAULTS = {
     **dict.fromkeys(("dp", "replicate", "tp", "pp", "cp", "ep"), 1),  # degrees; dp is data_parallel_shard_degree

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from paths import ROOT, SUPPORT
+from simgpu.device import DEVICE
+from simgpu.monitor import SITE
 
 from outlast.examples.titan import assets
 
@@ -41,8 +43,10 @@ def interpreter(version: str) -> tuple[str, dict[str, str]]:
     The last is 0.3 in the environment of 0.4, where its pipeline and its default `spmd_backend` work.
     """
     paths = [ROOT / "src", SUPPORT, *{"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": ()}[version]]
+    paths += [SITE] * (DEVICE == "cuda")
     env = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
+    env |= {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # or importing torchtitan would leave the server's forks no GPU
     return sys.executable if version == "0.3" else str(VENV_04 / "bin/python"), os.environ | env
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 
 import pytest
+from simgpu.device import DEVICE
 from titan_jobs import TitanServer, is_installed
 
 
@@ -14,6 +15,8 @@ def titan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], 
     def server(version: str) -> TitanServer:
         if not is_installed(version):
             pytest.skip(f"torchtitan {version} is not installed: run scripts/check --full")
+        if DEVICE == "cuda" and version != "0.3":
+            pytest.skip("the environment of torchtitan 0.4 has the CUDA build of torch, which can't simulate a GPU")
         if version not in servers:
             servers[version] = TitanServer(version, tmp_path_factory.mktemp("hf"))
         return servers[version]

@@ -9,7 +9,11 @@ from pathlib import Path
 
 SITE = Path(__file__).resolve().with_name("site")
 
-HARMLESS_HAZARDS: tuple[tuple[str, str], ...] = ()
+HARMLESS_HAZARDS = (
+    # `SumBuffer.end_term` stores max(peaks, latest) in `peaks`, while `is_out_of_range` computes the same maximum on
+    # the exchange's stream. The result is the same whether it reads an element before or after the store.
+    (r"data race: aten::maximum .* what aten::maximum ", r"in (end_term|is_out_of_range)\n.*\n$"),
+)
 """Patterns for the message and the stack of the hazards that fail no test. Explain each entry."""
 
 

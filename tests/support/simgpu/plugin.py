@@ -28,6 +28,8 @@ ONLY_ON_CPU = (
     "tests/integration/faults/test_outliers.py",
     "tests/integration/faults/test_slow_microbatch.py::test_launch_keeps_restarting_a_script_that_times_out_in_its_first_microbatch",
     "tests/integration/faults/test_slow_microbatch.py::test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_works",
+    # It hides the GPUs.
+    "tests/integration/titan/test_launch.py::test_config_without_a_gpu",
     # It has more ranks than there are GPUs.
     "tests/integration/faults/test_multi_rank.py::test_ten_ranks",
     # These test the tests.

@@ -19,8 +19,7 @@ from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.parent_death import die_with_parent
 
-PRELOAD = ("torch._dynamo", "outlast.api.run", "outlast.launch.worker", "outlast.replication.coordinator")
-"""What every training process imports."""
+PRELOAD = (*forked.PRELOAD, "outlast.api.run", "outlast.script")
 
 
 def import_file(name: str, path: str) -> None:

@@ -1,0 +1,26 @@
+"""`scripts/gpu` on the simulated GPU, so that its GPU branches have run before a user's hardware depends on them."""
+
+import json
+from pathlib import Path
+
+import pytest
+from paths import ROOT
+from runs import Shell, end_all
+from simgpu.runner import Runner
+
+PARTS = ("kernels folding", "memory", "again killed replayed stopped", "script", "rounds checked refused", "nccl")
+"""All but `compiled` and `speed`, which need Triton, and `exchange`, whose model is too large for a CPU."""
+
+
+@pytest.mark.full
+@pytest.mark.timing
+@pytest.mark.parametrize("parts", PARTS)
+def test_the_checks_hold(parts: str, gpu: Runner, tmp_path: Path) -> None:
+    command = f"PYTHON=python {ROOT}/scripts/gpu --out out --parts {parts}"
+    shell = Shell(tmp_path / "output", command, tmp_path, gpu.environment(), anew=True)
+    try:
+        assert shell.end(590.0) == 0, shell.output()
+    finally:
+        end_all()
+    report = json.loads((tmp_path / "out/claims.json").read_text())
+    assert report["gpu"] == "Simulated GPU" and [*report["seconds"]] == parts.split()

@@ -1,0 +1,53 @@
+"""Real groups on simulated GPUs: a kill changes no bit, and outlast's streams wait for each other."""
+
+from pathlib import Path
+
+import pytest
+from paths import SUPPORT
+from runs import same_bits
+from simgpu.runner import Runner
+
+from outlast.audit import audit
+from outlast.errors import EXIT_OK
+from outlast.events import read_events
+
+LOOP = SUPPORT / "gpu_loop.py"
+TWO_GROUPS = ("--groups=2", "--fault_tolerance.min_replica_size=2")
+"""The survivor waits, so the heal needs no timing."""
+
+
+def launch(gpu: Runner, directory: Path, script: Path, *args: str, **env: str) -> Path:
+    """Run a script to completion on four GPUs, and return its run directory."""
+    result = gpu.outlast("launch", script, "--run-dir=run", "--page=off", *args, cwd=directory, gpus=4, env=env)
+    assert result.code == EXIT_OK and "Traceback" not in result.output, result.output
+    assert result.backward_kernels
+    return directory / "run"
+
+
+@pytest.mark.variations
+@pytest.mark.parametrize(
+    ("kind", "ranks", "backend"),
+    [("in_backward", 1, "gloo"), ("scaled", 1, "nccl"), ("ddp", 2, "gloo"), ("fsdp", 2, "gloo"), ("fsdp", 2, "nccl")],
+)
+def test_a_kill_changes_no_bit(kind: str, ranks: int, backend: str, gpu: Runner, tmp_path: Path) -> None:
+    args = (f"--ranks-per-group={ranks}", "--", kind)
+    alone = launch(gpu, tmp_path / "alone", LOOP, "--groups=1", *args)
+    options = (*TWO_GROUPS, f"--fault_tolerance.process_group={backend}")
+    killed = launch(gpu, tmp_path / "killed", LOOP, *options, *args, MOMENTS="1:3:update")
+    same_bits(killed, audit(read_events(alone)))
+    assert any(event["kind"] == "heal" for event in read_events(killed))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("function", "method"),
+    [
+        ("PinnedCopies.start_copies", "wait_stream"),
+        ("PeerCollectives._run_in_background", "wait_stream"),
+        ("Overlap.wait", "wait_event"),
+    ],
+)
+def test_removing_a_wait_from_outlast_is_a_hazard(function: str, method: str, gpu: Runner, tmp_path: Path) -> None:
+    """Unless a test takes them as this one does, hazards fail it. So the test above would fail without these calls."""
+    launch(gpu, tmp_path, SUPPORT / "gpu_loop_without.py", *TWO_GROUPS, "--", function, method, "in_backward")
+    assert any(hazard.message.startswith("data race") for hazard in gpu.take_hazards())
