@@ -61,6 +61,8 @@ def tiny(case: str | None = None) -> Any:
     config.debug.seed, config.debug.enable_structured_logging = n["seed"] or None, False
     config.training.steps, config.training.mixed_precision_param = n["steps"], "float32"
     config.training.disable_cuda_graphs = n["pp"] > 1 or n["ep"] > 1
+    if DEVICE == "cuda" and "plain" in n:  # they aren't simulated; in other cases, outlast must turn them off
+        config.training.disable_cuda_graphs = True
     return config
 
 

@@ -7,7 +7,7 @@ import ctypes
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import _C
@@ -95,6 +95,13 @@ class EventBase(_C.Event):
 
     def __new__(cls, external: bool = False, **options: bool) -> "EventBase":
         return super().__new__(cls, device="cuda", **options)
+
+
+class GraphBase:
+    """The base class of `torch.cuda.CUDAGraph`."""
+
+    def __new__(cls, *args: Any, **options: Any) -> NoReturn:
+        raise NotImplementedError("the simulated GPU has no CUDA graphs")
 
 
 def _get_current_stream(index: int) -> tuple[int, int, int]:
@@ -202,7 +209,7 @@ def install() -> None:
         _cuda_clearCublasWorkspaces=_do_nothing,
         _accelerator_isAllocatorInitialized=lambda: False,
         _accelerator_emptyCache=_do_nothing,
-        _CUDAGraph=type("_CUDAGraph", (), {}),
+        _CUDAGraph=GraphBase,
         _graph_pool_handle=_do_nothing,
         _cuda_isCurrentStreamCapturing=lambda: False,
         _nccl_version=lambda: 2 << 32 | 27 << 16,
