@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 
 from paths import ROOT, SUPPORT
 
+from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.utils.user_program import note_start
 
 PRELOAD = (
@@ -143,7 +144,8 @@ def _popen_without_exec(start: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(start)
     def popen(self: Any, args: Any, *more: Any, **kwargs: Any) -> None:
         words = [args] if isinstance(args, str) else [*map(str, args)]
-        if words[0] == sys.executable and "-c" not in words and not _NOT_FORKED & {*words}:
+        can_fork = not (_NOT_FORKED & {*words} or is_gpu_driver_initialized())
+        if words[0] == sys.executable and "-c" not in words and can_fork:
             preexec, env, keep = kwargs.get("preexec_fn"), kwargs.get("env"), {0, 1, 2, *kwargs.get("pass_fds", ())}
 
             def run_child() -> None:
