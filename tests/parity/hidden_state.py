@@ -27,12 +27,14 @@ KINDS = {
     "list": Kind("[]", "@.append(number + 1)", "sum(@)"),
     "rotated list": Kind("[*range(7)]", "@.append(@.pop(0))", "@[0]"),
     "dict": Kind("{}", "@[len(@)] = number + 1", "sum(@.values())"),
-    "tensor": Kind("torch.zeros(2)", "@.add_(0.5)", "@.sum()"),
-    "replaced tensor": Kind("torch.zeros(1)", "@ = torch.cat([@, torch.ones(1)])", "@.sum()"),
+    "tensor": Kind("torch.zeros(2, device=DEVICE)", "@.add_(0.5)", "@.sum()"),
+    "replaced tensor": Kind("torch.zeros(1, device=DEVICE)", "@ = torch.cat([@, @.new_ones(1)])", "@.sum()"),
     "array": Kind("np.zeros(2)", "@[0] += 1", "@.sum()"),
     "python generator": Kind("random.Random(1)", "perturb(@.random())"),
     "numpy generator": Kind("np.random.default_rng(1)", "perturb(@.random())"),
-    "torch generator": Kind("torch.Generator().manual_seed(1)", "perturb(torch.rand((), generator=@))"),
+    "torch generator": Kind(
+        "torch.Generator(DEVICE).manual_seed(1)", "perturb(torch.rand((), generator=@, device=DEVICE))"
+    ),
     "iterator": Kind("itertools.count()", "perturb(next(@))", is_restorable=False),
     "generator expression": Kind("(i / 2 for i in range(99))", "perturb(next(@))", is_restorable=False),
 }
@@ -50,6 +52,7 @@ MOMENTS = ("update", "above", "below")
 _DEFINITIONS = """\
 import itertools, random
 import numpy as np, torch, outlast
+from simgpu.device import DEVICE
 from torch.utils.data import DataLoader, Dataset, Sampler, default_collate
 {imports}
 
@@ -84,9 +87,9 @@ class Helper:
 class Model(Module):
     def __init__(self):
         super().__init__()
-        self.layer = torch.nn.Linear(3, 1)
+        self.layer = torch.nn.Linear(3, 1, device=DEVICE)
     def forward(self, x):
-        return dict(loss=(self.layer(x) - 1).square().mean() * scale({model}))
+        return dict(loss=(self.layer(x.to(DEVICE)) - 1).square().mean() * scale({model}))
     def training_step(self, batch):
         return self(**batch)["loss"]
     def configure_optimizers(self):
@@ -161,8 +164,9 @@ class OrderedTrainer(Trainer):
 
 args = TrainingArguments(
     harness.folder, num_train_epochs=3, per_device_train_batch_size=2, gradient_accumulation_steps=2, max_grad_norm=0,
-    save_strategy="no", report_to=[], use_cpu=True, disable_tqdm=True,
+    save_strategy="no", report_to=[], use_cpu=DEVICE == "cpu", disable_tqdm=True,
 )
+args._n_gpu = min(args.n_gpu, 1)  # with more, transformers would use DataParallel
 survive(OrderedTrainer(model, args, collator, dataset, callbacks=[callback], optimizers=(optimizer, None))).train()
 """,
     ),
@@ -180,8 +184,9 @@ survive(OrderedTrainer(model, args, collator, dataset, callbacks=[callback], opt
         {declare}{below}""",
         """\
 trainer = Trainer(
-    default_root_dir=harness.folder, accelerator="cpu", max_epochs=3, accumulate_grad_batches=2, callbacks=[callback],
-    logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+    default_root_dir=harness.folder, accelerator=DEVICE, devices=1, max_epochs=3, accumulate_grad_batches=2,
+    callbacks=[callback], logger=False, enable_checkpointing=False, enable_progress_bar=False,
+    enable_model_summary=False,
 )
 survive(trainer).fit(model, loader)
 """,

@@ -99,9 +99,12 @@ def check(script: Script, folder: Path) -> None:
     assert all(len({*run.steps}) < STEPS for run in runs.values()), f"{script} started over"
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.full] * (seed >= QUICK_SCRIPTS)) for seed in range(FULL_SCRIPTS)]
-)
+def marks_of(seed: int) -> list[pytest.MarkDecorator]:
+    is_on_device = "DEVICE" in KINDS[Script.draw(seed).kind].initial
+    return [pytest.mark.full] * (seed >= QUICK_SCRIPTS) + [pytest.mark.also_on_gpu] * is_on_device
+
+
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=marks_of(seed)) for seed in range(FULL_SCRIPTS)])
 def test_hidden_state_is_restored_or_named(seed: int, tmp_path: Path) -> None:
     check(Script.draw(seed), tmp_path)
 

@@ -46,7 +46,8 @@ def interpreter(version: str) -> tuple[str, dict[str, str]]:
     paths += [SITE] * (DEVICE == "cuda")
     env = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
-    env |= {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # or importing torchtitan would leave the server's forks no GPU
+    if DEVICE == "cuda":  # importing torchtitan must not initialize the driver, or the server's forks have no GPU
+        env |= {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
     return sys.executable if version == "0.3" else str(VENV_04 / "bin/python"), os.environ | env
 
 
