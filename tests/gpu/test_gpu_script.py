@@ -8,8 +8,8 @@ from paths import ROOT
 from runs import Shell, end_all
 from simgpu.runner import Runner
 
-PARTS = ("kernels folding", "memory", "again stopped", "killed replayed", "script", "rounds checked refused", "nccl")
-"""All but `compiled` and `speed`, which need Triton, and `exchange`, whose model is too large for a CPU."""
+PARTS = ("kernels folding", "again stopped", "killed replayed", "script", "rounds checked refused", "nccl")
+"""All but `compiled` and `speed`, which need Triton, and `memory` and `exchange`, whose models are too large."""
 
 
 @pytest.mark.full
