@@ -42,7 +42,7 @@ def test_a_kill_changes_no_bit(kind: str, ranks: int, backend: str, gpu: Runner,
 @pytest.mark.parametrize(
     ("function", "method"),
     [
-        ("PinnedCopies.start_copies", "wait_stream"),
+        ("side_stream", "wait_stream"),
         ("PeerCollectives._run_in_background", "wait_stream"),
         ("Overlap.wait", "wait_event"),
     ],
