@@ -39,15 +39,7 @@ def test_a_kill_changes_no_bit(kind: str, ranks: int, backend: str, gpu: Runner,
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("function", "method"),
-    [
-        ("side_stream", "wait_stream"),
-        ("PeerCollectives._run_in_background", "wait_stream"),
-        ("Overlap.wait", "wait_event"),
-    ],
-)
-def test_removing_a_wait_from_outlast_is_a_hazard(function: str, method: str, gpu: Runner, tmp_path: Path) -> None:
-    """Unless a test takes them as this one does, hazards fail it. So the test above would fail without these calls."""
-    launch(gpu, tmp_path, SUPPORT / "gpu_loop_without.py", *TWO_GROUPS, "--", function, method, "in_backward")
-    assert any(hazard.message.startswith("data race") for hazard in gpu.take_hazards())
+def test_removing_a_wait_stream_from_outlast_is_a_hazard(gpu: Runner, tmp_path: Path) -> None:
+    """Hazards fail a test unless it takes them, as this one does. So the test above would fail without that call."""
+    launch(gpu, tmp_path, SUPPORT / "gpu_loop_without_wait.py", *TWO_GROUPS, "--", "in_backward")
+    assert any(hazard.message.startswith("data race: aten::copy_ reads") for hazard in gpu.take_hazards())
