@@ -59,7 +59,6 @@ def count_waits(microbatches: int, accumulate_in_backward: bool) -> int:
     return totals[-1] - totals[-2]
 
 
-@pytest.mark.xfail(strict=True, reason="`GradientAccumulator._count` copies the loss back with a blocking copy")
 @pytest.mark.variations
 @pytest.mark.parametrize("accumulate_in_backward", [True, False])
 def test_a_custom_loop_waits_once_per_microbatch(accumulate_in_backward: bool, gpu: Runner, tmp_path: Path) -> None:

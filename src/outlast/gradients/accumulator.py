@@ -284,7 +284,8 @@ class GradientAccumulator:
 
     def _count(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
         """Record a microbatch's loss, target count and data hash. Return the last two, summed over the ranks."""
-        self._losses[microbatch] += loss_sum.detach().to(self.device, torch.float64).reshape(())
+        loss = loss_sum.detach().to(self.device, torch.float64, non_blocking=self._losses.is_cuda)
+        self._losses[microbatch] += loss.reshape(())
         if self.ranks.size > 1:
             counts = torch.tensor([tokens, data % 2**HASH_BITS], device="cpu")
             self.ranks.sum_(counts)
