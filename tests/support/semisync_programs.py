@@ -29,6 +29,7 @@ KILL_STEPS = {"kill": 7, "kill all": 7, "kill in the last round": STEPS - 1}
 FAULT = os.environ.get("FAULT", "")
 EVALUATES = bool(os.environ.get("EVALUATES"))
 EVAL_STEPS = 6
+DEVICE = "cuda" if torch.cuda.device_count() else "cpu"
 
 
 def tokens(number):
@@ -47,7 +48,7 @@ class Bigram(nn.Module):
         if EVALUATES and not self.training:
             trace(evaluated=self.table.tolist())
         probe.batch = int(input_ids[0, 0])
-        return {"loss": F.cross_entropy(self.table[input_ids[0, :-1]], input_ids[0, 1:])}
+        return {"loss": F.cross_entropy(self.table[input_ids[0, :-1]], input_ids[0, 1:].to(self.table.device))}
 
 
 def optimization(model):
@@ -108,7 +109,7 @@ probe = Probe()
 
 class BigramTrainer(Trainer):
     def build_model(self):
-        return Bigram()
+        return Bigram().to(self.device)
 
     def init_weights(self):
         pass
@@ -134,7 +135,7 @@ RATES = schedule()
 
 
 def custom_loop():
-    model = Bigram()
+    model = Bigram().to(DEVICE)
     optimizer, scheduler = optimization(model)
     options = {"steps": STEPS, "microbatches": MICROBATCHES, "resume": FAULT == "reopen", "check_data": False}
     with outlast.run("run", model, probe.watch(optimizer), scheduler, **options) as run:
@@ -168,7 +169,7 @@ def transformers_trainer():
             if "loss" in logs:
                 trace(step=state.global_step, scheduled=scheduler.last_epoch, loss=logs["loss"])
 
-    model = Bigram()
+    model = Bigram().to(DEVICE)
     optimizer, scheduler = optimization(model)
     args = transformers.TrainingArguments(
         "out",
@@ -184,7 +185,7 @@ def transformers_trainer():
         eval_steps=EVAL_STEPS,
         load_best_model_at_end=EVALUATES,
         report_to=[],
-        use_cpu=True,
+        use_cpu=DEVICE == "cpu",
         disable_tqdm=True,
     )
     rows = [{"input_ids": tokens(number)[0]} for number in range(EPOCH_BATCHES)]
@@ -226,7 +227,7 @@ def lightning_trainer():
     trainer = lightning.Trainer(
         max_steps=STEPS,
         accumulate_grad_batches=MICROBATCHES,
-        accelerator="cpu",
+        accelerator=DEVICE,
         logger=False,
         enable_checkpointing=EVALUATES,
         callbacks=[

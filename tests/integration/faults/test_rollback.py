@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from paths import SUPPORT
 from runs import Launch, end_all, reference
+from simgpu.device import DEVICE
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
@@ -104,6 +105,11 @@ def launch_with_flip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
     return Launch(tmp_path / "run", groups, **UNTIED, **defaults | others)
 
 
+def digest_of(saved: state_dict.SavedCheckpoint) -> str:
+    """Return the digest that training gives this state, which depends on the type of device."""
+    return state_dict.digest({name: t.to(DEVICE) for name, t in saved.tensors().items()})
+
+
 def assert_clean(run: Launch, *rolled_back_to: int) -> None:
     run.end_in_order()
     report = audit(run.events())
@@ -112,7 +118,7 @@ def assert_clean(run: Launch, *rolled_back_to: int) -> None:
     clean = reference(**UNTIED).digests
     assert report.final_digest == clean[50]
     for step in checkpoint_files.checkpoint_steps(run.run_dir):
-        assert state_dict.digest(state_dict.SavedCheckpoint.read(run.run_dir, step).tensors()) == clean[step]
+        assert digest_of(state_dict.SavedCheckpoint.read(run.run_dir, step)) == clean[step]
 
 
 @pytest.mark.parametrize(
@@ -179,7 +185,7 @@ def stop_at(config: Config, step: int) -> None:
 def weights_of(run_dir: Path) -> str:
     saved = state_dict.newest(run_dir)
     assert saved and saved.step == 6
-    return state_dict.digest(saved.tensors())
+    return digest_of(saved)
 
 
 @pytest.fixture(scope="module")
