@@ -117,6 +117,18 @@ def moved_inside_the_run():
 
 
 @program
+def partly_moved_to_the_second_gpu():
+    model = Split("cpu", "cpu")
+    return train(model, loss=lambda _: model(noise("cpu")).square().mean(), before_loop=lambda: model.second.cuda(1))
+
+
+@program
+def moved_to_the_second_gpu():
+    model = mlp()
+    return train(model, loss=lambda _: model(noise("cuda:1")).square().mean(), before_loop=lambda: model.cuda(1))
+
+
+@program
 def first_layers_on_the_cpu():
     return train(Split("cpu", "cuda"))
 
@@ -273,6 +285,28 @@ def queue_of_keys(uses_outlast):
 def test_values_return_to_their_device(gpu, tmp_path):
     plain, ours = (gpu.call(queue_of_keys, flag, cwd=tmp_path, gpus=2).value for flag in (False, True))
     assert ours == pytest.approx(plain, abs=1e-5)
+
+
+def draw_after_loading(dataset_type):
+    torch.manual_seed(1)
+    torch.cuda.manual_seed_all(2)
+    if dataset_type:
+        outlast.batches(DataLoader(dataset_type(torch.zeros(4, 8)), 2))[0]
+    return torch.randn(2, device="cuda").tolist()
+
+
+class MovedToGpu(TensorDataset):
+    def __getitem__(self, i):
+        return torch.randn_like(self.tensors[0][i].cuda())
+
+
+def draw_after(name):
+    return draw_after_loading({"nothing": None, "the CPU": TensorDataset, "a GPU": MovedToGpu}[name])
+
+
+def test_loading_before_cuda_is_initialized_keeps_the_scripts_seed(gpu, tmp_path):
+    plain, *others = (gpu.call(draw_after, name, cwd=tmp_path).value for name in ("nothing", "the CPU", "a GPU"))
+    assert others == [plain, plain]
 
 
 def launch_kernels():

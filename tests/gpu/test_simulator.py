@@ -22,6 +22,9 @@ from torch import nn
 
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 
+WITHOUT_NVML = {"PYTORCH_NVML_BASED_CUDA_CHECK": "0"}
+"""Importing Lightning sets this variable, with which `torch.cuda.is_available` leaves the driver alone."""
+
 
 def ones(*shape: int, device: str = "cuda") -> torch.Tensor:
     return torch.ones(shape or 4, device=device)
@@ -81,7 +84,7 @@ def count_gpus() -> list[int]:
 
 @pytest.mark.parametrize(("visible", "count"), [(None, 3), ("2,0", 2), ("1,7,0", 1), ("", 0)])
 def test_the_driver_reads_the_visible_gpus_once(visible: str | None, count: int, gpu: Runner, tmp_path: Path) -> None:
-    env = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
+    env = WITHOUT_NVML | ({} if visible is None else {"CUDA_VISIBLE_DEVICES": visible})
     assert gpu.call(count_gpus, cwd=tmp_path, gpus=3, env=env).value == [False, True, count, count]
 
 
@@ -143,7 +146,7 @@ def use_in_fork(initializes: bool) -> int:
 
 @pytest.mark.parametrize("initializes", [True, False])
 def test_a_fork_of_an_initialized_process_has_no_gpu(initializes: bool, gpu: Runner, tmp_path: Path) -> None:
-    assert gpu.call(use_in_fork, initializes, cwd=tmp_path).value == initializes
+    assert gpu.call(use_in_fork, initializes, cwd=tmp_path, env=WITHOUT_NVML).value == initializes
 
 
 def dereference() -> None:

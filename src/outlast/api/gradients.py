@@ -295,4 +295,4 @@ class GradientManager:
 
 
 def _signature(params: dict[str, Tensor]) -> list[tuple[object, ...]]:
-    return [(name, id(p), p.shape, p.dtype) for name, p in params.items()]
+    return [(name, id(p), p.shape, p.dtype, p.device) for name, p in params.items()]

@@ -23,5 +23,5 @@ class MicrobatchHook(Protocol):
         ...
 
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
-        """Apply the records of all microbatches of a step. Their tensors are on the CPU, and a record may be empty."""
+        """Apply the records of all microbatches of a step. A record may be empty."""
         ...

@@ -58,7 +58,7 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, Hurr
 from outlast.events import EventLog, NullEventLog
 from outlast.gradients.optimizer import norm_by_rows
 from outlast.parallel import Ranks
-from outlast.parallel.determinism import nondeterminism_message
+from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import use_script_device
 from outlast.parallel.mesh import MeshLayout
 from outlast.state.fingerprint.entries import has_integration
@@ -121,7 +121,7 @@ class Run:
         self._verifies = bool(check) and (check_data or not changes)
         if changes:
             changes.log = loop.engine.log
-        self._until_exit = ExitStack()
+        self._until_exit, self._uses_gpu = ExitStack(), torch.cuda.is_initialized()
         self._resumed_values: dict[str, Any] = {}
         self._leads_after_end: bool | None = None
         """Once the run is finished, the leader is the group that marked it so."""
@@ -232,9 +232,15 @@ class Run:
         self.state.update(self._resumed_values)  # what the script has set by now are the values of a new run
         self._resumed_values = {}
         objects, training = self._loop.objects, self._engine.config.training
-        if (device := _device_of([objects.model, *objects.others])) != self._ranks.device:  # the script has moved it
-            self._ranks.device = device
-            self._until_exit.push(use_script_device(device, training.deterministic, training.require_deterministic))
+        device = self._ranks.device = _device_of([objects.model, *objects.others])  # the script may have moved it
+        if not self._uses_gpu:  # the current GPU stays, because loaded tensors were placed relative to it
+            settings = use_script_device(
+                torch.device(device.type), training.deterministic, training.require_deterministic
+            )
+            self._until_exit.push(settings)
+            self._uses_gpu = torch.cuda.is_initialized()
+        if device.type != "cpu" and not training.deterministic:
+            self._engine.note_nondeterminism(ALL_KERNELS_ALLOWED)
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""

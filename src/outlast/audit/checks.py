@@ -224,6 +224,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     if run.reference is None:
         return
     per_step, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
+    hashes_vary = run.nondeterminism and run.reference.trainer == "a script"  # whose hashes cover the losses
     for computed in run.microbatches.values():
         first: dict[int, Unit] = {}
         for u in computed:
@@ -239,7 +240,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
                 )
                 yield Finding(u.step, "samples", text)
             other = first.setdefault(u.unit, u)
-            if other.hash != u.hash and not run.nondeterminism:  # a script's hash covers its loss
+            if other.hash != u.hash and not hashes_vary:
                 hashes = f"{other.hash} in {other.life}, {u.hash} in {u.life}"
                 yield Finding(u.step, "samples", f"microbatch {u.unit} of step {u.step} had different data: {hashes}")
 

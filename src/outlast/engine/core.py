@@ -37,7 +37,7 @@ from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.numerics.host_description import describe_platform
 from outlast.parallel import Ranks
-from outlast.parallel.determinism import nondeterministic_operation, watch_warnings
+from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterministic_operation, watch_warnings
 from outlast.state.checkpoint import mesh_state
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot, passes_multiple
 from outlast.state.checkpoint.numerics_version import ARITHMETIC
@@ -130,7 +130,7 @@ class Engine:
         """Emit the `start` event, and start timing the first step."""
         warn_if_untested("torch", torch.__version__)
         if self.ranks.device.type != "cpu" and not self.config.training.deterministic:
-            self.note_nondeterminism("deterministic kernels are turned off")
+            self.note_nondeterminism(ALL_KERNELS_ALLOWED)
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
         has_user_code = self.workload.spec.is_user_program or self.config.job.trainer != DEFAULT_TRAINER

@@ -335,7 +335,7 @@ def _check_multi_host(parsed: LaunchConfig, run_dir: str, groups: int) -> str:
     return url
 
 
-def check_gpus(options: LaunchOptions, shards: bool) -> None:
+def check_gpus(options: LaunchOptions, shards: bool, gpus_per_rank: int = 1) -> None:
     """Reject a launch that has too few GPUs, so that groups with a GPU don't wait forever for groups without one.
 
     Counting GPUs takes seconds, so it is done only when the number matters. If it fails, each rank checks for itself.
@@ -343,6 +343,7 @@ def check_gpus(options: LaunchOptions, shards: bool) -> None:
     Args:
         options: The launch options.
         shards: Whether a group's ranks use NCCL whenever there is a GPU. False for a script, which may stay on the CPU.
+        gpus_per_rank: The number of GPUs that each rank takes.
 
     Raises:
         ConfigError: There are too few GPUs.
@@ -353,7 +354,7 @@ def check_gpus(options: LaunchOptions, shards: bool) -> None:
         return
     if nccl_across_groups and not num_gpus:
         raise ConfigError('fault_tolerance.process_group = "nccl", but torch sees no GPU; use "gloo"')
-    if reason := gpu_shortage_error(num_gpus, device, options.local_ranks if nccl else 0):
+    if reason := gpu_shortage_error(num_gpus, device, options.local_ranks if nccl else 0, gpus_per_rank):
         raise ConfigError(reason)
 
 

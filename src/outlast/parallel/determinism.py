@@ -13,6 +13,7 @@ import torch
 
 from outlast.utils.patching import assigned
 
+ALL_KERNELS_ALLOWED = "deterministic kernels are turned off"
 _NO_KERNEL = re.compile(
     r"^(.+?) (?:does not have a deterministic implementation|defaults to a non-deterministic algorithm)", re.MULTILINE
 )

@@ -227,6 +227,6 @@ def _gpu_index(local_rank: int, num_gpus: int, nccl: bool, count: int) -> int:
     """Return the index of the first of a rank's `count` GPUs. If there are too few for all ranks, some ranks share."""
     if count > num_gpus:
         raise ConfigError(f"--gpus-per-rank {count}: expected at most {num_gpus}, the number of visible GPUs")
-    if nccl and (error := gpu_shortage_error(num_gpus // count, "cuda", local_rank + 1)):
+    if nccl and (error := gpu_shortage_error(num_gpus, "cuda", local_rank + 1, count)):
         raise ConfigError(error)
     return local_rank % (num_gpus // count) * count

@@ -24,20 +24,21 @@ def count_gpus() -> int | None:
         return None
 
 
-def gpu_shortage_error(num_gpus: int, device: str, nccl_ranks: int) -> str:
+def gpu_shortage_error(num_gpus: int, device: str, nccl_ranks: int, gpus_per_rank: int = 1) -> str:
     """Return an error message if this host has too few GPUs for a run, else "".
 
     Args:
         num_gpus: The number of GPUs on this host.
         device: The value of `training.device`.
         nccl_ranks: The number of ranks on this host that would use NCCL when on GPUs.
+        gpus_per_rank: The number of GPUs that each rank takes.
     """
     if device == "cuda" and not num_gpus:
         return 'training.device = "cuda", but torch sees no GPU; use "cpu" or "auto"'
-    if 0 < num_gpus < nccl_ranks:
+    if 0 < num_gpus < nccl_ranks * gpus_per_rank:
         return (
             f"this run puts at least {nccl_ranks} ranks on a host with {num_gpus} GPU{'s' * (num_gpus > 1)}: "
-            "NCCL needs one GPU per rank; "
+            f"NCCL needs {'one GPU' if gpus_per_rank == 1 else f'{gpus_per_rank} separate GPUs'} per rank; "
             'start fewer ranks, or use single-rank groups with fault_tolerance.process_group = "gloo"'
         )
     return ""

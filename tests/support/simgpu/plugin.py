@@ -28,6 +28,8 @@ ONLY_ON_CPU = (
     "tests/integration/faults/test_outliers.py",
     "tests/integration/faults/test_slow_microbatch.py::test_launch_keeps_restarting_a_script_that_times_out_in_its_first_microbatch",
     "tests/integration/faults/test_slow_microbatch.py::test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_works",
+    # It trains in a fork of pytest.
+    "tests/integration/faults/test_rollback.py::test_a_run_whose_last_checkpoint_is_lost_is_not_finished",
     # It hides the GPUs.
     "tests/integration/titan/test_launch.py::test_config_without_a_gpu",
     # It has more ranks than there are GPUs.

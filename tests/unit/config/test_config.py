@@ -408,7 +408,7 @@ def test_microbatch_count_is_global_batch_over_microbatch_size():
 def test_fingerprint_has_exactly_the_settings_that_affect_the_weights():
     """Settings that only affect where a run is stored or how fast it runs may differ between groups."""
     fields = trajectory_fields(Config())
-    rest = {"training.threads", "training.min_unit_ms", "training.device"}
+    rest = {"training.threads", "training.min_unit_ms", "training.device", "training.require_deterministic"}
     rest |= {"model.path", "model.weights"}  # fingerprinted by the hash of the contents
     rest |= {"model.block_attention"}  # fingerprinted only when enabled
     never = (

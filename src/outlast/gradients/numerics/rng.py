@@ -1,5 +1,6 @@
 """The global RNGs. They are seeded so that a microbatch gets the same random numbers in whichever group computes it."""
 
+import copy
 import random
 from collections.abc import Mapping
 from functools import cache
@@ -75,7 +76,14 @@ class RngState:
     def __init__(self) -> None:
         self._generators = global_generators()
         self._states = generator_states(self._generators)
+        self._queued_seeds = None if torch.cuda.is_initialized() else copy.copy(torch.cuda._lazy_seed_tracker)
+        """The seeds that torch will give the GPUs when CUDA initializes."""
 
     def restore(self) -> None:
         """Reset the global generators to this snapshot."""
         load_generator_states(self._generators, self._states)
+        if self._queued_seeds and not torch.cuda.is_initialized():
+            torch.cuda._lazy_seed_tracker = copy.copy(self._queued_seeds)
+        elif self._queued_seeds:
+            for apply_seed, _ in filter(None, self._queued_seeds.get_calls()):
+                apply_seed()
