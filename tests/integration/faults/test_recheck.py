@@ -74,8 +74,8 @@ def test_a_corrupting_host_is_quarantined_and_the_result_is_correct(
     run = Launch(tmp_path / "run", 3, checkpoint__interval=3, training__min_unit_ms=5, **overrides)
     output = run.end_in_order()
     group = int(fault[0])
-    assert re.search(rf"other groups detected silent data corruption on .*group {group}; ", output)
-    assert {e["machine"].rpartition(" ")[2] for e in run.events("wrong")} == {str(group)}
+    assert re.search(rf"other groups detected silent data corruption on .*(group |GPU simulated-){group}; ", output)
+    assert {re.split("[ -]", e["machine"])[-1] for e in run.events("wrong")} == {str(group)}
     assert bool(run.events("undo")) == rolls_back
     assert last_commit(run.run_dir) == STEPS, "the last commit is correct despite the rollback"
     report, done = audit(run.events()), checkpoint_files.done_marker(run.run_dir)

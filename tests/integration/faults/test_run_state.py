@@ -39,7 +39,7 @@ def test_a_stale_config_file_is_ignored(tmp_path: Path):
     assert tomllib.loads((tmp_path / "config.toml").read_text())["model"]["n_heads"] == 2
     (tmp_path / "config.toml").write_text(kept_toml(stale))  # as earlier versions left it
     tokens = torch.tensor([list(b"the quick fox")])
-    assert torch.equal(RunModel(tmp_path).model(tokens), trainer.model.eval()(tokens))
+    assert torch.equal(RunModel(tmp_path).model(tokens), trainer.model.cpu().eval()(tokens))
     directory = RunDirectory(tmp_path)
     try:
         with pytest.raises(UserError, match=r"trained with model\.n_heads = 2"):

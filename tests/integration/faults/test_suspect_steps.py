@@ -127,7 +127,7 @@ def test_steps_beyond_the_budget_are_reported_everywhere(tmp_path: Path) -> None
     run = launch(tmp_path / "my run", "1 15 1", training__steps=24, training__min_unit_ms=30, **options)
     output = run.end_in_order()
     (suspect,) = audit(run.events()).suspect
-    assert suspect.machine.endswith("group 1") and 1 <= suspect.first <= suspect.last <= 14
+    assert suspect.machine.endswith(("group 1", "GPU simulated-1")) and 1 <= suspect.first <= suspect.last <= 14
     warning = suspect.describe(run.run_dir)
     assert f"outlast replay '{run.run_dir}' --verify --steps {suspect.first}:{suspect.last}" in warning
 

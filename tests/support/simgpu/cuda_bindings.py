@@ -5,6 +5,7 @@ This module is imported while torch is, just before `torch.cuda`, so at first on
 
 import ctypes
 import functools
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NoReturn
@@ -49,7 +50,8 @@ def _initialize() -> None:
     if not _device_count():
         raise RuntimeError("No CUDA GPUs are available")
     _register_out_dtype_kernels()
-    torch.cuda._get_device_properties = lambda index: DeviceProperties(uuid=f"simulated-{index}")
+    names = os.environ["CUDA_VISIBLE_DEVICES"].split(",") if "CUDA_VISIBLE_DEVICES" in os.environ else range(8)
+    torch.cuda._get_device_properties = lambda index: DeviceProperties(uuid=f"simulated-{names[index]}")
     torch.cuda.default_generators = tuple(torch.Generator(f"cuda:{index}") for index in range(_device_count()))
     for index, generator in enumerate(torch.cuda.default_generators):
         generator.seed()
