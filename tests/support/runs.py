@@ -28,6 +28,7 @@ from outlast.data.corpus import prepare
 from outlast.events import EventTail, from_ranges, read_events
 from outlast.state.storage import checkpoint_files
 from outlast.utils.parent_death import die_with_parent
+from outlast.utils.startup_notices import NO_TRITON
 
 STEPS = 50
 UNITS = 6
@@ -168,7 +169,7 @@ class Process:
     def refusal(self) -> str:
         """Wait for the process to exit with code 2 and a one-line error, and return that line."""
         code = self.end()
-        notices = ("run directory ", f"{STEPS} steps read the text ")
+        notices = ("run directory ", f"{STEPS} steps read the text ", NO_TRITON)
         lines = [line for line in self.output().splitlines() if not line.startswith(notices)]
         assert (code, len(lines)) == (2, 1), self.output()
         assert lines[0].startswith("outlast: "), lines

@@ -16,8 +16,9 @@ def difference_suffix(local: Mapping[str, str], remote: Mapping[str, str]) -> st
 
 
 def describe_difference(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
-    """Describe the first value on which two mappings differ."""
-    key = next(k for k in sorted({*local, *remote}) if local.get(k) != remote.get(k))
+    """Describe the first value on which two mappings differ. A setting comes before the probe that it may change."""
+    keys = sorted({*local, *remote}, key=lambda k: (k == "numerics probe", k))
+    key = next(k for k in keys if local.get(k) != remote.get(k))
     return f"{display_name(key)} is {local.get(key, 'not set')} here and {remote.get(key, 'not set')} there"
 
 
