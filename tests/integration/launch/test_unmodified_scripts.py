@@ -233,10 +233,10 @@ def test_resume_keeps_the_seed_and_the_batch_multiplier(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_operation_without_a_deterministic_kernel_names_the_flag_without_restarts(tmp_path: Path) -> None:
+def test_operation_without_a_deterministic_kernel_ends_a_strict_script_without_restarts(tmp_path: Path) -> None:
     code, out = launch(tmp_path, LOOP, "--groups=1", "--", "--nondeterministic")
     assert code == EXIT_REFUSED and "put_ has no deterministic kernel" in out, out
-    assert "--training.deterministic=false" in out and "0 restarts" in out
+    assert "remove the request" in out and "0 restarts" in out
 
 
 @pytest.mark.full
