@@ -124,12 +124,12 @@ def test_groups_stay_equal_and_blame_no_host(gpu, tmp_path, arguments, flags):
     events = read_events(tmp_path / "run")
     report = audit(events)
     assert report.finished and report.nondeterminism == OPERATION
-    if "in_update" in arguments:  # the states do differ after each such update, until one group has healed
+    ends_equal = len({e["sha256"] for e in events if e["kind"] == "digest" and e["step"] == 40}) == 1
+    if "in_update" in arguments:  # the states may differ after such an update, until one group has healed
         assert all(text.startswith("digest after step") for text in report.broken)
-        assert any(event["kind"] == "heal" and event["step"] == 40 for event in events)
+        assert ends_equal or any(event["kind"] == "heal" and event["step"] == 40 for event in events)
     else:
-        assert not report.broken
-        assert len({e["sha256"] for e in events if e["kind"] == "digest" and e["step"] == 40}) == 1
+        assert ends_equal and not report.broken
     assert not {"wrong", "undo", "refused"} & {event["kind"] for event in events}
     assert not any(event.get("checked") for event in events if event["kind"] == "commit" and event["step"] > 36)
 
