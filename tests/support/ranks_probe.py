@@ -1,5 +1,6 @@
 """Measurements on one rank of a group, for test_parallelize. Run by torchrun: `ranks_probe.py OUT RUN_DIR BATCH`."""
 
+import contextlib
 import hashlib
 import json
 import os
@@ -18,9 +19,11 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from outlast.config import Config
+from outlast.errors import StorageError
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import distribute_like
+from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.utils.rank_env import RankEnv
@@ -89,6 +92,19 @@ def saved_after_a_stall(config: Config, ranks: Ranks) -> list[int]:
     return checkpoint_files.checkpoint_steps(config.job.run_dir)
 
 
+def error_of_a_host_without_a_directory(root: Path, ranks: Ranks) -> str:
+    """Write a checkpoint from ranks that share no disk, of which the last can't create its run directory."""
+    (disk := root / str(ranks.rank)).mkdir(parents=True)
+    if ranks.rank:
+        (disk / "run").touch()
+    try:
+        with contextlib.chdir(disk):
+            write_checkpoint_files("run", 1, {"weight": torch.ones(3)}, {}, ranks)
+    except StorageError as e:
+        return str(e)
+    return ""
+
+
 def main() -> None:
     """Take all measurements, and write them to OUT."""
     out, run_dir, batch = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
@@ -126,6 +142,7 @@ def main() -> None:
             config = tiny_config(run_dir, training=plain, activation_checkpoint={"mode": "full"}, **sizes)
             results[f"kept {mb}"] = train_one_step(config, ranks)
         results["saved"] = saved_after_a_stall(tiny_config(f"{run_dir}/stall", checkpoint={"interval": 1}), ranks)
+        results["unwritable"] = ranks.all(error_of_a_host_without_a_directory(Path(run_dir, "hosts"), ranks))
     if ranks.rank == 0:
         torch.save(grads, out.with_suffix(".pt"))
         out.write_text(json.dumps(results))

@@ -88,6 +88,11 @@ def test_checkpoint_that_stalls_on_one_rank_does_not_break_the_next(results: dic
 
 
 @pytest.mark.full
+def test_all_ranks_learn_that_a_host_can_not_write_a_checkpoint(results: dict[int, dict[str, Any]]) -> None:
+    assert [error.partition("written: ")[2] for error in results[2]["unwritable"]] == ["rank 1: Not a directory"] * 2
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_muon_is_bitwise_identical_on_any_number_of_ranks(ranks: int, results: dict[int, dict[str, Any]]) -> None:
     assert results[ranks]["muon"] == results[1]["muon"]

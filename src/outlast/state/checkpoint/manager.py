@@ -389,7 +389,7 @@ class CheckpointManager:
             raise UnsavedError(text)
         if step == self.config.training.steps:
             raise UnsavedError(f"{text}; restart the run to upload it")
-        self.log(f"{text}; it will be uploaded when the run resumes on this host")
+        self.log(f"{text}; it will be uploaded if the run resumes from that directory")
 
     def _save_final(
         self, step: int, is_leader: bool, is_expired: Callable[[], bool], get_state: Callable[[], StateSnapshot]

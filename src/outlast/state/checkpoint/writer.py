@@ -131,10 +131,14 @@ def write_checkpoint_files(
                 directory = str(cleanup.enter_context(staging_dir(final)))
             except OSError as e:
                 error = error_message(e)
-        if directory := ranks.first(directory):
+        own = Path(directory := ranks.first(directory))
+        try:
+            own = own if not directory or own.is_dir() else cleanup.enter_context(staging_dir(final))
+        except OSError as e:
+            error = error_message(e)
+        if not ranks.any(bool(error)):
             unshared = list[Path]()
             try:
-                own = Path(directory) if Path(directory).is_dir() else cleanup.enter_context(staging_dir(final))
                 tensors = state if isinstance(state, CheckpointTensors) else CheckpointTensors(state)
                 paths = tensors.write(own, ranks)
                 files = {path.name: checkpoint_files.manifest_entry(path) for path in paths}
