@@ -9,7 +9,10 @@ import torch
 
 from outlast.api.step import Step
 from outlast.api.workload import CustomLoop
+from outlast.config.script_options import ScriptOptions
+from outlast.state.fingerprint.random_init import MIN_RANDOM_SEED
 from outlast.utils.patching import replaced
+from outlast.utils.startup_notices import UNUSED_SEED
 
 _threads: list[threading.Thread] = []
 """The threads that are inside a run now."""
@@ -47,6 +50,13 @@ def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManag
         original(graph)
 
     return replaced(torch.cuda.CUDAGraph, "replay", replay)
+
+
+def unused_seed_notices() -> list[str]:
+    """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
+    if (seed := torch.initial_seed()) in (0, ScriptOptions.from_env().default_seed) or seed >= MIN_RANDOM_SEED:
+        return []
+    return [f"{UNUSED_SEED} torch.manual_seed({seed}): to vary them with the seed, pass outlast.run(seed={seed}) too"]
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:

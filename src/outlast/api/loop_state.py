@@ -54,6 +54,7 @@ class CustomLoopState:
         last_rates: The number of a semi-synchronous run's last step -> its learning rates, once it has begun.
         origin: JSON about how the run began. It is checkpointed and healed, but not compared between groups.
         end_salt: Part of the seed after the run, so that the next model of an ensemble starts from other weights.
+        notices: The lines to log if the run is new.
         keep_initial: Given a checkpoint's metadata, returns whether to copy the initial state before loading it, for
             `at_initial_state`. It is called on all ranks.
     """
@@ -69,7 +70,8 @@ class CustomLoopState:
         self.objects, objects.ranks, objects.initial_device = objects, engine.ranks, engine.ranks.device
         config = engine.config
         self._fingerprint = script_fingerprint(config, objects, engine.ranks)
-        self._omitted = omitted_settings([objects.model, *objects.others])
+        omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
+        self.notices = [f"{OMITTED_SETTINGS} {omitted}"] if omitted else []
         self._unseeded = UnseededResume(engine, objects, self._fingerprint)
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(engine, objects, frees)
@@ -99,8 +101,8 @@ class CustomLoopState:
             restore_flags(self.objects, self._captured.structure["frozen"], self._captured.in_eval_mode)
         else:
             self._unseeded.begin()
-            if self._omitted:
-                self._engine.log(f"{OMITTED_SETTINGS} {textwrap.shorten(', '.join(self._omitted), 300)}")
+            for line in self.notices:
+                self._engine.log(line)
         self._captured = self.objects.capture()
         self.tracker.program.begin()
 

@@ -39,7 +39,7 @@ from outlast.api.arguments import (
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.data_check import DataCheck
-from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
+from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, unused_seed_notices, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.items import ItemMapper
@@ -408,7 +408,7 @@ def run(
     epochs: int | None = None,
     variables: Callable[[], Any] | None = None,
     microbatches: int | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     checkpoint_every: int | None = None,
     digest_every: int = 10,
     exact: bool | None = None,
@@ -441,7 +441,7 @@ def run(
         variables: A lambda that lists variables which microbatches assign, as in `lambda: (hidden, loss)`. Their values
             reach all groups, and must be equal there.
         microbatches: The number of microbatches per step, which the groups share. Default: 1.
-        seed: The seed for shuffling and for each microbatch's RNG state. `torch.manual_seed` doesn't affect these.
+        seed: The seed for shuffling and each microbatch's RNG state, which ignore `torch.manual_seed`. Default: 0.
         checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, which is 100.
         digest_every: Steps between the state digests that `outlast audit` compares. 0: only at the end.
         exact: Whether to sum gradients as integers, which makes the result independent of the groups. False sums
@@ -474,6 +474,7 @@ def run(
     settings = ExitStack()
     try:
         microbatches = either("microbatches", microbatches, "units", units, default=1)
+        seed, notices = (0, unused_seed_notices()) if seed is None else (seed, [])
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
         check_model(model)
         check_flag("accumulate_in_backward", accumulate_in_backward)
@@ -548,6 +549,7 @@ def run(
             recheck_rate=recheck,
             recheck_after_heal=check is True,
         )
+        loop.state.notices += notices
         loop.tracker.program.untracked = check_names("untracked", untracked)
         loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":

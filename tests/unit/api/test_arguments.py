@@ -12,8 +12,8 @@ from outlast.config import Config
 from outlast.state.storage import checkpoint_files
 
 
-def train(run_dir, **arguments):
-    torch.manual_seed(0)
+def train(run_dir, torch_seed=0, **arguments):
+    torch.manual_seed(torch_seed)
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with outlast.run(str(run_dir), model, optimizer, steps=3, **arguments) as run:
@@ -68,3 +68,10 @@ def test_diagnostics_go_through_the_outlast_logger(tmp_path, capsys, caplog, mon
     monkeypatch.setattr(logging.getLogger("outlast"), "handlers", [caplog.handler])
     train(tmp_path, check_data=False)  # the data check would recompute step 1 as a non-leader
     assert "resumed from step 3" in caplog.text and "resumed" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("torch_seed", "arguments", "count"), [(7, {}, 1), (7, {"seed": 0}, 0), (0, {}, 0)])
+def test_a_new_run_says_that_it_ignores_the_seed_of_torch(tmp_path, capsys, torch_seed, arguments, count):
+    for _ in range(2):
+        train(tmp_path, torch_seed, check_data=False, **arguments)
+    assert capsys.readouterr().err.count("pass outlast.run(seed=") == count
