@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from paths import ROOT
+from runs import ending_processes
 from tiny_runs import tiny_corpus
 
 pytest_plugins = ["retries", "selection"]
@@ -42,6 +43,13 @@ def pytest_unconfigure() -> None:
     gc.unfreeze()
     if tiny_corpus.cache_info().currsize:
         shutil.rmtree(tiny_corpus().parent, ignore_errors=True)
+
+
+@pytest.fixture(autouse=True)
+def no_process_outlives_its_test() -> Iterator[None]:
+    """Kill what a test leaves running, which would slow down the next ones."""
+    with ending_processes():
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -2,14 +2,14 @@
 
 import functools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 import torch.nn.functional as F
-from runs import STEPS, UNITS, Train, corpus, end_all
+from runs import STEPS, UNITS, Train, corpus
 from torch import Tensor
 from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -52,13 +52,6 @@ NAMES = {
     "output": "lm_head",
 }
 """Meta's module names mapped to Hugging Face's."""
-
-
-@pytest.fixture(autouse=True)
-def clean() -> Iterator[None]:
-    """Stop all processes that a test started."""
-    yield
-    end_all()
 
 
 def to_hf_weights(weights: Mapping[str, Tensor], head_dim: int) -> dict[str, Tensor]:

@@ -16,7 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from paths import ROOT
-from runs import Shell, end_all, reference, same_bits, settings
+from runs import Shell, reference, same_bits, settings
 
 from outlast.audit import audit, compare
 from outlast.events import read_events
@@ -37,12 +37,6 @@ def parse_pins(text: str) -> dict[str, str]:
 
 
 PINS = parse_pins((ROOT / "constraints.txt").read_text())
-
-
-@pytest.fixture(autouse=True)
-def clean() -> Iterator[None]:
-    yield
-    end_all()
 
 
 def lower_bound(requirement: Requirement) -> str | None:

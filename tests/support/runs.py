@@ -188,13 +188,21 @@ def user_env() -> dict[str, str]:
     }
 
 
-def end_all() -> None:
-    """Kill all processes that this module started and that are still running. Call it at the end of a test."""
-    while _started:
+def end_all(kept: int = 0) -> None:
+    """Kill the processes that this module started and that are still running, except for the first `kept`."""
+    while len(_started) > kept:
         process = _started.pop()
         if process.popen.poll() is None:
             process.popen.kill()
             process.popen.wait()
+
+
+@contextlib.contextmanager
+def ending_processes() -> Iterator[None]:
+    """Context manager that kills the processes started in it. Those of a module's fixtures are older."""
+    kept = len(_started)
+    yield
+    end_all(kept)
 
 
 class Train(Process):

@@ -3,7 +3,6 @@
 import os
 import signal
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,6 @@ from runs import (
     alive,
     children,
     command_line,
-    end_all,
     eventually,
     reference,
     same_bits,
@@ -34,13 +32,6 @@ GROUP = (
     "--fault_tolerance.replica_id={group}"
 )
 TINY: dict[str, Any] = {"training__steps": 16}
-
-
-@pytest.fixture(autouse=True)
-def kill_processes() -> Iterator[None]:
-    """Kill the processes that a test leaves behind."""
-    yield
-    end_all()
 
 
 def test_docs_show_the_tested_commands() -> None:

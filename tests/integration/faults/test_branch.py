@@ -1,23 +1,15 @@
 """Branches of launched runs, trained with the command that `outlast branch` prints."""
 
 import shlex
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from runs import Launch, Process, Train, end_all, reference, same_bits
+from runs import Launch, Process, Train, reference, same_bits
 
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 
 pytestmark = pytest.mark.full
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
 
 
 def branch(run_dir: Path, new: Path, *flags: str) -> list[str]:

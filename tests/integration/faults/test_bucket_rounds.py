@@ -1,24 +1,17 @@
 """Semi-synchronous training through a bucket, with real processes: kills, damaged objects, outages and pruning."""
 
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
-from runs import Launch, end_all, eventually
+from runs import Launch, eventually
 
 from outlast.audit import audit
 from outlast.events import from_ranges
 
 STEPS, BATCH = 96, 4
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    yield
-    end_all()
 
 
 def launch(directory: Path, name: str = "run", has_bucket: bool = True, ranks: int = 1, **more: Any) -> Launch:

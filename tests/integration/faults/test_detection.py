@@ -6,7 +6,7 @@ import os
 import re
 import signal
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch
 from paths import SUPPORT
-from runs import Launch, end_all, eventually, groups_of
+from runs import Launch, eventually, groups_of
 from torch import Tensor
 from torch._C._distributed_c10d import TCPStore
 
@@ -29,11 +29,9 @@ from outlast.utils.sockets import TrafficCounter, listen, serve_store
 
 
 @pytest.fixture(autouse=True)
-def cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Make the trainers in tests/support importable, and kill the test's processes afterwards."""
+def importable_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the trainers in tests/support importable."""
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
-    yield
-    end_all()
 
 
 @pytest.mark.parametrize(

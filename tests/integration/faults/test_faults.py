@@ -10,7 +10,6 @@ import resource
 import signal
 import socket
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ from runs import (
     Launch,
     Process,
     alive,
-    end_all,
     eventually,
     groups_of,
     name_of,
@@ -33,14 +31,6 @@ from runs import (
 
 from outlast.events import from_ranges, last_commit, read_events
 from outlast.state.storage.checkpoint_files import newest_step
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
-
 
 # Lighthouse, donor, pause --------------------------------------------------------------------------
 

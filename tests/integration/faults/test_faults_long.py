@@ -12,7 +12,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -38,13 +37,6 @@ from outlast.events import from_ranges, read_events
 from outlast.state.storage import checkpoint_files
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
 
 
 # Lighthouse ----------------------------------------------------------------------------------------

@@ -1,23 +1,15 @@
 """IPv6 for the lighthouse, the all-reduce, heals and the store of a group's ranks."""
 
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import Launch, end_all
+from runs import Launch
 
 from outlast.config import host_and_port, host_port
 from outlast.errors import ConfigError
 from outlast.utils.sockets import family_of, interfaces, is_loopback, listen
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
 
 
 @pytest.mark.full

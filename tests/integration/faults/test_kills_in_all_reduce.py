@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from forked import Forked, outlast
 from paths import SUPPORT
-from runs import STEPS, Launch, name_of, reference, same_bits
+from runs import Launch, name_of, reference, same_bits
 
 from outlast.audit import audit
 from outlast.errors import EXIT_OK
@@ -49,13 +49,13 @@ def test_a_custom_loop(tmp_path: Path, groups: int, ranks: int, layout: str, fau
 @full
 @pytest.mark.parametrize(("groups", "ranks"), [(3, 1), (2, 2)])
 def test_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, groups: int, ranks: int) -> None:
-    faults = f"1:3:chunk4 0:{STEPS // 2}:chunk15"
+    faults = "1:3:chunk4 0:7:chunk15"
+    settings = {"job__trainer": "dies_in_chunk:DiesInChunk", "training__steps": 12}  # a step has hundreds of chunks
     monkeypatch.setenv("STRUCK", str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
-    expected = reference(ranks, job__trainer="dies_in_chunk:DiesInChunk")
+    expected = reference(ranks, **settings)
     monkeypatch.setenv("MOMENTS", faults)
-    settings = {"job__trainer": "dies_in_chunk:DiesInChunk", "fault_tolerance__min_replica_size": groups}
-    run = Launch(tmp_path / "run", groups, ranks=ranks, **settings)
+    run = Launch(tmp_path / "run", groups, ranks=ranks, fault_tolerance__min_replica_size=groups, **settings)
     assert run.end() == EXIT_OK, run.output()
     same_bits(tmp_path / "run", expected)
     assert_work_is_kept(tmp_path, faults)

@@ -1,20 +1,12 @@
 """Groups of several ranks with FSDP2: results are bitwise identical whichever rank is killed."""
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import Launch, end_all, groups_of
+from runs import Launch, groups_of
 
 STEPS: dict[str, Any] = {"training__steps": 12, "model__n_layers": 2}
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
 
 
 @pytest.mark.full

@@ -2,13 +2,12 @@
 
 import os
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from paths import SUPPORT
-from runs import Launch, end_all, reference
+from runs import Launch, reference
 from simgpu.device import DEVICE
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
@@ -27,12 +26,6 @@ from tests.unit.replication.protocol.test_protocol import NAMES, make_member
 UNTIED: dict[str, Any] = {"model__tie_embeddings": "no"}
 UNUSED, USED = "tok_embeddings.weight", "output.weight"
 """Parameters for `flips.py`. No gradient depends on the flipped bit in the first; all depend on that in the second."""
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    yield
-    end_all()
 
 
 # --- The decision ----------------------------------------------------------------------------------

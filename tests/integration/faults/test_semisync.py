@@ -4,14 +4,14 @@ import contextlib
 import itertools
 import os
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import dies_at
 import pytest
 from paths import SUPPORT
-from runs import Launch, end_all, eventually
+from runs import Launch, eventually
 
 from outlast.audit import audit
 from outlast.events import from_ranges
@@ -31,11 +31,9 @@ SEMI_SYNC: dict[str, Any] = {
 
 
 @pytest.fixture(autouse=True)
-def cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Make the trainers in tests/support importable, and kill the test's processes afterwards."""
+def importable_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the trainers in tests/support importable."""
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
-    yield
-    end_all()
 
 
 def assert_finished(run: Launch, steps: int = STEPS, batch: int = BATCH) -> dict[int, dict[str, Any]]:

@@ -1,12 +1,11 @@
 """Groups without a shared directory learn of checkpoints and of the run's end through the quorum."""
 
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import TIMEOUT_S, Process, Shell, end_all, eventually, reference, settings
+from runs import TIMEOUT_S, Process, Shell, eventually, reference, settings
 
 from outlast.events import is_progress_lost, last_commit, read_events
 from outlast.state.storage import checkpoint_files
@@ -15,12 +14,6 @@ from outlast.utils.sockets import wait_for_listener
 OUTLAST = "outlast lighthouse --http none --state none --heartbeat-timeout-ms 500 --min-replicas {min_replicas}"
 TORCHFT = "torchft_lighthouse --min_replicas {min_replicas} --quorum_tick_ms 10 --join_timeout_ms 10000"
 SHORT: dict[str, Any] = {"training__steps": 16}
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    yield
-    end_all()
 
 
 class Sites:

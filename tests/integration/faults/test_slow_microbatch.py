@@ -6,7 +6,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from paths import SUPPORT
-from runs import Launch, Process, end_all, eventually, reference, same_bits, settings
+from runs import Launch, Process, eventually, reference, same_bits, settings
 
 from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
@@ -39,11 +39,9 @@ Peer = Callable[[float], int | None]
 
 
 @pytest.fixture(autouse=True)
-def cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Make the trainers in tests/support importable, and kill the test's processes afterwards."""
+def importable_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the trainers in tests/support importable."""
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
-    yield
-    end_all()
 
 
 def killed_at(duration_s: float, peer: Peer, killed_after_s: float = 0.0, timeouts: Timeouts = TIMEOUTS) -> int | None:

@@ -4,13 +4,13 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 from paths import SUPPORT
-from runs import Event, Launch, Process, Train, end_all, eventually, reference
+from runs import Event, Launch, Process, Train, eventually, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit, read_events
@@ -24,10 +24,9 @@ FAULTY |= {"checkpoint__async_mode": "disabled"}  # so that a checkpoint exists 
 
 
 @pytest.fixture(autouse=True)
-def faulty_trainer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def importable_trainers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the trainers in tests/support importable."""
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
-    yield
-    end_all()
 
 
 def launch(run_dir: Path, fault: str, groups: int = 3, **overrides: Any) -> Launch:

@@ -8,12 +8,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hosts import Network
-from runs import Launch, Shell, end_all, eventually
+from runs import Launch, Shell, eventually
 
 from outlast.replication.lighthouse import client as client_module
 from outlast.replication.lighthouse import messages
@@ -22,14 +21,6 @@ from outlast.replication.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PIN
 from outlast.replication.lighthouse.job_state import STARVATION_FACTOR, JobState, PendingRequest
 from outlast.replication.lighthouse.quorum import QuorumRules
 from outlast.utils.process_state import CpuWaitTimer, is_stopped, pid_namespace_id, state
-
-
-@pytest.fixture(autouse=True)
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
-
 
 # Lighthouse decisions ------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from browser import CHROMIUM, DRIVER, SKIP_REASON, browser, emulate_phone
 from fake_run import FakeRounds, FakeRun, with_trainer, write_run
-from runs import Launch, end_all, eventually
+from runs import Launch, eventually
 from selenium.webdriver import ActionChains, Chrome
 from selenium.webdriver.common.by import By
 
@@ -27,13 +27,6 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chrome]:
     """Share one browser among the tests, because it takes seconds to start."""
     with browser(tmp_path_factory.mktemp("profile")) as driver:
         yield driver
-
-
-@pytest.fixture(autouse=True)
-def end_processes() -> Iterator[None]:
-    """End all processes that a test started, even if it fails."""
-    yield
-    end_all()
 
 
 def text(page: Chrome, selector: str) -> str:

@@ -2,13 +2,12 @@
 
 import os
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hosts import LIGHTHOUSE, Network
-from runs import Launch, Process, Shell, end_all, eventually, reference, settings
+from runs import Launch, Process, Shell, eventually, reference, settings
 
 from outlast.audit import audit, compare
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
@@ -16,13 +15,6 @@ from outlast.events import read_events
 from outlast.launch.lighthouse import free_port
 
 STEPS = 24
-
-
-@pytest.fixture(autouse=True)
-def kill_leftover_processes() -> Iterator[None]:
-    """Kill the test's processes, however it ends."""
-    yield
-    end_all()
 
 
 class Hosts:

@@ -17,7 +17,7 @@ from forked import outlast
 from paths import ROOT, SUPPORT
 from planted_document import BAD_DOCUMENT, SPIKE_MICROBATCH, SPIKE_STEP, STEPS, planted_config, spikes
 from replays import rejection, replay_json
-from runs import Launch, Process, Train, alive, children, corpus, end_all, eventually, settings
+from runs import Launch, Process, Train, alive, children, corpus, eventually, settings
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
@@ -27,12 +27,6 @@ from outlast.events import from_ranges, read_events
 from outlast.state.checkpoint.state_dict import SavedCheckpoint
 from outlast.tools.replay.segment_setup import ReplayOptions
 from outlast.tools.replay.session import Replay
-
-
-@pytest.fixture(autouse=True)
-def cleanup():
-    yield
-    end_all()
 
 
 @pytest.fixture(scope="module")

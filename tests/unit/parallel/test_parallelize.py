@@ -5,14 +5,13 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from paths import SUPPORT
-from runs import Launch, Process, end_all, reference, scratch
+from runs import Launch, Process, reference, scratch
 
 from outlast.config import Parallelism
 from outlast.parallel.parallelize import reshard_flags
@@ -20,13 +19,6 @@ from outlast.tools.sample import RunModel
 
 LOCAL_BATCH = {1: 6, 2: 3, 3: 2}
 """Number of ranks -> sequences per rank, for microbatches of six sequences."""
-
-
-@pytest.fixture(autouse=True)
-def clean() -> Iterator[None]:
-    """End all processes that a test started."""
-    yield
-    end_all()
 
 
 def probe(out: Path, ranks: int) -> Process:

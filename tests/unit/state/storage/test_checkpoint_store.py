@@ -9,7 +9,6 @@ import sys
 import threading
 import time
 import tomllib
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,7 +26,7 @@ from remote_stores import (
     upload_all,
     write_checkpoint,
 )
-from runs import Launch, end_all, eventually, reference
+from runs import Launch, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit, audit_command
@@ -47,13 +46,6 @@ def reference_digests(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str
     config = tiny_config(tmp_path_factory.mktemp("straight"))
     trained(config)
     return digests_of(config)
-
-
-@pytest.fixture(autouse=True)
-def terminate_processes() -> Iterator[None]:
-    """Terminate a test's processes, however it ends."""
-    yield
-    end_all()
 
 
 def stop_at(config: Config, step: int) -> None:

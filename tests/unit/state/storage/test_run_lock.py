@@ -4,12 +4,12 @@ import dataclasses
 import fcntl
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import Launch, Train, end_all, eventually
+from runs import Launch, Train, eventually
 
 from outlast.errors import ConfigError
 from outlast.launch.control import kill_command
@@ -18,13 +18,6 @@ from outlast.state.storage.run_lock import LockHolder, RunLock, conflict
 from outlast.utils.rank_env import SchedulerTask
 
 REMOTE_HOLDER = LockHolder("train", pid=8, host="node7", boot="another")
-
-
-@pytest.fixture(autouse=True)
-def terminate_processes() -> Iterator[None]:
-    """Terminate a test's processes, however it ends."""
-    yield
-    end_all()
 
 
 def run_in_child(action: Callable[[], Any]) -> int:

@@ -5,12 +5,11 @@ import os
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
-from runs import Process, alive, children, end_all, eventually
+from runs import Process, alive, children, eventually
 
 from outlast.errors import EXIT_CORRUPTION, EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.tools.healthcheck import devices
@@ -23,13 +22,6 @@ from outlast.tools.healthcheck.workload import BLOCK, check_memory
 from outlast.utils.memory import available_memory
 
 QUICK = ("--seconds=1", "--memory=0.2")
-
-
-@pytest.fixture(autouse=True)
-def clean() -> Iterator[None]:
-    """End all processes that a test started."""
-    yield
-    end_all()
 
 
 @pytest.mark.full
