@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import Process, Train, alive, end_all, eventually, settings
+from runs import Process, Train, alive, eventually, settings
 from tiny_runs import tiny_config
 from torch import Tensor
 
@@ -34,13 +34,6 @@ def handlers() -> Iterator[None]:
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
-
-
-@pytest.fixture
-def cleanup() -> Iterator[None]:
-    """Kill the test's processes afterwards."""
-    yield
-    end_all()
 
 
 def test_only_a_repeated_ctrl_c_forces_an_exit() -> None:
@@ -149,7 +142,6 @@ def process_tree(pid: int) -> set[int]:
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("cleanup")
 @pytest.mark.parametrize(
     ("module", "command", "numbers"),
     [
@@ -182,7 +174,6 @@ def test_a_signal_to_every_process_of_a_job_stops_it_cleanly(
     assert "Traceback" not in job.output()
 
 
-@pytest.mark.usefixtures("cleanup")
 def test_a_stopped_run_prints_the_command_to_resume_it(tmp_path: Path) -> None:
     def train(*command: str) -> Process:
         return Process(tmp_path / f"out{len(command)}", "train", *command)
@@ -197,7 +188,6 @@ def test_a_stopped_run_prints_the_command_to_resume_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("cleanup")
 def test_a_second_ctrl_c_ends_all_ranks_at_once_and_reports_the_checkpoint(tmp_path: Path) -> None:
     run = tmp_path / "run"
     slow = settings(training__steps=100_000, training__min_unit_ms=600_000, checkpoint__stop_grace_s=3_000)
@@ -235,7 +225,6 @@ def assert_stops_at_once(job: Process, why: str) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("cleanup")
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_group_waiting_for_a_lighthouse_stops_at_once(tmp_path: Path, ranks: int) -> None:
     env = {"TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{free_port()}"}
@@ -249,7 +238,6 @@ def test_a_group_waiting_for_a_lighthouse_stops_at_once(tmp_path: Path, ranks: i
     assert job.output().count("stopped as asked while waiting for a lighthouse") == 2
 
 
-@pytest.mark.usefixtures("cleanup")
 @pytest.mark.full
 def test_a_group_waiting_for_other_groups_stops_at_once(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
@@ -260,7 +248,6 @@ def test_a_group_waiting_for_other_groups_stops_at_once(tmp_path: Path) -> None:
     assert_stops_at_once(job, "no checkpoint was written")
 
 
-@pytest.mark.usefixtures("cleanup")
 def test_a_run_waiting_for_a_store_stops_at_once(tmp_path: Path) -> None:
     pytest.importorskip("s3fs", reason="s3fs isn't installed")
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -272,7 +259,6 @@ def test_a_run_waiting_for_a_store_stops_at_once(tmp_path: Path) -> None:
             assert_stops_at_once(job, "stopped as asked while waiting for the newest checkpoint in s3://bucket/mine")
 
 
-@pytest.mark.usefixtures("cleanup")
 def test_a_launcher_waiting_for_anothers_lighthouse_stops_at_once(tmp_path: Path) -> None:
     run = tmp_path / "run"
     (run / "machines").mkdir(parents=True)
