@@ -222,6 +222,25 @@ def use_side_stream(omitted: str) -> None:
     torch.cuda.synchronize()
 
 
+def reuse_side_stream_memory(waits: bool) -> None:
+    main, side = torch.cuda.current_stream(), torch.cuda.Stream()
+    with torch.cuda.stream(side):
+        result = torch.ones(4, device="cuda")
+    main.wait_stream(side)
+    result.sum()
+    del result
+    if waits:
+        side.wait_stream(main)
+    with torch.cuda.stream(side):
+        torch.zeros(4, device="cuda")
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_stream_must_wait_before_it_reuses_freed_memory(waits: bool, gpu: Runner, tmp_path: Path) -> None:
+    gpu.call(reuse_side_stream_memory, waits, cwd=tmp_path)
+    assert ["is reused" in hazard.message for hazard in gpu.take_hazards()] == ([] if waits else [True])
+
+
 @pytest.mark.parametrize(
     ("omitted", "message"),
     [

@@ -19,9 +19,6 @@ HARMLESS_HAZARDS = (
         r"data race: aten::(mul .* what aten::zero_|zero_ .* what aten::mul) ",
         r"in (begin_term|is_out_of_range)\n.*\n$",
     ),
-    # `GradientAccumulator.add` frees the gradients, as `zero_grad` would. FSDP2 allocates them on its reduce-scatter
-    # stream, which waits for the default stream before it allocates again, and so it needs no `record_stream`.
-    (r"missing record_stream: .* reads on stream 0 ", r"accumulator\.add\(\n.*in decorate_context\n.*\n$"),
 )
 """Patterns for the message and the stack of the hazards that fail no test. Explain each entry."""
 

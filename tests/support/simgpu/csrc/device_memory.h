@@ -6,6 +6,7 @@
 #include <c10/core/CPUAllocator.h>
 
 #include <bitset>
+#include <map>
 #include <vector>
 
 #include "synchronization.h"
@@ -54,16 +55,33 @@ struct Allocation {
   std::bitset<kMaxStreams> recorded_streams;
 };
 
+// By stream, the other streams' last uses of its freed memory. It must wait for them before it allocates again.
+inline auto& freed_accesses = *new std::map<StreamIndex, std::map<StreamIndex, Access>>;
+
+inline std::string describe_early_free(StreamIndex owner, const Access& access) {
+  return c10::str("missing record_stream: memory of ", stream_name(owner), " was freed while ", access.describe());
+}
+
+// If the current stream follows a use, the owner can still wait for that stream in time, as FSDP2's streams do.
 inline void free_allocation(void* context) {
   std::unique_ptr<Allocation> allocation(static_cast<Allocation*>(context));
+  StreamIndex owner = allocation->stream;
+  StreamIndex current = current_stream(cuda_device(owner / kStreamsPerDevice));
   std::string hazard;
   {
     StateLock lock(state_mutex);
     counters.allocated_bytes -= allocation->num_bytes;
     for (const Access& access : allocation->accesses) {
-      if (!happens_before(access.launch, allocation->stream) && !allocation->recorded_streams[access.launch.stream]) {
-        std::string owner = stream_name(allocation->stream);
-        hazard = c10::str("missing record_stream: memory of ", owner, " was freed while ", access.describe());
+      if (happens_before(access.launch, owner) || allocation->recorded_streams[access.launch.stream]) {
+        continue;
+      }
+      if (!happens_before(access.launch, current)) {
+        hazard = describe_early_free(owner, access);
+        continue;
+      }
+      Access& last = freed_accesses[owner][access.launch.stream];
+      if (last.launch.position < access.launch.position) {
+        last = access;
       }
     }
   }
@@ -75,11 +93,27 @@ inline Allocation* find_allocation(const c10::DataPtr& pointer) {
   return pointer.get_deleter() == free_allocation ? static_cast<Allocation*>(pointer.get_context()) : nullptr;
 }
 
+// Reports a hazard if `stream` could now reuse freed memory that another stream still uses.
+inline void check_reuse(StreamIndex stream) {
+  std::string hazard;
+  {
+    StateLock lock(state_mutex);
+    for (const auto& [other, access] : freed_accesses[stream]) {
+      if (!happens_before(access.launch, stream)) {
+        hazard = describe_early_free(stream, access) + ", and is reused";
+      }
+    }
+    freed_accesses[stream].clear();
+  }
+  report_hazard(hazard);
+}
+
 // Turns host memory into an allocation on the current stream of `device`.
 inline c10::DataPtr make_allocation(c10::DataPtr memory, size_t num_bytes, c10::Device device) {
   driver.initialize();
   void* pointer = to_device_pointer(memory.get());
   StreamIndex stream = current_stream(device);
+  check_reuse(stream);
   auto* allocation = new Allocation{std::move(memory), num_bytes, stream};
   StateLock lock(state_mutex);
   // The caching allocator may return memory that any earlier kernel of this stream still uses.
