@@ -167,7 +167,7 @@ def test_both_hosts_stay_suspect_if_two_groups_cannot_decide(tmp_path: Path) -> 
     run = launch(tmp_path / "run", "1 15 1", groups=2, training__min_unit_ms=30)
     assert "one of them has silent data corruption" in run.end_in_order(2)
     hosts = [suspect.machine for suspect in audit(run.events()).suspect]
-    assert sorted(host.rpartition(" ")[2] for host in hosts) == ["0", "1"]
+    assert sorted(host[-1] for host in hosts) == ["0", "1"]  # the number of the group or of its GPU
     alone = Train(run.run_dir, **FAULTY)
     assert alone.end() == 0 and "are suspect" in alone.output()
     suspects = audit(run.events()).suspect  # all of a slow group's work may be rechecked, which shortens its range
