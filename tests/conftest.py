@@ -25,6 +25,12 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("outlast")
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Remove the cases from parametrized functions. Every run in the same module would inspect them as its state."""
+    for item in session.items:
+        vars(item.function).pop("pytestmark", None)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def frozen_heap() -> None:
     """Exempt the libraries imported so far from garbage collection, which accelerate runs in every `Trainer.train`."""
