@@ -66,7 +66,7 @@ class TitanServer:
 
     def __init__(self, version: str, cache: Path) -> None:
         python, env = interpreter(version)
-        self.version, self._env = version, env | {"HF_HOME": str(cache)}
+        self.version, self.cache, self._env = version, cache, env | {"HF_HOME": str(cache)}
         pipe = subprocess.PIPE
         self._process = subprocess.Popen([python, __file__], stdin=pipe, stdout=pipe, env=self._env, text=True)
 

@@ -103,12 +103,13 @@ def test_a_rollback_passes_a_loaded_step_but_not_a_change_of_settings(tmp_path: 
 
 
 @pytest.mark.full
-def test_a_faulty_hosts_own_run_directory_is_not_clean(tmp_path: Path) -> None:
+def test_a_faulty_hosts_own_run_directory_is_not_clean(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"training__steps": 200, "training__min_unit_ms": 20}
     run = launch(tmp_path / "run", "-1 0 0", groups=2, **options)
     run.wait_step(12)
     (tmp_path / "run-apart.wrong").write_text("-1 0 0")
     same = {"fault_tolerance__recheck": 0.5, "fault_tolerance__min_replica_size": 2, "fault_tolerance__replica_id": 2}
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2")  # a group that shared the faulty GPU would be rejected too
     apart = run.stranger("apart", run.job()["token"], **FAULTY | options | same)
     eventually(lambda: last_commit(tmp_path / "run-apart"), "the third group commits")
     (tmp_path / "next").write_text(f"2 {run.step() + 15} 1")

@@ -12,7 +12,9 @@ pytestmark = pytest.mark.full
 
 def replayed_step(server, directory, run_dir, step, **env):
     before = files_of(directory / run_dir.partition("/")[0])
-    code, text = server.run(directory, ["-m", "outlast.cli", "replay", run_dir, "--step", step, "--json"], **env)
+    # The server has imported `datasets`, so the replay can't move that library's cache.
+    options = ["--step", step, "--json", "--allow-write", server.cache]
+    code, text = server.run(directory, ["-m", "outlast.cli", "replay", run_dir, *options], **env)
     assert code == 0, text
     assert files_of(directory / run_dir.partition("/")[0]) == before
     return json.loads(text[text.index("{") :])["step"]

@@ -35,6 +35,8 @@ ONLY_ON_CPU = (
     "tests/integration/faults/test_rollback.py::test_a_run_whose_last_checkpoint_is_lost_is_not_finished",
     # It hides the GPUs.
     "tests/integration/titan/test_launch.py::test_config_without_a_gpu",
+    # The CPU build's profiler can't time a GPU, and raises an exception internally for every operator.
+    "tests/integration/titan/test_trainer.py::test_leaders_share_one_wandb_run",
     # It has more ranks than there are GPUs.
     "tests/integration/faults/test_multi_rank.py::test_ten_ranks",
     # These test the tests.
