@@ -35,9 +35,8 @@ class ComputesWrong(Trainer):
         fault_file = self.run_dir.with_suffix(".wrong")
         group, first_step, probability = fault_file.read_text().split() if fault_file.exists() else ("-1", "0", "0")
         is_faulty = self.config.fault_tolerance.replica_id == int(group) and self.step + 1 >= int(first_step)
-        if (
-            is_faulty and not self.is_probing and self.fault_rng.random() < float(probability)
-        ):  # drawn again when a microbatch is recomputed
+        # The error is drawn again when a microbatch is recomputed.
+        if is_faulty and not self.is_probing and self.fault_rng.random() < float(probability):
             grad = self.params[-1].grad
             assert grad is not None
             local(grad).view(-1)[:1] += 1e-3
