@@ -15,19 +15,27 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "loops.fit_loop._FitLoop": ("_data_fetcher", "_can_stop_early", "on_advance_start", "on_run_end", "on_run_start"),
     "loops.training_epoch_loop._TrainingEpochLoop": (
         *("_build_kwargs", "_num_ready_batches_reached", "_start_profiler", "_should_check_val_fx"),
-        "_update_learning_rates",
+        *("_update_learning_rates", "_broadcast_sigterm_tensor", "_should_accumulate"),
     ),
     "loops.optimization.automatic._AutomaticOptimization": (
         *("_make_backward_fn", "_make_closure", "_training_step", "_step_fn", "_backward_fn", "_zero_grad_fn"),
+        "_skip_backward",
     ),
     "trainer.connectors.logger_connector.result._ResultCollection": ("_Metadata", "_ResultMetric", "_Sync", "log"),
     "trainer.connectors.logger_connector.logger_connector._LoggerConnector": (
         *("_callback_metrics", "_current_fx", "_first_loop_iter", "on_batch_start", "should_reset_tensors"),
+        *("_logged_metrics", "_progress_bar_metrics"),
     ),
     "callbacks.model_checkpoint": (
         *("_last_checkpoint_saved", "_last_global_step_saved", "file_exists", "_last_time_checked"),
     ),
     "trainer.connectors.checkpoint_connector": ("_select_ckpt_path",),
+    "trainer.connectors.accelerator_connector": ("_set_devices_flag_if_auto_passed", "_devices_flag"),
+    "trainer.connectors.data_connector": ("_prepare_dataloader",),
+    "trainer.connectors.signal_connector": ("_sigterm_notifier_fn",),
+    "strategies.ddp": ("_setup_model", "_launcher", "_layer_sync", "_ddp_comm_hook"),
+    "strategies.single_device": ("_root_device",),
+    "core.module": ("_current_fx_name",),
     "callbacks.timer": ("_duration", "_offset", "_start_time"),
     "plugins.precision.precision": ("_after_closure",),
     "loggers.utilities": ("_log_hyperparams",),
