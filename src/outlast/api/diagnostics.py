@@ -56,7 +56,7 @@ def unused_seed_notices() -> list[str]:
     """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
     if (seed := torch.initial_seed()) in (0, ScriptOptions.from_env().default_seed) or seed >= MIN_RANDOM_SEED:
         return []
-    return [f"{UNUSED_SEED} torch.manual_seed({seed}): to vary them with the seed, pass outlast.run(seed={seed}) too"]
+    return [f"{UNUSED_SEED} torch.manual_seed({seed}): to change that, pass outlast.run(seed={seed}) in a new run"]
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:
