@@ -25,9 +25,10 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("outlast")
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Remove the cases from parametrized functions. Every run in the same module would inspect them as its state."""
-    for item in session.items:
+    for item in items:
         vars(item.function).pop("pytestmark", None)
 
 
