@@ -63,6 +63,12 @@ def test_the_position_of_a_stream_is_not_restored_as_an_attribute() -> None:
 
 
 @pytest.mark.full
+def test_one_process_rounds_like_groups_after_a_step_becomes_sequential() -> None:
+    sizes = {"microbatches": 2, "batch_size": 1, "change_step": 4, "heal_step": 1, "stop_step": 2}
+    check(Program("lightning", dtype="float64", norm="late", scales=[1.0], targets=[4], replays=False, **sizes))
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(("frontend", "batch"), [(f, i) for f, count in FULL_BATCHES.items() for i in range(count)])
 def test_many_programs(frontend: str, batch: int) -> None:
     for_programs(check_as_large if batch % 2 else check, 50, f"{frontend} {batch}", frontend)

@@ -444,6 +444,11 @@ class LocalWindow(Window):
                 self._count(microbatch, None)
         raise AssertionError("the step has fewer microbatches than batches")
 
+    def _fall_back(self, i: int) -> None:
+        """Compute the step's other batches first, as groups have, since they affect the next fixed-point ranges."""
+        self._computed = self._shared
+        super()._fall_back(i)
+
     def _exchange(self) -> None:
         self._available = self._computed
         for microbatch in self._microbatches:
