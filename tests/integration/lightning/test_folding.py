@@ -43,7 +43,8 @@ def test_folding_changes_no_bit(name: str, is_replicated: bool, tmp_path: Path, 
     expected = outcome(fit(PROGRAMS[name], tmp_path / "off", 3, OFF))
     with closing(InProcessHeal(-1)) as heal, heal.donating() if is_replicated else nullcontext():
         assert_identical(outcome(fit(PROGRAMS[name], tmp_path / "on", 3, ON)), expected)
-    assert FALLBACK not in capfd.readouterr().out
+    # Groups overlap the all-reduce with backward even if they free nothing, until a hook changes a gradient.
+    assert (FALLBACK in capfd.readouterr().out) == (is_replicated and name == "Clamps")
 
 
 @pytest.mark.full
