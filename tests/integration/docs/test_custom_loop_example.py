@@ -25,7 +25,7 @@ PREAMBLE = """\
 import torch
 import torch.nn.functional as F
 
-torch.manual_seed(1)
+torch.manual_seed(0)
 model = torch.nn.Embedding(5, 5)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer)
