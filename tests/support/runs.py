@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -188,10 +188,10 @@ def user_env() -> dict[str, str]:
     }
 
 
-def end_all(kept: int = 0) -> None:
-    """Kill the processes that this module started and that are still running, except for the first `kept`."""
-    while len(_started) > kept:
-        process = _started.pop()
+def end_all(kept: Collection[Process] = ()) -> None:
+    """Kill the processes that this module started and that are still running, except for `kept`."""
+    for process in [p for p in reversed(_started) if p not in kept]:
+        _started.remove(process)
         if process.popen.poll() is None:
             process.popen.kill()
             process.popen.wait()
@@ -200,7 +200,7 @@ def end_all(kept: int = 0) -> None:
 @contextlib.contextmanager
 def ending_processes() -> Iterator[None]:
     """Context manager that kills the processes started in it. Those of a module's fixtures are older."""
-    kept = len(_started)
+    kept = [*_started]
     yield
     end_all(kept)
 
