@@ -168,6 +168,19 @@ class LateCounter(Plain):
         return super().training_step(batch, batch_idx)
 
 
+class Shrinks(Plain):
+    """Changes a float64 weight between two batches of one step, after the batches have been shared for a while."""
+
+    settings: Any = {"precision": "64-true"}  # noqa: RUF012
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        return super().training_step(batch, batch_idx) * ((self.current_epoch, batch_idx) != (1, 3))
+
+    def on_train_batch_end(self, outputs: Any, batch: Any, batch_idx: int) -> None:
+        if (self.current_epoch, batch_idx) == (1, 3):
+            self.head.weight.data.mul_(1e-4)
+
+
 class Teacher(Plain):
     """Updates a frozen teacher before every batch."""
 
@@ -409,7 +422,7 @@ PROGRAMS = {
     kind.__name__: kind
     for kind in (
         *(Plain, Collects, EpochHooks, Counts, LateSchedule, LateCounter),
-        *(Teacher, Clamps, Finetunes, Averages, Closure, KeepsGradients),
+        *(Shrinks, Teacher, Clamps, Finetunes, Averages, Closure, KeepsGradients),
         *(Normalizes, NormalizesLate, Queues, NormalizedTeacher, AveragesNormalized),
         *(Half, Adversarial, HalfAdversarial),
         *(Streams, StreamsEndlessly, Shards, Overestimates),

@@ -9,6 +9,7 @@ import torch
 
 from outlast.api.step import Step
 from outlast.api.workload import CustomLoop
+from outlast.config import remedies
 from outlast.config.script_options import ScriptOptions
 from outlast.state.fingerprint.random_init import MIN_RANDOM_SEED
 from outlast.utils.patching import replaced
@@ -56,7 +57,8 @@ def unused_seed_notices() -> list[str]:
     """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
     if (seed := torch.initial_seed()) in (0, ScriptOptions.from_env().default_seed) or seed >= MIN_RANDOM_SEED:
         return []
-    return [f"{UNUSED_SEED} torch.manual_seed({seed}): to change that, pass outlast.run(seed={seed}) in a new run"]
+    option = remedies.option("seed", seed)
+    return [f"{UNUSED_SEED} torch.manual_seed({seed}): to change that, pass {option} to outlast in a new run directory"]
 
 
 def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: int) -> str:

@@ -10,7 +10,7 @@ is_unmodified = False
 """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
 
 
-def option(name: str, value: bool | list[str]) -> str:
+def option(name: str, value: int | list[str]) -> str:
     """Return how to pass an argument of `outlast.run` or `survive`, such as `check=False`."""
     if not is_unmodified:
         return f"{name}={value!r}"

@@ -23,6 +23,7 @@ from torch import Tensor
 
 from outlast.api.integrations.folding import FoldingPolicy
 from outlast.api.step import Microbatch, Step
+from outlast.config import remedies
 from outlast.data.batch_contents import copy_batch
 from outlast.lightning.attributes import UserAttributes, batch_changes, describe
 from outlast.lightning.batch_buffers import BatchBuffers
@@ -36,6 +37,7 @@ from outlast.lightning.weight_changes import Weights
 from outlast.state.tracking.side_effects import SideEffects
 from outlast.state.tracking.snapshot import Snapshot
 from outlast.state.value_encoding import UnsupportedValue, encode
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 Gradients = list[tuple[Tensor, Tensor]]
@@ -252,7 +254,13 @@ class Window:
         """Switch to sequential batches in mid-step: discard the all-reduced gradient and recompute the first `i`."""
         self._exchange()
         self._take_gradients()
+        self._step._loop.gradients.load_state_dict({})  # the discarded gradient must not set the fixed-point ranges
         self._shared = 0
+        if self._changed_weights:
+            logger.warning(
+                f"warning: {self._changed_weights} changed between the batches of step {int(self._step)}, so the "
+                f"earlier ones run again with its new value: pass {remedies.option('sequential', True)} to avoid that"
+            )
         for earlier in range(i):
             self._speculate(earlier)
 
@@ -445,7 +453,7 @@ class LocalWindow(Window):
         raise AssertionError("the step has fewer microbatches than batches")
 
     def _fall_back(self, i: int) -> None:
-        """Compute the step's other batches first, as groups have, since they affect the next fixed-point ranges."""
+        """Compute the step's other batches first, as groups have, so that the run records the same loss."""
         self._computed = self._shared
         super()._fall_back(i)
 

@@ -58,7 +58,7 @@ class Session:
     def __init__(self, loop: Any, leader_role: LeaderRole, options: Mapping[str, Any], cleanup: ExitStack) -> None:
         self._loop, self._leader_role, options = loop, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
-        self.data = data = TrainingData(loop, options["seed"])
+        self.data = data = TrainingData(loop, options.get("seed", 0))
         cleanup.callback(data.close)
         self._first_step, self._num_microbatches = trainer.global_step, trainer.accumulate_grad_batches
         self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)

@@ -51,7 +51,8 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
         seed = strategy.seed if isinstance(strategy, DeviceStrategy) else int(os.environ.get("PL_GLOBAL_SEED", 0))
         options = with_current_names(options)
         fixed = {"sequential": sequential, "allow_change": ["steps", *options.get("allow_change", ())]}
-        cast(Any, trainer).fit_loop.options = {"seed": seed, "check": "buffers", **options, **fixed}
+        defaults = {"check": "buffers"} | ({"seed": seed} if seed else {})
+        cast(Any, trainer).fit_loop.options = {**defaults, **options, **fixed}
     return trainer
 
 

@@ -33,6 +33,7 @@ QUICK = {(name, 3) for name in ("Collects", "EpochHooks", "Counts", "Finetunes")
 HEALED = (
     "NormalizesLate",
     "Queues",
+    "Shrinks",
     "NormalizedTeacher",
     "Half",
     "HalfAdversarial",
@@ -70,7 +71,7 @@ def test_hooks_logs_and_weights_are_those_of_plain_lightning(tmp_path: Path, nam
     for wrap in (survive, plain):
         calls: list[Any] = []
         trainer = fit(PROGRAMS[name], tmp_path, k, wrap, [hook_recorder(calls)], logger=ListLogger(calls))
-        if "Late" in name or name == "Queues":  # the earlier batches of one step are computed again
+        if "Late" in name or name in ("Queues", "Shrinks"):  # the earlier batches of one step are computed again
             calls = [call for call in calls if call[0] != "on_before_backward"]
         results.append([[call[0] for call in calls], calls, outcome(trainer)])
     assert_same(*results, rtol=1e-3)
@@ -155,6 +156,20 @@ def test_a_recomputed_batch_has_its_effects_once(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(gradients, "RETAINED_BYTES", 0)
     found = fit(Jumps, tmp_path, 3, partial(survive, check=True))
     assert_same(outcome(found), outcome(fit(Jumps, tmp_path, 3, plain)), rtol=1e-3)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("sequential", [None, True])
+def test_a_step_that_is_computed_again_with_changed_weights_warns(tmp_path: Path, capsys, sequential) -> None:
+    fit(PROGRAMS["Shrinks"], tmp_path, 3, partial(survive, sequential=sequential))
+    assert capsys.readouterr().out.count("head.weight changed between the batches of step 5") == (not sequential)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("options", "count"), [({}, 1), ({"seed": 7}, 0)])
+def test_a_new_run_says_that_it_ignores_the_seed_of_torch(tmp_path: Path, capsys, options, count) -> None:
+    fit(lambda: torch.manual_seed(7) and Plain(), tmp_path, 3, partial(survive, **options), max_steps=1)
+    assert capsys.readouterr().out.count("pass seed=7") == count
 
 
 @pytest.mark.full

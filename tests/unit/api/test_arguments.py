@@ -74,4 +74,4 @@ def test_diagnostics_go_through_the_outlast_logger(tmp_path, capsys, caplog, mon
 def test_a_new_run_says_that_it_ignores_the_seed_of_torch(tmp_path, capsys, torch_seed, arguments, count):
     for _ in range(2):
         train(tmp_path, torch_seed, check_data=False, **arguments)
-    assert capsys.readouterr().out.count("pass outlast.run(seed=") == count
+    assert capsys.readouterr().out.count("pass seed=7") == count
