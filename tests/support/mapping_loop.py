@@ -8,6 +8,7 @@ Each process appends `step item group` to the file `computed` after an item. A f
     raises     item 3 of step 5 raises while the file `broken` exists
     sharded    the model uses FSDP2
     large      each result has 20 MB
+    slow_heal  a group that heals takes until its peers have committed another step
     own_items  each group has other items
 """
 
@@ -34,6 +35,20 @@ model = nn.Sequential(nn.Linear(4, 9), nn.Tanh(), nn.Linear(9, 4))
 if "sharded" in CASES:
     fully_shard(model)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+
+
+def newest_step():
+    return max(int(line.split()[0]) for line in Path("computed").read_text().splitlines())
+
+
+def fall_behind(_):
+    awaited = min(newest_step() + 2, STEPS)
+    while newest_step() < awaited:
+        time.sleep(0.01)
+
+
+if "slow_heal" in CASES:
+    optimizer.register_load_state_dict_post_hook(fall_behind)
 
 
 def strike(kind):

@@ -59,7 +59,7 @@ def test_groups_divide_the_items_and_a_kill_costs_only_unfinished_ones(tmp_path,
 @pytest.mark.full
 @pytest.mark.timing
 def test_the_results_of_a_killed_group_are_kept(tmp_path, expected):
-    code, out = launch(tmp_path, faults=["kill.3.1"])
+    code, out = launch(tmp_path, "slow_heal", faults=["kill.3.1"])
     assert code == 0 and digest(tmp_path) == expected, out
     items, groups = zip(*computed(tmp_path, 3), strict=True)
     assert sorted(items) == [*range(12)] and Counter(groups)[1] == 1
