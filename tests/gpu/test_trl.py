@@ -18,6 +18,7 @@ pytestmark = pytest.mark.full
 def test_killed_groups_match_one_process(name: str, gpu: Runner, tmp_path: Path) -> None:
     from trl_programs import save_models
 
+    gpu.close()  # the server has imported tests that import outlast, and then no script counts as unmodified
     model = save_models(tmp_path)
 
     def launch(directory: str, heals: int, *options: str) -> Path:
