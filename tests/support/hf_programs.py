@@ -278,7 +278,8 @@ def grpo(directory: Any, **arguments: Any) -> Any:
 
     class Scripted(GRPOTrainer):
         def _generate_single_turn(self, prompt_ids: Any, *args: Any, **kwargs: Any) -> Any:
-            return [[ids[-1] + k for k in range(1 + (ids[-1] + i) % 3)] for i, ids in enumerate(prompt_ids)], None
+            _, *others = super()._generate_single_turn(prompt_ids, *args, **kwargs)  # TRL's versions differ in these
+            return [[ids[-1] + k for k in range(1 + (ids[-1] + i) % 3)] for i, ids in enumerate(prompt_ids)], *others
 
     def short(completions: list[str], **_: Any) -> list[float]:
         return [-float(len(text)) for text in completions]
@@ -287,7 +288,8 @@ def grpo(directory: Any, **arguments: Any) -> Any:
     model = gpt2()
     model.resize_token_embeddings(257, mean_resizing=False)
     fixed = {"num_generations": 2, "steps_per_generation": 1, "bf16": False, "gradient_checkpointing": False}
-    args = GRPOConfig(str(directory), **ARGUMENTS | fixed | {"include_num_input_tokens_seen": "no"} | arguments)
+    fixed |= {"include_num_input_tokens_seen": "no", "max_completion_length": 4}
+    args = GRPOConfig(str(directory), **ARGUMENTS | fixed | arguments)
     return Scripted(
         model,
         short,

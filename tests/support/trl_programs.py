@@ -147,7 +147,7 @@ def history(trainer: Any) -> list[dict[str, Any]]:
 def rollout(prompts: list[str], trainer: Any) -> dict[str, Any]:
     """Generate as a `rollout_func`, with an additional field for the reward function."""
     ids = trainer.processing_class(prompts)["input_ids"]
-    completions, _ = trainer._generate_single_turn(ids, None, {}, trainer.num_generations)
+    completions, *_ = trainer._generate_single_turn(ids, None, {}, trainer.num_generations)
     bonus = [float(sum(each) % 3) for each in completions]
     return {"prompt_ids": ids, "completion_ids": completions, "logprobs": None, "bonus": bonus, "scale": 2.0}
 

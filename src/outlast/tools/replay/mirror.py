@@ -110,7 +110,9 @@ class Mirror:
 
     def _divert(self, module: ModuleType) -> None:
         for name, parameters in _DIVERTED[module.__name__].items():
-            setattr(module, name, wrapper := self._diverting(original := getattr(module, name), parameters))
+            if not (original := getattr(module, name, None)):  # such as torch.jit.save since PyTorch 2.16
+                continue
+            setattr(module, name, wrapper := self._diverting(original, parameters))
             for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
                 functions.update([wrapper] * (original in functions))
 
