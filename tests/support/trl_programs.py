@@ -161,6 +161,7 @@ BUFFERED: dict[str, Any] = {"steps_per_generation": 4, "num_iterations": 2, "gra
 SCRIPTS: dict[str, dict[str, Any]] = {
     "grpo": {**BUFFERED, "beta": 0.1, "log_completions": True},
     "lora": {"gradient_accumulation_steps": 4, "beta": 0.1, "lora": True, "bf16": True},
+    "stream": {**BUFFERED, "stream": True},
     "rloo": {"kind": "RLOO", **BUFFERED},
     "distillation": {"kind": "Distillation", "gradient_accumulation_steps": 4},
     "sdpo": {"kind": "SDPO", **BUFFERED, "success_reward_threshold": 0.0},

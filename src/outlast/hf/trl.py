@@ -1,4 +1,4 @@
-"""Support for TRL's trainers, through their private attributes. TRL isn't imported. Tested with TRL 1.16."""
+"""Support for TRL's trainers, through their private attributes. TRL isn't imported. Tested with TRL 1.16 and 1.20."""
 
 import math
 from collections import defaultdict
@@ -100,7 +100,8 @@ def moving_teacher(trainer: Any) -> list[Any]:
     if getattr(trainer.args, "teacher_model_kind", "") != "ema":
         return []
     for callback in trainer.callback_handler.callbacks:  # it would add an adapter after the run has begun
-        getattr(callback, "_initialize_teacher_adapter", lambda: None)()
+        if getattr(callback, "_initialized", None) is False and hasattr(callback, "teacher_adapter_name"):
+            callback._initialize_teacher_adapter()
     return [] if trainer.teacher_model is trainer.model else [trainer.teacher_model]
 
 

@@ -107,6 +107,8 @@ class GenerationBuffer:
         self._prepared = dict[int, tuple[Any, int]]()
         """Each batch's inputs, and the trainer's counter after preparing them, by index in the step."""
         self._is_spent = True
+        self._streamed = range(0)
+        """The numbers of this epoch's batches so far, counted across epochs, if the loader has no length."""
         options, generations = trainer._run_options, getattr(trainer, "num_generations", 1)
         prompts = options.get("prompts_per_item") or -(-trainer.args.per_device_train_batch_size // generations)
         is_declared = not options.get("reproducible", True)
@@ -123,13 +125,21 @@ class GenerationBuffer:
         """Prepare the inputs of a step's batches. The previous epoch's leftover batches get negative indices."""
         t, steps, values = self._trainer, self._steps, dict[str, Any]()
         (epoch, indices), leftover = steps.locate(step), steps.leftover_batches()
-        start = epoch * steps.length if steps.is_sized else 0
+        previous = self._streamed
+        if not steps.is_sized:
+            first = previous.start if indices.start else previous.stop + len(leftover)
+            self._streamed = range(first, first + indices.stop)
+        start = epoch * steps.length if steps.is_sized else self._streamed.start
         self._prepared.clear()
         t.model_wrapped.train()
         t.current_gradient_accumulation_steps = len(indices)
-        with t._as_main_process(), self._metrics.recording(values), self._items.dividing(step):
+        keeping_counter = assigned(t.args, "ignore_data_skip", True)  # otherwise TRL estimates it after a resume
+        with t._as_main_process(), keeping_counter, self._metrics.recording(values), self._items.dividing(step):
             for slot in range(-len(leftover), len(indices)):
-                number = steps.leftover.stop + slot if steps.leftover and slot < 0 else start + indices[slot]
+                if steps.leftover and slot < 0:
+                    number = previous.start + steps.leftover.stop + slot
+                else:
+                    number = start + indices[slot]
                 setattr(t, self._counter, number)
                 inputs = t._prepare_inputs(leftover[slot] if slot < 0 else steps.read(epoch, indices[slot], {}))
                 self._prepared[slot] = inputs, getattr(t, self._counter)
@@ -158,9 +168,11 @@ class GenerationBuffer:
             yield
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the buffered inputs, if the next step trains on them."""
-        return {"inputs": None if self._is_spent else self._trainer._buffered_inputs}
+        """Return the buffered inputs, if the next step trains on them, and the count of a stream's batches."""
+        inputs = None if self._is_spent else self._trainer._buffered_inputs
+        return {"inputs": inputs, "streamed": [self._streamed.start, self._streamed.stop]}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Restore the buffered inputs."""
+        """Restore the buffered inputs and the count of a stream's batches."""
+        self._streamed = range(*values["streamed"])
         self._trainer._buffered_inputs, self._is_spent = values["inputs"], values["inputs"] is None

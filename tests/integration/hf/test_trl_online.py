@@ -1,5 +1,6 @@
 """TRL's online trainers compute what they do without outlast, and the same through restarts and kills."""
 
+import importlib.util
 import json
 import re
 import warnings
@@ -62,10 +63,11 @@ CASES: dict[str, dict[str, Any]] = {
     "GOLD": {"kind": "GOLD", "num_generations": 1, "lmbda": 1.0},
     "IWOPD": {"kind": "IWOPD", "num_generations": 1, "lmbda": 1.0},
     "GKD": {"kind": "GKD", "lmbda": 1.0},
-    "A2PO": {"kind": "A2PO", "filter_all_incorrect": False},
     "OnlineDPO": {"kind": "OnlineDPO"},
     "CPO": {"kind": "CPO"},
 }
+if importlib.util.find_spec("trl.experimental.a2po"):  # TRL 1.20 doesn't have it
+    CASES["A2PO"] = {"kind": "A2PO", "filter_all_incorrect": False}
 NAMES = [name if i == 0 else pytest.param(name, marks=full) for i, name in enumerate(CASES)]
 
 
@@ -169,6 +171,17 @@ def test_a_resume_with_real_sampling_changes_no_bit(name: str, model: Path, tmp_
     assert weights(resumed).equal(weights(whole))
     assert history(resumed)[:-1] == history(whole)[:-1]
     assert name != NAMES[0] or len(whole.model.get_input_embeddings()._forward_hooks) == 1, "items add no hooks"
+
+
+@full
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_resume_after_the_short_step_of_an_epoch_changes_no_bit(stream: bool, model: Path, tmp_path: Path) -> None:
+    settings = {"steps_per_generation": 2, "gradient_accumulation_steps": 3, "max_steps": 8, "stream": stream}
+    whole = trained(survive(build(model, tmp_path / "whole", **settings)))
+    for step in range(2, 7):
+        with pytest.raises(SystemExit, match=str(EXIT_STOPPED)):
+            trained(survive(build(model, tmp_path / "parts", **settings)), terminate(step))
+    assert weights(trained(survive(build(model, tmp_path / "parts", **settings)))).equal(weights(whole))
 
 
 @full
@@ -306,7 +319,7 @@ def heals(run: Path) -> set[int]:
 
 @full
 @pytest.mark.parametrize(
-    "name", ["grpo", "lora", "rloo", "distillation", "sdpo", "sdpo-lora", "gold", "iwopd", "online-dpo"]
+    "name", ["grpo", "lora", "stream", "rloo", "distillation", "sdpo", "sdpo-lora", "gold", "iwopd", "online-dpo"]
 )
 def test_killed_groups_match_the_weights_and_log_of_one_process(name: str, model: Path, tmp_path: Path) -> None:
     killed = launch(tmp_path / "killed", name, model, *KILLS)
