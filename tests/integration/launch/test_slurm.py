@@ -19,6 +19,7 @@ from outlast.state.storage import checkpoint_files
 from tests.integration.docs.test_clusters import SCRIPT
 
 STEPS = 400
+START_SOON = "StartTime=now+2"  # Slurm kills a job that restarts in the second in which it was requeued
 COMMANDS = ("slurmctld", "slurmd", "munged", "sbatch")
 CONFIG = """ClusterName=one
 SlurmctldHost={host}(127.0.0.1)
@@ -126,7 +127,7 @@ def test_an_array_whose_jobs_are_preempted_finishes_the_run(tmp_path: Path) -> N
             slurm_output("scontrol", "requeue", f"{job}_{number}")
         for number in numbers:
             eventually(lambda number=number: state(number) != "COMPLETING", "it has ended")
-            slurm_output("scontrol", "update", f"jobid={job}_{number}", "StartTime=now")
+            slurm_output("scontrol", "update", f"jobid={job}_{number}", START_SOON)
 
     def state(number: int) -> str:
         return slurm_output("squeue", "-h", "-o", "%T", "-j", f"{job}_{number}").strip()
@@ -161,7 +162,7 @@ def test_a_group_of_two_tasks_is_requeued_at_the_time_limit_of_one(tmp_path: Pat
         eventually(lambda: states() == ["PENDING"] * 2, "both tasks are requeued")
         assert checkpoint_files.newest_step(run) == last_commit(run) < 40
         for number in (0, 1):
-            slurm_output("scontrol", "update", f"jobid={job}_{number}", "StartTime=now")
+            slurm_output("scontrol", "update", f"jobid={job}_{number}", START_SOON)
         eventually(lambda: not states(), "the array ends by itself")
     finally:
         slurm_output("scancel", job)
