@@ -53,7 +53,7 @@ class GPT(nn.Module):
         return self.head(self.norm(self.blocks(x)))
 
 
-torch.manual_seed(0)
+torch.manual_seed(1)
 model = GPT().to(DEVICE)
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, weight_decay=0.1)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
