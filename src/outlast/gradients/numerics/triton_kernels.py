@@ -25,7 +25,7 @@ def _add(grad, total, peak, count, scale, first, BLOCK: tl.constexpr):
     # Adding and subtracting 2**23 rounds to the nearest integer, ties to even. Larger values are integers already.
     shift = tl.where(scaled < 0, -8388608.0, 8388608.0)
     rounded = tl.where(tl.abs(scaled) < 8388608.0, (scaled + shift) - shift, scaled).to(tl.int64)
-    rounded += tl.load(total + offsets, mask & (first == 0), 0)
+    rounded += tl.load(total + offsets, offsets < count * (1 - first), 0)
     tl.store(total + offsets, rounded, mask)
     # As integers, the bits of float magnitudes sort like the magnitudes, with NaN above all.
     tl.atomic_max(peak, tl.max(g.to(tl.int32, bitcast=True) & 0x7FFFFFFF, 0), sem="relaxed")
