@@ -449,9 +449,9 @@ def test_writer_killed_at_50_random_times_leaves_a_complete_checkpoint(bucket: s
             assert writer.stdout and writer.stdout.readline()
             time.sleep(moments.random() / 2)
             writer.kill()
-        found = download_newest(address, tmp_path / f"after{number}")
-        assert (found and found >= newest) or number == 0
-        newest = found or 0
+        found = download_newest(address, tmp_path / f"after{number}") or 0
+        assert found >= newest
+        newest = found
     assert newest > 5, "the writers made progress; how much depends on the machine"
 
 
