@@ -23,7 +23,7 @@ from outlast.audit.records import (
 )
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.events import to_ranges
-from outlast.state.storage.run_identity import display_name, ignored_entries
+from outlast.state.storage.run_identity import MIXED_HARDWARE, display_name, ignored_entries
 
 Invariant = Literal["events", "config", "steps", "units", "samples", "weights", "bits", "digests"]
 
@@ -288,13 +288,18 @@ def _check_samples(run: RecordedRun) -> Iterator[Finding]:
 
 
 def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
-    """Check that all groups report the same results for a step, also if it was committed in several attempts."""
+    """Check that all groups report the same results for a step, also if it was committed in several attempts.
+
+    Each group computes the gradient's norm itself, so its rounding may differ with mixed hardware.
+    """
+    is_mixed = any(x.start and x.start.trajectory.get(MIXED_HARDWARE) for x in run.incarnations)
+    shared = [field for field in NUMERIC_FIELDS if not (is_mixed and field == "grad_norm")]
     for step, commits in run.commits.items():
         attempts = group_by(commits, lambda c: c.attempt)
         firsts = [members[0] for members in attempts.values()]
         reported: set[str] = set()
         for group, fields in [
-            *((members, ("by", *SCHEDULE_FIELDS, *NUMERIC_FIELDS)) for members in attempts.values()),
+            *((members, ("by", *SCHEDULE_FIELDS, *shared)) for members in attempts.values()),
             (firsts, (*SCHEDULE_FIELDS, *NUMERIC_FIELDS) if run.is_reproducible else SCHEDULE_FIELDS),
         ]:
             for field in fields:

@@ -206,6 +206,16 @@ def test_a_plain_run_must_compute_all_of_its_microbatches(corrupt: Callable[[Eve
     assert "g0:life1 committed step 3 after accumulating microbatches 0-4, but the commit lists 0-5" in a.broken
 
 
+@pytest.mark.parametrize("field", ["grad_norm", "loss"])
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_only_the_gradient_norm_may_differ_between_groups_on_mixed_hardware(field: str, is_mixed: bool) -> None:
+    events = killed_run()
+    for start in (e for e in events if e["kind"] == "start" and is_mixed):
+        start["trajectory"] = start["trajectory"] | {"fault_tolerance.mixed_hardware": True}
+    pick(events, "commit", step=2, life="life2")[field] += 1e-7
+    assert bool(audit(events).broken) == (field == "loss" or not is_mixed)
+
+
 @pytest.mark.full
 @settings(max_examples=100, deadline=None)
 @given(st.data())
