@@ -40,11 +40,11 @@ from outlast.state.storage.checkpoint_files import newest_step
 def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> None:
     chaos = (
         "kill lighthouse at step 2; kill lighthouse at step 3; stop lighthouse for 1s at step 4; "
-        "kill lighthouse at step 7; kill g0 at step 10; stop g1 for 3s at step 28"
+        "kill lighthouse at step 10; kill g0 at step 13; stop g1 for 3s at step 31"
     )
     timing: dict[str, Any] = {"training__min_unit_ms": 200, "fault_tolerance__detection": "wan"}
     timing |= {"fault_tolerance__process_group_timeout_ms": 5000}
-    longer: dict[str, Any] = {"training__steps": 42}
+    longer: dict[str, Any] = {"training__steps": 45}
     run = Launch(tmp_path / "run", 3, chaos, **timing, **longer)
     report = run.same_bits(**longer)
     events = run.events()
