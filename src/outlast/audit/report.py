@@ -197,7 +197,7 @@ def _summary(a: Audit, name: str) -> Table:
         ("goodput", "none" if a.goodput is None else f"{a.goodput:.3f}"),
         *(_semisync_rows(a, a.rounds) if a.rounds else [("microbatches redone", str(a.redone_units))]),
         *([("microbatches rechecked", f"{a.checked_units}, each by a second group")] if a.checked_units else ()),
-        ("redone after a failure", _format_steps(a.twice_committed, "rounds" if a.rounds else "steps")),
+        ("committed twice", _format_steps(a.twice_committed, "rounds" if a.rounds else "steps")),
     ]
     for row in rows:
         table.add_row(*row)

@@ -39,7 +39,7 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
         wanted = -(-workers // (microbatches // multiplier))
         lines.append(
             f"{IDLE_GROUPS} {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
-            f"{workers - microbatches} of them will be idle spares; to use all, start a new run with "
+            f"{workers - microbatches} of them will be idle; to use all, start a new run with "
             f"--batch-multiplier {wanted}, which multiplies the global batch size as DDP does"
         )
     return lines

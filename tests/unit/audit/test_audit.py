@@ -382,5 +382,5 @@ def test_the_manual_explains_the_reported_metrics(tmp_path: Path, capsys: pytest
     printed = capsys.readouterr().out
     assert docs_command(["faults"]) == 0
     manual = capsys.readouterr().out
-    for metric in ("goodput", "microbatches redone", "detect", "re-form", "gap", "heal"):
+    for metric in ("goodput", "microbatches redone", "committed twice", "detect", "re-form", "gap", "heal"):
         assert metric in printed and f"| {metric} |" in manual

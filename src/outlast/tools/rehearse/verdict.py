@@ -18,8 +18,8 @@ _SEMI_SYNC = (
 )
 _FLOAT = "float accumulation rounds differently when microbatches move to another group; use exact accumulation"
 _UNSAVED = (
-    "A restarted process lacks some state: keep it in a variable or an attribute of your script, or derive it from the "
-    "step number; see `outlast docs state`"
+    "A restarted process lacks some state; see any warnings below. Keep it as plain values or tensors in a variable or "
+    "an attribute of your script, or derive it from the step number; see `outlast docs state`"
 )
 
 
