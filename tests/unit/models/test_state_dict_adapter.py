@@ -6,11 +6,13 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from packaging.version import Version
 from runs import Launch, Train, end_all, settings
 from safetensors.torch import load_file, save_file
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
@@ -267,16 +269,20 @@ def test_packed_documents_do_not_attend_to_each_other(hf_config: dict[str, Any],
     assert not torch.allclose(together[0], unmasked[0], atol=1e-2)
 
 
+OPT = {"model_type": "opt", "hidden_size": 32, "word_embed_proj_dim": 32, "ffn_dim": 64, "num_hidden_layers": 2}
 LFM2 = {key: value for key, value in QWEN.items() if key != "head_dim"} | {
     "model_type": "lfm2",
     "layer_types": ["conv", "full_attention"],
 }
 
 
-def test_model_that_leaks_between_documents_is_rejected(tmp_path: Path) -> None:
-    """LFM2 accepts position ids, but its convolutions cross document boundaries."""
+@pytest.mark.parametrize("hf_config", [OPT | {"num_attention_heads": 2, "vocab_size": 300}, LFM2], ids=["opt", "lfm2"])
+def test_model_that_leaks_between_documents_is_rejected(hf_config: dict[str, Any], tmp_path: Path) -> None:
+    """Both accept position ids, but OPT only embeds them, and LFM2's convolutions cross document boundaries."""
+    if hf_config["model_type"] == "opt" and Version(version("transformers")) >= Version("5.27"):
+        pytest.skip("this version's OPT keeps documents apart")
     with pytest.raises(UserError, match=r"data.document_mask: \w+ForCausalLM leaks information between packed"):
-        check_keeps_documents_apart(make_model(Model(name="hf", path=write_model_config(tmp_path, LFM2)), 257, 12))
+        check_keeps_documents_apart(make_model(Model(name="hf", path=write_model_config(tmp_path, hf_config)), 257, 12))
     check_keeps_documents_apart(make_model(Model(name="hf", path=write_model_config(tmp_path, QWEN)), 257, 12))
 
 
