@@ -1,4 +1,4 @@
-"""Keeps the module paths and top-level names of earlier releases importable. The tables are in `_aliases.py`.
+"""Keeps the module paths and top-level names of earlier releases importable. The table is in `aliases.txt`.
 
 An old path yields the very module that replaced it, so identity checks, monkeypatching and pickles keep working.
 Importing this module registers the aliases; their targets are imported only on demand.
@@ -8,10 +8,15 @@ import importlib.util
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
 from types import ModuleType
 
-from outlast._aliases import ALIASES, MOVED
-
+_LINES = Path(__file__).with_name("aliases.txt").read_text(encoding="utf-8").splitlines()
+_TABLE = {old: new for old, _, new in (line.partition(" ") for line in _LINES) if old and old != "#"}
+MOVED = {old.removesuffix(".*"): new.removesuffix(".*") for old, new in _TABLE.items() if old.endswith(".*")}
+"""Maps a module or package to its present path, which also applies to everything in it."""
+ALIASES = {old: new for old, new in _TABLE.items() if not old.endswith(".*")}
+"""Maps `module` or `module:name` to what replaced it, or to "" for a dissolved package. It precedes `MOVED`."""
 _HAS_OLD_NAMES = {old.partition(":")[0] for old in ALIASES if ":" in old}
 
 

@@ -11,7 +11,7 @@ import pytest
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 import outlast
-from outlast._aliases import ALIASES, MOVED
+from outlast._compat import ALIASES, MOVED
 from outlast.config.reserved_names import ATTRIBUTES, METHODS
 from outlast.trainer import Trainer
 

@@ -45,8 +45,8 @@ LAYERS = (
 A part of a package is listed where it belongs to another layer than the rest.
 """
 LEVELS = {name: i for i, layer in enumerate(LAYERS) for name in layer}
-COMPATIBILITY_MODULES = ("_compat", "_aliases")
-"""They redirect old import paths to every layer."""
+COMPATIBILITY_MODULES = ("_compat",)
+"""It redirects old import paths to every layer."""
 LAZY_PUBLIC_IMPORTS = {
     ("outlast", f"outlast.{name}")
     for name in ("api.run", "api.step", "api.epochs", "data.indexed_loader", "data.streams.fixed_shards")
