@@ -22,8 +22,8 @@ from typing import Any
 import torch
 
 from outlast.api.integrations.resume_check import stored_fingerprint
-from outlast.api.run import Run
 from outlast.config import Config, load_config, with_long_names
+from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions, take_script_options
 from outlast.config.script_settings import ignored_settings_warning
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, check_outlast_options, is_torchtitan_train
@@ -67,11 +67,11 @@ _stores: list[object] = []
 
 def run_script(config: Config, incarnation: str) -> int:
     """Run the program that `outlast launch` was given, and return the exit code. `SystemExit` propagates."""
-    Run.occupied = True
+    launch_context.holds_run_lock = True
     try:
         return _run(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
     except SystemExit as e:
-        if Run.finished and e.code == EXIT_STOPPED:
+        if launch_context.has_finished and e.code == EXIT_STOPPED:
             return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script
         raise
 
@@ -89,7 +89,7 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
     os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
     torch.set_num_threads(config.training.threads or 1)
     retain_freed_memory()
-    Run.launched = (configure_network(config, rank_env), incarnation)
+    launch_context.config, launch_context.incarnation = configure_network(config, rank_env), incarnation
     if UNDER_TORCHRUN not in os.environ:
         num_gpus = ScriptOptions.from_env().gpus_per_rank or 1
         if rank_env.size == 1:
@@ -101,7 +101,11 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
         code = _complete(program, prepare(), config.checkpoint.stop_grace_s)
     except (Exception, SystemExit) as e:
         is_explained = isinstance(e.__context__ or e, UserError) or getattr(e, "code", None) == EXIT_STOPPED
-        if not (Run.begun or is_explained) and config.job.run_dir and stored_fingerprint(Path(config.job.run_dir)):
+        if (
+            not (launch_context.has_begun or is_explained)
+            and config.job.run_dir
+            and stored_fingerprint(Path(config.job.run_dir))
+        ):
             logger.warning(
                 f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
                 "at each restart, so it must accept what it has written, such as a non-empty output directory"
@@ -110,10 +114,10 @@ def run_program(config: Config, incarnation: str, program: Program, prepare: Cal
                 if checkpoint_files.done_marker(config.job.run_dir):
                     raise
                 raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
-        if Run.begun or not isinstance(e, SystemExit) or e.code:
+        if launch_context.has_begun or not isinstance(e, SystemExit) or e.code:
             raise
         code = EXIT_OK
-    if not Run.begun:
+    if not launch_context.has_begun:
         raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
     return code
 
@@ -130,7 +134,7 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
             report_exit(e.code)
         code = EXIT_FAILED_AFTER_TRAINING if e.code else EXIT_OK
     except Exception as e:
-        if not Run.finished:
+        if not launch_context.has_finished:
             if isinstance(e, RuntimeError) and is_collective_error(e):
                 raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
             if message := nondeterminism_message(e):
@@ -156,7 +160,7 @@ def _run_with_threads(program: Program) -> None:
 
     Python discards what a thread raises, so a failed or stopped run would otherwise exit with 0 and count as finished.
     """
-    relay, errors = SignalRelay(lambda: Run.finished), list[BaseException]()
+    relay, errors = SignalRelay(lambda: launch_context.has_finished), list[BaseException]()
     relay.install()
     print_error = threading.excepthook
 
@@ -178,11 +182,11 @@ def _run_with_threads(program: Program) -> None:
         if e.code:
             raise
         early_exit = e
-    if relay.thread or not Run.finished:
+    if relay.thread or not launch_context.has_finished:
         _wait_for_threads()
-    if errors and (relay.thread or not Run.finished):
+    if errors and (relay.thread or not launch_context.has_finished):
         raise errors[-1]
-    if relay.thread and not Run.finished:  # the program dropped the error, as an unread future does
+    if relay.thread and not launch_context.has_finished:  # the program dropped the error, as an unread future does
         if relay.has_relayed:
             raise SystemExit(EXIT_STOPPED)
         report_exit(f"{program.target} ended, but its run in thread {relay.thread.name} didn't finish", EXIT_FAILED)

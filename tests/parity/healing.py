@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from outlast.config import Config
+from outlast.config.launch_context import LaunchContext
 from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
@@ -144,5 +144,7 @@ class InProcessHeal:
         with ExitStack() as stack:
             stack.enter_context(mock.patch("outlast.engine.factory.LocalCoordinator", build))
             if "outlast.lightning.session" in sys.modules:  # it exchanges the batches' effects only when launched
-                stack.enter_context(mock.patch("outlast.lightning.session.Run", launched=(Config(), "life")))
+                stack.enter_context(
+                    mock.patch("outlast.lightning.session.launch_context", LaunchContext(incarnation="life"))
+                )
             yield

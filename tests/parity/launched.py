@@ -13,7 +13,7 @@ from parity.frontend_trainer import ProgramTrainer
 from parity.programs import Program
 from parity.traces import FINAL, Recorder
 
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 
 
 class KillingRecorder(Recorder):
@@ -62,6 +62,6 @@ class LaunchedTrainer(ProgramTrainer):
 
 
 if __name__ == "__main__":
-    assert Run.launched
+    assert launch_context.is_launched
     program = Program.from_json(os.environ["PARITY_PROGRAM"])
-    frontend_of(program).train(program, KillingRecorder(Run.launched[0].fault_tolerance.replica_id), Path("unused"))
+    frontend_of(program).train(program, KillingRecorder(launch_context.group), Path("unused"))

@@ -49,7 +49,14 @@ COMPATIBILITY_MODULES = ("_compat",)
 """It redirects old import paths to every layer."""
 LAZY_PUBLIC_IMPORTS = {
     ("outlast", f"outlast.{name}")
-    for name in ("api.run", "api.step", "api.epochs", "data.indexed_loader", "data.streams.fixed_shards")
+    for name in (
+        "api.run",
+        "api.training_run",
+        "api.step",
+        "api.epochs",
+        "data.indexed_loader",
+        "data.streams.fixed_shards",
+    )
 }
 """The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""
 ENTRY_POINT_IMPORTS = {("outlast.titan.train", "outlast.script")}

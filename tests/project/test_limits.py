@@ -9,7 +9,7 @@ CONSTANTS = {
     "Microbatches per step of the built-in trainer, including validation": "config/validation.py:MAX_UNITS",
     "Microbatches per step of `outlast.run`": "api/arguments.py:MAX_MICROBATCHES",
     "Microbatches per semi-synchronous round": "config/validation.py:MAX_LEASED",
-    "Microbatches of one `run.evaluation`": "api/run.py:MAX_EVALUATION_MICROBATCHES",
+    "Microbatches of one `run.evaluation`": "api/training_run.py:MAX_EVALUATION_MICROBATCHES",
     "Epochs": "api/arguments.py:MAX_EPOCHS",
     "Items of one `step.map`": "api/items.py:MAX_ITEMS",
     "An item's result": "api/items.py:MAX_RESULT_BYTES",

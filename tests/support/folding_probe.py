@@ -1,6 +1,5 @@
 """A model that is large enough to be folded by default, and that observes its own backward passes."""
 
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -8,6 +7,7 @@ from typing import Any
 from struck import inject_fault
 from torch import Tensor, nn
 
+from outlast.config.launch_context import launch_context
 from outlast.gradients.reduction import Reduction
 
 freed: list[bool] = []
@@ -42,9 +42,8 @@ class Wide(nn.Module):
 
 
 def group() -> int:
-    """Return this group's number. Importing `Run` would make the launcher think that the script calls outlast."""
-    launched = sys.modules["outlast.api.run"].Run.launched
-    return launched[0].fault_tolerance.replica_id if launched else 0
+    """Return this group's number."""
+    return launch_context.group
 
 
 def watch_overlap() -> None:

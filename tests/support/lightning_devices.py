@@ -19,6 +19,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics import MeanSquaredError, SumMetric
 
+from outlast.config.launch_context import launch_context
+
 
 def rows(count: int) -> TensorDataset:
     """Return a regression problem."""
@@ -52,8 +54,8 @@ class Model(L.LightningModule):
         return loss
 
     def on_before_optimizer_step(self, optimizer: Any) -> None:
-        if run := sys.modules.get("outlast.api.run"):
-            group = run.Run.launched[0].fault_tolerance.replica_id if run.Run.launched else 0
+        if "outlast.api.run" in sys.modules:
+            group = launch_context.group
             if self.global_rank == group:
                 inject_fault(group, self.global_step + 1, "reduced")
 

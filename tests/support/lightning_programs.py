@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchmetrics import MeanSquaredError, MetricCollection, PearsonCorrCoef
 
 import outlast
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.lightning import survive
 
 HOOKS = [name for name in vars(L.Callback) if name.startswith("on_") and "checkpoint" not in name]
@@ -467,8 +467,8 @@ class Interrupts(L.Callback):
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
         if trainer.global_step + 1 == self.stop_at:
             os.kill(os.getpid(), signal.SIGTERM)
-        if Run.launched:
-            inject_fault(Run.launched[0].fault_tolerance.replica_id, trainer.global_step + 1, "reduced")
+        if launch_context.is_launched:
+            inject_fault(launch_context.group, trainer.global_step + 1, "reduced")
 
 
 def fit(

@@ -12,7 +12,7 @@ import lightning as L
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_programs import Interrupts, Plain, fit
 
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 
 
 class FakeTime:
@@ -70,8 +70,8 @@ def fit_timed(directory: Path | None, k: int, max_time_s: int, extra: Any = (), 
 
 
 if __name__ == "__main__":
-    assert Run.launched
-    group = Run.launched[0].fault_tolerance.replica_id
+    assert launch_context.is_launched
+    group = launch_context.group
     FakeTime.now_s, FakeTime.batch_s = 1e4 * group, 3.0 + 4.0 * group
     trained = fit_timed(None, 2, 900, [Interrupts()])
     result = {"steps": trained.global_step, "validated at": trained.lightning_module.validated_at}

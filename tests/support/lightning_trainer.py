@@ -17,11 +17,11 @@ from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import outlast.lightning
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.lightning import internals
 
 case = sys.argv[1] if len(sys.argv) > 1 else ""
-group = Run.launched[0].fault_tolerance.replica_id if Run.launched else 0
+group = launch_context.group
 
 
 class Model(L.LightningModule):
@@ -85,7 +85,7 @@ trainer = L.Trainer(
     val_check_interval=13,
     log_every_n_steps=3,
     logger=CSVLogger("."),
-    enable_progress_bar=bool(Run.launched),
+    enable_progress_bar=launch_context.is_launched,
     enable_model_summary=False,
     callbacks=[best, EarlyStopping("held out", patience=30), EMAWeightAveraging(decay=0.9), FaultInjector()],
 )

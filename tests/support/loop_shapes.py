@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import outlast
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 
 
 def ignore(step):
@@ -211,7 +211,7 @@ SHAPES = {shape.__name__: shape for shape in (epochs, breaks, recurrent, adversa
 
 def inject(step):
     time.sleep(float(os.environ.get("PACE", 0)))
-    inject_fault(Run.launched[0].fault_tolerance.replica_id if Run.launched else 0, step, "update")
+    inject_fault(launch_context.group, step, "update")
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import outlast
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.trainer import Trainer
 
 STEPS, SYNC_STEPS, MICROBATCHES = 24, 4, 2
@@ -79,7 +79,7 @@ class Probe:
     batch = group = updates = 0
 
     def watch(self, optimizer, group=None):
-        self.group = Run.launched[0].fault_tolerance.replica_id if group is None else group
+        self.group = launch_context.group if group is None else group
         self.is_restarted = Path(f"killed-{self.group}").exists()
         optimizer.register_step_post_hook(self.on_update)
         return optimizer

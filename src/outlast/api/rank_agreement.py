@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+import torch
 from torch import Tensor, nn, strided
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
@@ -38,6 +39,11 @@ def weights_of(objects: Sequence[Any]) -> dict[str, Tensor]:
     for name, t in (*named, *(item for i, m in modules for item in m.named_buffers(i))):
         unique.setdefault(t, name)
     return {name: t for t, name in unique.items()}
+
+
+def device_of(objects: Sequence[Any]) -> torch.device:
+    """Return the device of the first of some objects' weights."""
+    return next(iter(weights_of(objects).values())).device
 
 
 def broadcast_weights(objects: Sequence[Any], ranks: Ranks) -> None:

@@ -4,15 +4,13 @@ import os
 import shlex
 from collections.abc import Iterable
 
+from outlast.config.launch_context import launch_context
 from outlast.config.script_options import SCRIPT_OPTIONS
-
-is_unmodified = False
-"""Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
 
 
 def option(name: str, value: int | list[str]) -> str:
     """Return how to pass an argument of `outlast.run` or `survive`, such as `check=False`."""
-    if not is_unmodified:
+    if not launch_context.is_unmodified:
         return f"{name}={value!r}"
     values = value if isinstance(value, list) else [str(value).lower()]
     return f"--survive {','.join(f'{name}={each}' for each in values)}"

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 
 from torch import Tensor, nn
 
+from outlast.config.launch_context import launch_context
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.local_coordinator import LocalCoordinator
@@ -12,14 +13,11 @@ from outlast.semisync.outer_state import OuterState
 from outlast.semisync.strategy import SemiSync
 from outlast.state.forward_buffers import running_statistics
 
-coordinator_override: Callable[[Engine], Coordinator] | None = None
-"""If set, it creates the coordinator of this process's engines, whichever front end runs them."""
-
 
 def make_coordinator(engine: Engine) -> Coordinator:
     """Return the replicated coordinator if fault tolerance is enabled, and the local one otherwise."""
-    if coordinator_override:
-        return coordinator_override(engine)
+    if launch_context.make_coordinator:
+        return launch_context.make_coordinator(engine)
     if not engine.config.fault_tolerance.enable:
         return LocalCoordinator(engine)
     from outlast.replication.coordinator import ReplicatedCoordinator  # gRPC is slow to import

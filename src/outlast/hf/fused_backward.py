@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from outlast.api.run import Run
 from outlast.config import remedies
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 
 
@@ -16,8 +16,7 @@ def optimizer_name(args: Any) -> str:
 
 def check_start(trainer: Any, options: Mapping[str, Any]) -> None:
     """Reject an optimizer that updates weights during backward, except in one process with `survive(check=False)`."""
-    groups = Run.launched[0].fault_tolerance.group_size if Run.launched else 1
-    is_allowed = groups <= 1 and trainer.args.world_size == 1 and not options.get("check", True)
+    is_allowed = launch_context.num_groups <= 1 and trainer.args.world_size == 1 and not options.get("check", True)
     if (name := optimizer_name(trainer.args)) and not is_allowed:
         raise ConfigError(
             f"survive({type(trainer).__name__}): optim={name!r} updates the weights during backward: expected an "

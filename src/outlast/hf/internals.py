@@ -17,7 +17,7 @@ from torch import Tensor
 from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
-from outlast.api.integrations.semi_sync import is_semi_sync
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
@@ -87,7 +87,7 @@ class TrainerOverrides(Trainer):
         shared = session.run._loop.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
-        if not (self.control.should_evaluate and is_semi_sync()):
+        if not (self.control.should_evaluate and launch_context.is_semi_sync):
             return nullcontext()
         getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
         return shared.swapped_in()

@@ -8,7 +8,8 @@ from typing import Any
 from torch.utils.hooks import RemovableHandle
 
 from outlast.api.integrations.callback_setup import RECORDS, SetupHook
-from outlast.api.run import Run
+from outlast.api.training_run import Run
+from outlast.config.launch_context import launch_context
 from outlast.gradients.numerics.rng import RngState
 from outlast.state.tracking.objects import holds_resource
 from outlast.utils.patching import replaced
@@ -33,7 +34,7 @@ class LeaderSetup:
         """Call `on_train_begin` for the first time in this process."""
         with self._hook.observed():
             self._notify("on_train_begin")
-        self._hook.first_effects(is_main=bool(Run.launched) and self._run.is_leader)
+        self._hook.first_effects(is_main=launch_context.is_launched and self._run.is_leader)
         self._is_pending = not self._run.is_leader_group
 
     def update(self, preserving: Callable[[], Any]) -> None:

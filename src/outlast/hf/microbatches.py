@@ -15,9 +15,9 @@ from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.integrations.folding import FoldingPolicy
-from outlast.api.integrations.semi_sync import is_semi_sync
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
+from outlast.config.launch_context import launch_context
 from outlast.errors import UserError
 from outlast.gradients import side_values
 from outlast.gradients.numerics.rng import RngState
@@ -87,7 +87,7 @@ class MicrobatchRunner:
 
     def begin_step(self, step: Step, count: int) -> list[Placeholder]:
         """Start a step, and return the `count` dummy batches that the `Trainer` loop iterates over for it."""
-        if not is_semi_sync():
+        if not launch_context.is_semi_sync:
             self._steps.find_batches(step)
         self._step, self._microbatches, self._size = step, iter(step), len(self._steps.locate(step)[1])
         self._next: Microbatch | None = None
@@ -111,7 +111,7 @@ class MicrobatchRunner:
         if placeholder.is_last:
             self._finish(model)
             self._count_step()
-        elif not self.is_padding and not is_semi_sync():
+        elif not self.is_padding and not launch_context.is_semi_sync:
             self._compute_until(model, index)
 
     def compute_step(self, step: Step, is_counted: bool) -> None:
@@ -171,7 +171,7 @@ class MicrobatchRunner:
         if not self._has_computed:
             model.train()
         self._batches.clear()
-        if not is_semi_sync() and not self._step.is_replaced:
+        if not launch_context.is_semi_sync and not self._step.is_replaced:
             self._steps.consume(self._step, [values.get("read", {}) for values in self._step.values])
 
     def _count_step(self) -> None:
@@ -183,7 +183,7 @@ class MicrobatchRunner:
             self._metrics.end_step(self._step.values)
         if has_means := any("is_mean" in values for values in self._step.values):
             self._log_once(mean_loss.notice(self._trainer))
-        if has_means or is_semi_sync():
+        if has_means or launch_context.is_semi_sync:
             self._add_loss(self._step.loss)
 
     def _compute(self, model: Any, microbatch: Microbatch) -> None:
@@ -304,7 +304,7 @@ class MicrobatchRunner:
         own = indices[slot]
         if self._counted and self._counted[0] == step:
             return *(self._batches.pop(own, None) or read(own)), self._counted[1]
-        if is_semi_sync():
+        if launch_context.is_semi_sync:
             self._steps.require(epoch, indices)
         batch, record = read(own)
         if type(self._trainer).__bases__[1].get_batch_samples.__module__.startswith("transformers."):
@@ -383,7 +383,9 @@ class MicrobatchRunner:
             t.log(dict(logs))
         t.current_flos += times * values["flos"]
         t.state.num_input_tokens_seen += times * values["tokens"]
-        if "is_mean" not in values and not is_semi_sync():  # otherwise `step.loss` weights the microbatches
+        if (
+            "is_mean" not in values and not launch_context.is_semi_sync
+        ):  # otherwise `step.loss` weights the microbatches
             self._add_loss(values["loss"])
 
     def _add_loss(self, loss: float) -> None:

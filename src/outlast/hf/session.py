@@ -12,10 +12,11 @@ from torch.utils.data import DataLoader
 
 import outlast
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
-from outlast.api.integrations.semi_sync import is_extra, is_semi_sync
+from outlast.api.integrations.semi_sync import is_extra
 from outlast.api.rank_agreement import broadcast_weights
-from outlast.api.run import Run
 from outlast.api.step import Step
+from outlast.api.training_run import Run
+from outlast.config.launch_context import launch_context
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.data.prepared_loader import PreparedLoader
@@ -72,7 +73,7 @@ class Session:
         trainer.args.gradient_accumulation_steps *= batch_multiplier()
         self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
         trainer.args.seed = self.ranks.first(trainer.args.seed)
-        self._store = trainer._run_options.get("store") or (Run.launched[0].checkpoint.store if Run.launched else "")
+        self._store = trainer._run_options.get("store") or launch_context.config.checkpoint.store
         trl.keep_base_weights(trainer, stack)
 
     def _replace(self, owner: Any, name: str, replacement: Callable[..., Any]) -> Callable[..., Any]:
@@ -95,14 +96,16 @@ class Session:
         """Wrap the trainer's DataLoader in a `StepLoader`, which yields training steps instead of batches."""
         args, self.wants_loader = self._trainer.args, False
         loader = loader if self._was_streamed else indexed_loader(loader)
-        ranks = Ranks() if is_semi_sync() else self.ranks  # semi-synchronous ranks may be in different epochs
+        ranks = (
+            Ranks() if launch_context.is_semi_sync else self.ranks
+        )  # semi-synchronous ranks may be in different epochs
         is_custom = isinstance(plain := PreparedLoader(loader).plain, DataLoader) and overrides(plain)
         was_indexed = self.ranks.first(is_custom and was_read_by_index(self._starting_point.run_dir, self._store))
         self.steps = StepLoader(
             loader, args.gradient_accumulation_steps, args.seed, ranks=ranks, was_indexed=was_indexed
         )
         self._stack.callback(self.steps.source.close)
-        if is_semi_sync() and not self.steps.source.is_indexed:
+        if launch_context.is_semi_sync and not self.steps.source.is_indexed:
             raise ConfigError(
                 f"{type(self.steps.dataset).__name__} can only be read in order, but semi-synchronous groups read "
                 "batches by index: load the dataset without streaming=True, or train synchronously"
@@ -175,7 +178,7 @@ class Session:
     def _run_options(self) -> dict[str, Any]:
         t = self._trainer
         # A trainer can observe that a microbatch is computed twice, so do that only if other groups depend on it.
-        is_checked = bool(Run.launched) and trl.is_reproducible(t)
+        is_checked = launch_context.is_launched and trl.is_reproducible(t)
         options: dict[str, Any] = {"check": is_checked or "buffers", "check_data": False}
         options |= {"steps": t.state.max_steps - self.steps.prior_steps, "microbatches": self.steps.num_microbatches}
         options["seed"] = t.args.seed
@@ -234,7 +237,7 @@ class Session:
             if self._epochs.position.has_stopped:
                 self.run.end()
             self.steps.advance()
-        while is_semi_sync() and (step := self.steps.current):  # a peer has failed in the last round
+        while launch_context.is_semi_sync and (step := self.steps.current):  # a peer has failed in the last round
             self._attributes.tracker.restore()
             self._step_outside_loop(step)
             self.microbatches.train_mode()
@@ -251,7 +254,7 @@ class Session:
         is_last = False
         if step is None:
             t.control.should_training_stop = True
-        elif not self.steps.jumped and not t.control.should_training_stop and not is_semi_sync():
+        elif not self.steps.jumped and not t.control.should_training_stop and not launch_context.is_semi_sync:
             is_last = self.steps.locate(step)[0] + 1 >= t.state.num_train_epochs
             self.steps.skip_rest_of_epoch(step)
         if t.control.should_training_stop or is_last:

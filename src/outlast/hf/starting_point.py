@@ -6,7 +6,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
+from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
+from outlast.config.launch_context import launch_context
 
 
 def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num_runs: int) -> Path:
@@ -21,7 +22,7 @@ def choose_run_dir(output_dir: str, requested: str | None, last: str | None, num
     """
     is_separate = requested and (not last or Path(requested).resolve() != Path(last).resolve())
     label = Path(requested).name if requested and is_separate else None
-    return launched_run_dir() or run_dir_in(output_dir, num_runs + 1 if num_runs else label)
+    return launch_context.run_dir or run_dir_in(output_dir, num_runs + 1 if num_runs else label)
 
 
 class StartingPoint:

@@ -6,8 +6,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from outlast.api.integrations.rejection import reject_unsupported
-from outlast.api.integrations.semi_sync import is_semi_sync
 from outlast.api.step import Step
+from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import copy_batch, hash_batch
 from outlast.data.prepared_loader import PreparedLoader
 from outlast.errors import UserError
@@ -35,7 +35,7 @@ def scale_generation_batch(trainer: Any, stored: Mapping[str, Any], stack: ExitS
     Raises:
         ConfigError: The batch doesn't consist of whole prompts, or can't be shared in this mode.
     """
-    args, multiplier, sizes = trainer.args, 1 if is_semi_sync() else batch_multiplier(), dict[str, int]()
+    args, multiplier, sizes = trainer.args, 1 if launch_context.is_semi_sync else batch_multiplier(), dict[str, int]()
     if hasattr(args, "steps_per_generation"):
         steps = args.steps_per_generation * multiplier
         sizes = {"steps_per_generation": steps, "generation_batch_size": steps * args.per_device_train_batch_size}
@@ -65,7 +65,7 @@ def scale_generation_batch(trainer: Any, stored: Mapping[str, Any], stack: ExitS
         f"{microbatches_per_generation(args)} microbatches share a generation batch, but semi-synchronous groups take "
         "microbatches separately and have different weights: train synchronously"
     )
-    reject_unsupported(trainer, {message: is_semi_sync() and microbatches_per_generation(args) > 1})
+    reject_unsupported(trainer, {message: launch_context.is_semi_sync and microbatches_per_generation(args) > 1})
 
 
 def _has_placeholder_prompts(trainer: Any) -> bool:
@@ -117,7 +117,7 @@ class GenerationBuffer:
     @staticmethod
     def is_needed(trainer: Any) -> bool:
         """Return whether a trainer generates before the microbatches. Otherwise each generates its own completions."""
-        if not trl.generates_completions(trainer) or is_semi_sync():
+        if not trl.generates_completions(trainer) or launch_context.is_semi_sync:
             return False
         return microbatches_per_generation(trainer.args) > 1 or not trl.is_reproducible(trainer)
 

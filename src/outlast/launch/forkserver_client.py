@@ -8,13 +8,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from outlast.config import Config
+from outlast.config.launch_context import launch_context
 from outlast.launch import ipc
 from outlast.launch.helper_process import start_helper
 
 ENTRY = "outlast.launch.worker:run_rank"
 SCRIPT_ENTRY = "outlast.script:run_script"
-entry_override = ""
-"""If set, it is the entry point of all ranks that this launcher starts."""
 _PRELOAD_COMMON = (
     "outlast.replication.coordinator",
     # torch imports this at the first step, with sympy and 900 modules in total: 1.1 s per restart.
@@ -53,7 +52,7 @@ class ForkServerClient:
 
     def __init__(self, token: str, preload: Sequence[str] = PRELOAD, entry: str = ENTRY, **env: str) -> None:
         self.preload = tuple(preload)
-        self.entry = entry_override or entry
+        self.entry = launch_context.rank_entry or entry
         self._env = {**env, "OUTLAST_TOKEN": token}
         self.process: subprocess.Popen[bytes] | None = None
         self.sock: socket.socket | None = None

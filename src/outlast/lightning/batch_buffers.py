@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from outlast.api.forward_buffers import ForwardBuffers
-from outlast.api.run import Run
+from outlast.api.training_run import Run
 from outlast.state.forward_buffers import running_statistics
 from outlast.state.tensor_inventory import submodules
 

@@ -10,8 +10,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 
 from outlast.api.integrations.mixins import mix_in
 from outlast.api.integrations.rejection import exit_on_user_error
-from outlast.api.integrations.semi_sync import is_semi_sync
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.lightning.device_strategy import DeviceStrategy, disable_metric_sync
 from outlast.lightning.hooks import inherits
@@ -32,7 +31,7 @@ def watch_new_trainers(root: str) -> None:
     """
     connector = import_module(f"{root}.trainer.connectors.accelerator_connector")._AcceleratorConnector
     initialize, resolve_auto = connector.__init__, connector._set_devices_flag_if_auto_passed
-    if not Run.launched or hasattr(initialize, "__wrapped__"):
+    if not launch_context.is_launched or hasattr(initialize, "__wrapped__"):
         return
 
     @functools.wraps(initialize)
@@ -85,7 +84,7 @@ def use_group_ranks(trainer: Any) -> None:
                 f"a step; to train as DDP does, set devices={rank_env.size}, or else use {_flag()} 1"
             )
         return
-    if is_semi_sync():
+    if launch_context.is_semi_sync:
         raise ConfigError(
             f"the trainer has {devices} devices in semi-synchronous mode: expected devices=1; the ranks of a group "
             "then share the batches that accumulate_grad_batches counts"
@@ -111,7 +110,7 @@ def _adapt_strategy(strategy: Any) -> None:
     if inherits(strategy, ["SingleDeviceStrategy"]):
         strategy._root_device = _own_device([strategy._root_device], rank_env)
     elif _is_ddp(strategy) and not isinstance(strategy, DeviceStrategy):
-        if Run.launched or rank_env.size > 1:
+        if launch_context.is_launched or rank_env.size > 1:
             _check_ranks(strategy.num_nodes * strategy.num_processes, rank_env.size)
         if strategy._ddp_comm_hook is not None:
             raise ConfigError("DDPStrategy has a ddp_comm_hook, but outlast reduces the gradients itself: remove it")
@@ -125,7 +124,7 @@ def _own_device(devices: list[torch.device], rank_env: RankEnv) -> torch.device:
     """Return the one of a trainer's devices that this process uses, or the GPU that the launcher has given it."""
     if devices[0].type != "cuda" or rank_env.size == 1:
         return devices[0]
-    if Run.launched and UNDER_TORCHRUN not in os.environ:
+    if launch_context.is_launched and UNDER_TORCHRUN not in os.environ:
         return torch.device("cuda", torch.cuda.current_device())
     if len(devices) > 1:
         return devices[rank_env.local_rank % len(devices)]

@@ -12,7 +12,8 @@ from typing import Any, cast
 from lightning_utilities.core import rank_zero
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from outlast.api.run import Run
+from outlast.api.training_run import Run
+from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for
 from outlast.utils.patching import replaced
@@ -54,14 +55,14 @@ class LeaderRole:
         self._new_dirs: dict[int, Path] = {}
         """Logger index -> the directory that this `fit` creates for it."""
         self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
-        self._is_leader_group = not Run.launched
+        self._is_leader_group = not launch_context.is_launched
         self._until_elected = ExitStack()
 
     @contextmanager
     def during_fit(self) -> Iterator[None]:
         """Context manager for `trainer.fit`. No group logs until the leader is known, or each would start a new log."""
         loggers = self._trainer.loggers
-        if not Run.launched:
+        if not launch_context.is_launched:
             local = {i: Path(logger.log_dir) for i, logger in enumerate(loggers) if inherits(logger, _LOCAL_LOGGERS)}
             self._new_dirs = {i: log_dir for i, log_dir in local.items() if not log_dir.exists()}
             yield
@@ -98,7 +99,7 @@ class LeaderRole:
             if str(i) not in values:
                 continue
             is_other = logger.version != values[str(i)] if "_version" in vars(logger) else False
-            if is_other and self._is_leader and not Run.launched and inherits(logger, _LOCAL_LOGGERS):
+            if is_other and self._is_leader and not launch_context.is_launched and inherits(logger, _LOCAL_LOGGERS):
                 logger.finalize("success")
                 if log_dir := self._new_dirs.pop(i, None):  # it holds only the hyperparameters
                     shutil.rmtree(log_dir, ignore_errors=True)

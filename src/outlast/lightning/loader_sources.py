@@ -11,7 +11,8 @@ import torch
 import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from outlast.api.integrations.starting_point import launched_run_dir, run_dir_in
+from outlast.api.integrations.starting_point import run_dir_in
+from outlast.config.launch_context import launch_context
 from outlast.data.batch_source import BatchSource
 from outlast.data.loader_workers import isolated_rng
 from outlast.data.open_source import open_source, was_read_by_index
@@ -40,7 +41,7 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
             f"{', '.join(MODES)}"
         )
     strategy, cycles = loop.trainer.strategy, combined._mode == "max_size_cycle" and len(loaders) > 1
-    root, launched = Path(loop.trainer.default_root_dir), launched_run_dir()
+    root, launched = Path(loop.trainer.default_root_dir), launch_context.run_dir
     # The default directory holds the runs of many experiments.
     was_indexed = bool(launched or root.resolve() != Path.cwd()) and was_read_by_index(launched or run_dir_in(root))
 

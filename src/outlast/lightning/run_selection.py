@@ -13,8 +13,8 @@ from fsspec.core import url_to_fs
 
 from outlast.api.integrations.rejection import exit_on_user_error
 from outlast.api.integrations.resume_check import Experiment, stored_fingerprint
-from outlast.api.integrations.starting_point import copied_checkpoint, first_values, launched_run_dir, run_dir_in
-from outlast.api.run import Run
+from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
@@ -92,7 +92,7 @@ def _code_parts(code: CodeType) -> Iterator[str | bytes]:
 
 
 def _start_record() -> Path | None:
-    return (run_dir := launched_run_dir()) and run_dir / "trainer" / "start.json"
+    return (run_dir := launch_context.run_dir) and run_dir / "trainer" / "start.json"
 
 
 def select_checkpoint(trainer: Any, select: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -132,7 +132,7 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, A
     root, first_step = Path(trainer.default_root_dir), trainer.global_step
     label = Path(trainer.ckpt_path).stem if trainer.ckpt_path else first_step
     run_dir = run_dir_in(root, label if first_step else None)
-    if Run.launched:
+    if launch_context.is_launched:
         return run_dir, partial(_record_start, trainer)
     program = _program_entries(trainer)
     if first_step or trainer.ckpt_path or root.resolve() == Path.cwd():

@@ -15,9 +15,9 @@ from typing import Any
 import outlast
 from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
-from outlast.api.integrations.semi_sync import is_extra, is_semi_sync
-from outlast.api.run import Run
+from outlast.api.integrations.semi_sync import is_extra
 from outlast.api.step import Step
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
@@ -64,7 +64,7 @@ class Session:
         self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)
         cleanup.enter_context(self.clock.driving_timers())
         self._manual = None if trainer.lightning_module.automatic_optimization else ManualSteps(trainer)
-        if is_semi_sync():
+        if launch_context.is_semi_sync:
             _check_semi_sync(trainer, self.reader)
             self._epochs = EpochLayout(data.length, self._num_microbatches, len(data), self._first_step)
         self._num_steps = count_steps(loop, self.reader.length)
@@ -74,7 +74,7 @@ class Session:
         callbacks = CallbackStates(trainer, self.clock, other_limits(loop, self.reader.length, self.clock.timers))
         self.attributes = UserAttributes(trainer, data.loader)
         sharing = BatchSharingPolicy(trainer, options.pop("sequential", None))
-        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not is_semi_sync())
+        keeps_gradients = self._manual or (has_hook(trainer, "optimizer_zero_grad") and not launch_context.is_semi_sync)
         self._kept_gradients = [KeptGradients(trainer.lightning_module)] if keeps_gradients else []
         optional = [*self._kept_gradients, *filter(None, [self._manual, self.reader.is_streamed and self.reader])]
         self._states = (self.progress, self.logged, callbacks, self.attributes, sharing, *optional)
@@ -94,7 +94,9 @@ class Session:
         )
         record_program()
         folding.attach(self._run)
-        if is_semi_sync() and trainer.enable_validation:  # a checkpoint has the weights that its metrics describe
+        if (
+            launch_context.is_semi_sync and trainer.enable_validation
+        ):  # a checkpoint has the weights that its metrics describe
             (shared := self._run._loop.shared_weights).expect_evaluation()
             for owner, name in ((loop.epoch_loop.val_loop, "run"), (trainer, "save_checkpoint")):
                 method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
@@ -121,8 +123,10 @@ class Session:
             cleanup.enter_context(self._manual.watching_losses())
         else:
             self._run.report_batch_size(_batch_size(data))
-        _check_pruning(trainer, is_fresh=not Run.launched and self._run.step == 0)
-        self._is_replicated = bool(Run.launched) or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
+        _check_pruning(trainer, is_fresh=not launch_context.is_launched and self._run.step == 0)
+        self._is_replicated = (
+            launch_context.is_launched or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
+        )
         self._steps: Iterator[Step] = iter(self._run)
         self._notified, self._staged_names = set[str](), list[str]()
         self._staging, self._before_batch = StagedWeights(), dict[str, Any]()
@@ -207,7 +211,7 @@ class Session:
     def end(self) -> None:
         """Commit the current step as the last one, and close the run. Later changes are not checkpointed."""
         if self.step is not None:
-            reached = self._num_counted if is_semi_sync() else self.step
+            reached = self._num_counted if launch_context.is_semi_sync else self.step
             if reached < self._num_steps:
                 self._run.end()
             self.commit()
@@ -232,7 +236,7 @@ class Session:
                 f"{self._num_microbatches} for the entire run"
             )
         # If Lightning makes more steps than expected, they become part of the last one.
-        has_more = self.step is not None and (self.step < self._num_steps or is_semi_sync())
+        has_more = self.step is not None and (self.step < self._num_steps or launch_context.is_semi_sync)
         is_complete = self.step and self.step.settled if self._manual else trainer.global_step != self._global_step
         if has_more and is_complete:
             self.commit()
@@ -259,7 +263,7 @@ class Session:
 
     def loss_factor(self) -> float:
         """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""
-        return 1.0 if is_semi_sync() else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
+        return 1.0 if launch_context.is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
 
     def note_batch(self, batch: Any) -> None:
         """Record the state of a batch's tensors, to detect whether `on_train_batch_start` modifies them."""
@@ -295,7 +299,7 @@ class Session:
     def _new_window(self, indices: range) -> Window:
         assert self.step is not None
         span = Span(indices, self._number(indices.start), partial(self._load, epoch=self._trainer.current_epoch))
-        if is_semi_sync():
+        if launch_context.is_semi_sync:
             span = replace(span, leased=self._load_leased)
         if not self._is_replicated:
             return LocalWindow(self._context, self.step, span)
@@ -320,13 +324,13 @@ class Session:
 
     def _number(self, index: int) -> int:
         """Return a batch's number among the microbatches of the run."""
-        step = self.step - 1 if is_semi_sync() and self.step else self._num_counted
+        step = self.step - 1 if launch_context.is_semi_sync and self.step else self._num_counted
         if self._manual:  # `global_step` counts optimizer steps, of which a batch may have any number
             step = self._loop.epoch_loop.batch_progress.total.ready
         return step * self._num_microbatches + index % self._num_microbatches
 
     def _load(self, index: int, epoch: int | None = None) -> Any:
-        if is_semi_sync() and self.step:  # this group makes only some of the run's steps
+        if launch_context.is_semi_sync and self.step:  # this group makes only some of the run's steps
             epoch, indices = self._epochs.locate(self.step)
             index = indices[index % self._num_microbatches % len(indices)]
         return self.reader.load(self._trainer.current_epoch if epoch is None else epoch, index)

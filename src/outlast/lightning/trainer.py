@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 from outlast.api.integrations.mixins import mix_in
 from outlast.api.integrations.rejection import exit_on_user_error, reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error
 from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
@@ -76,7 +76,7 @@ def _install(trainer: Any) -> None:
     mix_in(trainer.strategy, StrategyMixin)
     connector = trainer._checkpoint_connector
     connector._select_ckpt_path = functools.partial(select_checkpoint, trainer, connector._select_ckpt_path)
-    if Run.launched and trainer.progress_bar_callback:
+    if launch_context.is_launched and trainer.progress_bar_callback:
         trainer.callbacks.insert(0, make_metrics_printer(trainer))
     leader_role, original_fit = LeaderRole(trainer), trainer.fit
     fit.leader_role = leader_role

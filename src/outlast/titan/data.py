@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from outlast.api.run import Run
 from outlast.api.step import Step
+from outlast.api.training_run import Run
 from outlast.data.batch_contents import hash_batch
 from outlast.data.loader_workers import pin_batch
 from outlast.data.streams.state_encoding import decode_state

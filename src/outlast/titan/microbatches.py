@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from outlast.api.integrations.semi_sync import is_semi_sync
 from outlast.api.step import Microbatch, Step
+from outlast.config.launch_context import launch_context
 from outlast.parallel.parallelize import local
 from outlast.state.tracking.side_effects import SideEffects
 from outlast.titan import internals
@@ -105,7 +105,7 @@ class MicrobatchLoop:
         """
         if not (self._has_aux_loss or internals.has_several_objectives(batches[0])):
             return torch.ones(len(counts), dtype=torch.float64, device="cpu")
-        if is_semi_sync():
+        if launch_context.is_semi_sync:
             return self._relative(counts)
         if self._step_ratios is None:
             step_batches = [batch for each in self._data.read_step() for batch in each]

@@ -13,12 +13,11 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import outlast
 from outlast.api.integrations.folding import OPTION, FoldingPolicy, is_defined_in
-from outlast.api.integrations.semi_sync import is_semi_sync
-from outlast.api.integrations.starting_point import launched_run_dir
 from outlast.api.integrations.subclasses import user_attributes
-from outlast.api.run import Run
 from outlast.api.step import Step
+from outlast.api.training_run import Run
 from outlast.config import Config
+from outlast.config.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.parallel import Ranks
@@ -75,16 +74,16 @@ class Session:
         self, trainer: Any, options: Mapping[str, Any], data_shards: int | None, restore_shard: RestoreShard | None
     ) -> None:
         self._trainer, self._options, self._core = trainer, dict(options), internals.core(trainer)
-        self._launched = launched = Run.launched[0] if Run.launched else Config()
+        self._launched = launched = launch_context.config
         default = self._options.pop("run_dir", Path(trainer.config.dump_folder, "outlast"))
-        self._run_dir = launched_run_dir() or Path(default)
+        self._run_dir = launch_context.run_dir or Path(default)
         self._microbatches = trainer.gradient_accumulation_steps * batch_multiplier()
         self._data = TrainingData(
             trainer,
             microbatches=self._microbatches,
             shards=data_shards,
             restore_shard=restore_shard,
-            is_semi_sync=is_semi_sync(),
+            is_semi_sync=launch_context.is_semi_sync,
         )
         parts = self._core.model_parts
         self._model: nn.Module = parts[0] if len(parts) == 1 else nn.ModuleList(parts)
@@ -146,7 +145,9 @@ class Session:
         config = self._trainer.config
         options = {"steps": config.training.steps - self._initial_step, "microbatches": self._microbatches}
         options |= {"seed": config.debug.seed or 0, "mesh": self._mesh(), "check_data": False}
-        options["check"] = True if Run.launched else "buffers"  # only other groups depend on a reproducible microbatch
+        options["check"] = (
+            True if launch_context.is_launched else "buffers"
+        )  # only other groups depend on a reproducible microbatch
         if internals.checkpointer(self._trainer) and self._launched.checkpoint.interval == Config().checkpoint.interval:
             options["checkpoint_every"] = internals.checkpoint_config(config).interval
         if (step := self._start.rollback_step) is not None:
@@ -184,7 +185,7 @@ class Session:
                 self._wrap(manager, name, lambda *_, **__: False)
         writers = self._stack.enter_context(closing(LeaderLogger(t, self._start, lambda: self._run.is_leader_group)))
         self._stack.enter_context(replaced(processor, "logger", writers))
-        if Run.launched:
+        if launch_context.is_launched:
             for name in ("save_traces_folder", "save_memory_snapshot_folder"):
                 folder = getattr(t.config.profiler, name)
                 self._stack.callback(setattr, t.config.profiler, name, folder)

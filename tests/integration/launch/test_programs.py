@@ -176,8 +176,8 @@ def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag
 @pytest.mark.full
 def test_group_that_hangs_in_its_first_microbatch_is_killed_once_the_run_has_finished(tmp_path: Path) -> None:
     body = """
-from outlast.api.run import Run
-if Run.launched[0].fault_tolerance.replica_id == 1:
+from outlast.config.launch_context import launch_context
+if launch_context.group == 1:
     torch.randn = lambda *size: (open("hung", "w").close(), time.sleep(1e6))
 else:
     while not os.path.exists("hung"):
@@ -191,9 +191,9 @@ train()
 @pytest.mark.full
 def test_code_after_the_loop_may_outlast_the_other_groups(tmp_path: Path) -> None:
     body = """
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 train()
-if Run.launched[0].fault_tolerance.replica_id == 0:
+if launch_context.group == 0:
     while "waiting for g0 to finish" not in open("out").read():
         time.sleep(0.05)
     open("exported", "w").close()

@@ -23,7 +23,7 @@ from paths import SUPPORT
 from torch.utils.data import DataLoader
 
 from outlast.api import gradients
-from outlast.api.run import Run
+from outlast.config.launch_context import LaunchContext, launch_context
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
 from outlast.lightning.leader import LeaderRole
@@ -125,7 +125,7 @@ def test_a_restarted_leader_writes_the_last_checkpoint(tmp_path: Path, monkeypat
     train = partial(fit, Plain, tmp_path, 7, max_epochs=1, enable_checkpointing=True)
     written = Path(cast(Any, train(extra=[ModelCheckpoint()]).checkpoint_callback).best_model_path)
     written.unlink()  # as if the leader had died before writing it
-    monkeypatch.setattr("outlast.lightning.leader.Run", Mock(launched=True))
+    monkeypatch.setattr("outlast.lightning.leader.launch_context", LaunchContext(incarnation="launched"))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     weights = train(extra=[ModelCheckpoint()]).lightning_module.state_dict()
     assert_same(dict(torch.load(written)["state_dict"]), dict(weights))
@@ -253,7 +253,7 @@ def test_a_loaders_custom_iter_takes_effect(tmp_path: Path, growth: int) -> None
 
 
 def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Run, "launched", (Mock(), "incarnation"))
+    monkeypatch.setattr(launch_context, "incarnation", "launched")
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     leading = LeaderRole(Mock(loggers=[]))
     with pytest.warns(UserWarning) as caught, leading.during_fit():
@@ -264,7 +264,7 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
 
 
 def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Run, "launched", (Mock(), "incarnation"))
+    monkeypatch.setattr(launch_context, "incarnation", "launched")
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     parser = Mock(save=lambda config, path, **_: Path(path).write_text(config))
     callback = SaveConfigCallback(parser, cast(Any, "seed: 1"))

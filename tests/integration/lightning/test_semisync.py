@@ -10,7 +10,7 @@ from outlast.errors import EXIT_OK, EXIT_REFUSED
 SCRIPT = """
 import lightning, os, sys, torch
 from outlast.lightning import survive
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 
 class Module(lightning.LightningModule):
     def __init__(self):
@@ -18,7 +18,7 @@ class Module(lightning.LightningModule):
         self.layer = torch.nn.Linear(1, 1)
 
     def training_step(self, batch):
-        if "kill" in sys.argv and self.global_step == 1 and Run.launched[0].fault_tolerance.replica_id == 1:
+        if "kill" in sys.argv and self.global_step == 1 and launch_context.group == 1:
             if not os.path.exists("killed"):
                 open("killed", "w").close()
                 os.kill(os.getpid(), 9)

@@ -25,8 +25,8 @@ import torch
 from titan_jobs import write_assets
 
 import outlast
-from outlast.api.run import Run
 from outlast.config import Config
+from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
 from outlast.examples.titan.cpu import IS_03
@@ -293,7 +293,7 @@ def semi_sync():
 
 def run(trainer, directory, steps, load=lambda: 0, export=lambda: None, **options):
     """Read a run's batches through `TrainingData`, and return their hashes."""
-    data, hashes = TrainingData(trainer, microbatches=4, is_semi_sync=bool(Run.launched), **options), []
+    data, hashes = TrainingData(trainer, microbatches=4, is_semi_sync=launch_context.is_launched, **options), []
     data.load_checkpoint(load)
     model, entries = torch.nn.Linear(1, 1), FingerprintEntries(*data.fingerprint())
     torch.nn.init.ones_(model.weight), torch.nn.init.ones_(model.bias)
@@ -325,7 +325,9 @@ def running_out():
     assert run(trainer_with(config), "sync", 1000) == expected[: len(expected) // 4 * 4]
     assert run(trainer_with(config), "sync", 1000) == []
     rounds = replace(Config().fault_tolerance, semi_sync_method="local_sgd", sync_steps=2)
-    with mock.patch.multiple(Run, launched=(replace(Config(), fault_tolerance=rounds), "0"), begun=False):
+    with mock.patch.multiple(
+        launch_context, config=replace(Config(), fault_tolerance=rounds), incarnation="0", has_begun=False
+    ):
         assert run(trainer_with(config), "rounds", 1000) == expected
 
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import outlast
-from outlast.api.run import Run
 from outlast.config import Config
+from outlast.config.launch_context import launch_context
 from outlast.state.storage import checkpoint_files
 
 
@@ -55,9 +55,10 @@ def test_a_change_of_microbatches_can_be_allowed_by_that_name(tmp_path, capsys):
 
 def test_the_launchers_checkpoint_interval_is_the_default(tmp_path, capsys, monkeypatch):
     config = Config(checkpoint=replace(Config().checkpoint, interval=2))
-    monkeypatch.setattr(Run, "launched", (config, "incarnation"))
+    monkeypatch.setattr(launch_context, "config", config)
+    monkeypatch.setattr(launch_context, "incarnation", "launched")
     for name, arguments in (("flag", {}), ("argument", {"checkpoint_every": 50})):
-        monkeypatch.setattr(Run, "begun", False)
+        monkeypatch.setattr(launch_context, "has_begun", False)
         train(tmp_path / name, **arguments)
     assert [sorted(checkpoint_files.checkpoint_steps(tmp_path / n)) for n in ("flag", "argument")] == [[2, 3], [3]]
     assert capsys.readouterr().out.count("overrides --checkpoint.interval=2") == 1

@@ -11,8 +11,8 @@ from typing import Any
 from torch import nn
 
 from outlast.api import gradients
-from outlast.api.run import Run
 from outlast.api.step import Microbatch
+from outlast.api.training_run import Run
 from outlast.errors import ConfigError
 from outlast.gradients.rank_accumulator import is_sharded
 from outlast.utils.log import logger

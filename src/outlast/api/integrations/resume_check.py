@@ -8,9 +8,8 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from outlast.api.run import Run
 from outlast.api.unseeded_resume import UnseededResume
-from outlast.config import Config
+from outlast.config.launch_context import launch_context
 from outlast.events import first_event
 from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
 from outlast.state.fingerprint.random_init import RandomInit
@@ -35,13 +34,13 @@ class Experiment:
         allow_change: Collection[str] = (),
         **_: Any,
     ) -> None:
-        config = Run.launched[0] if Run.launched else Config()
+        config = launch_context.config
         training = replace(config.training, steps=steps, global_batch_size=microbatches, seed=seed)
         if exact is not None:
             training = replace(training, accumulation="exact" if exact else "float")
         model = model.module if isinstance(model, DistributedDataParallel) else model
         self._fingerprint = experiment_fingerprint(replace(config, training=training), model, others)
-        is_eligible = not Run.launched and not UnseededResume.has_run
+        is_eligible = not launch_context.is_launched and not UnseededResume.has_run
         self._random_init = RandomInit.of(model, others) if is_eligible else None
         self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}
 

@@ -10,14 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from outlast.api.run import Run
 from outlast.errors import ConfigError
 from outlast.utils.atomic_fs import move, staging_dir
-
-
-def launched_run_dir() -> Path | None:
-    """Return the run directory that the launcher has named, if any."""
-    return Path(Run.launched[0].job.run_dir) if Run.launched and Run.launched[0].job.run_dir else None
 
 
 def run_dir_in(output_dir: str | Path, label: object = None) -> Path:

@@ -5,7 +5,7 @@ import traceback
 from types import FunctionType, ModuleType
 
 import outlast
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.config.torchtitan_args import is_running_torchtitan_train
 
 _PACKAGES = ("outlast", "outlast.hf", "outlast.lightning", "outlast.titan")
@@ -14,8 +14,8 @@ _ENTRY_POINTS = {("outlast.api.run", "run"), *((f"{package}.trainer", "survive")
 
 def imports_outlast() -> bool:
     """Return whether a run has begun, or a module or running function has imported `outlast`, `run` or `survive`."""
-    if Run.begun or is_running_torchtitan_train():  # the search would slow that program's restart
-        return Run.begun
+    if launch_context.has_begun or is_running_torchtitan_train():  # the search would slow that program's restart
+        return launch_context.has_begun
     packages = _PACKAGES["shards" in outlast._used :]  # `import outlast` may be for `outlast.shards`
     scopes = [(name, getattr(module, "__dict__", {})) for name, module in [*sys.modules.items()]]
     for frame, _ in (each for top in sys._current_frames().values() for each in traceback.walk_stack(top)):

@@ -15,7 +15,7 @@ from typing import Any
 
 import xxhash
 
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.state.storage.script_start import first_value
 from outlast.utils.log import logger
@@ -85,7 +85,9 @@ class OutputDirs:
         caller, directory, may_exist = sys._getframe(1), Path(os.fsdecode(path)), False
         while caller.f_back and caller.f_globals.get("__name__", "").partition(".")[0] in ("os", "pathlib"):
             caller, may_exist = caller.f_back, may_exist or caller.f_locals.get("exist_ok")
-        if Run.begun or dir_fd is not None or caller.f_globals.get("__name__") == "tempfile":  # it can't remove a link
+        if (
+            launch_context.has_begun or dir_fd is not None or caller.f_globals.get("__name__") == "tempfile"
+        ):  # it can't remove a link
             return self._mkdir(path, mode, dir_fd=dir_fd)
         with suppress(OSError):
             if not directory.exists():

@@ -32,6 +32,8 @@ TRAINER_MODULES = {
     "torchtitan.trainer": "outlast.titan",
 }
 """A module that defines a class `Trainer` -> the package whose `survive` supports it."""
+_CONTEXT_MODULE = "outlast.config.launch_context"
+"""Importing it would slow down the processes that never train."""
 _FABRIC_OPTIMIZERS = {"lightning.fabric.wrappers", "lightning_fabric.wrappers"}
 _WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-loop` shows"
 _TIMEOUT_S = 30.0
@@ -59,7 +61,7 @@ def watch_training() -> None:
     """Report this process's optimizer steps, runs and rendezvous to its rank, once it has imported torch."""
     when_imported("torch.optim.optimizer", lambda module: module.register_optimizer_step_pre_hook(_on_step))
     when_imported("torch.distributed.rendezvous", _watch_rendezvous)
-    when_imported("outlast.api.run", lambda module: setattr(module.Run, "before_start", _on_run))
+    when_imported(_CONTEXT_MODULE, lambda module: setattr(module.launch_context, "before_run", _on_run))
 
 
 def _serve(listener: socket.socket, may_warm_up: Callable[[], bool]) -> None:
@@ -87,7 +89,9 @@ def _reject(message: str) -> NoReturn:
 
 
 def _has_run() -> bool:
-    return (run := getattr(sys.modules.get("outlast.api.run"), "Run", None)) is not None and run.begun
+    return (
+        context := getattr(sys.modules.get(_CONTEXT_MODULE), "launch_context", None)
+    ) is not None and context.has_begun
 
 
 def _on_run() -> None:

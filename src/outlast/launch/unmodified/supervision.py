@@ -8,9 +8,9 @@ from typing import Any
 
 from outlast.api.integrations.callback_setup import RECORDS, initialize_once
 from outlast.api.integrations.resume_check import stored_fingerprint
-from outlast.api.run import Run
 from outlast.api.wandb_runs import share_runs
 from outlast.config import Config
+from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.config.torchtitan_args import is_torchtitan_train
 from outlast.launch.unmodified.after_training import AfterTraining
@@ -56,10 +56,10 @@ def prepare_script(program: Program, config: Config, options: ScriptOptions) -> 
                 "not change between starts"
             )
         if is_replicated:
-            Run.choose_final_leader = after_training.choose
+            launch_context.choose_final_leader = after_training.choose
 
     TrainerHooks(config, arguments, announces, before_training).install()
-    if Run.launched and Run.launched[0].fault_tolerance.enable:  # not in a replay
+    if launch_context.config.fault_tolerance.enable:  # not in a replay
         run_dir = Path(config.job.run_dir).absolute()
         supervise_training(may_warm_up=lambda: imports_outlast() or bool(stored_fingerprint(run_dir)))
     return after_training

@@ -6,8 +6,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from outlast.api.run import Run
-from outlast.config import Checkpoint, Config, remedies
+from outlast.config import Checkpoint, Config
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.plain_loop import TRAINER_MODULES
@@ -88,7 +88,7 @@ class TrainerHooks:
         """Call `survive` on a trainer whose method `name` was called, or exit if the launch doesn't suit it."""
         label = f"{type(trainer).__name__}.{name}"
         arguments = {**self._titan_builds.survive_arguments(trainer), **self._arguments}
-        if self.trainer is not None and Run.launched:
+        if self.trainer is not None and launch_context.is_launched:
             message = f"{label} was called on a second trainer: expected one run per launch; launch each by itself"
             raise exit_for_error(ConfigError(message))
         for option, owner, library in _LIBRARY_OPTIONS:
@@ -96,7 +96,7 @@ class TrainerHooks:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
         if (interval := self._config.checkpoint.interval) != Checkpoint.interval:  # otherwise save_steps would win
             arguments["checkpoint_every"] = interval
-        self.trainer, remedies.is_unmodified = trainer, True
+        self.trainer, launch_context.is_unmodified = trainer, True
         if self._announces:
             logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
         try:

@@ -12,9 +12,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from outlast.config.launch_context import launch_context
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import EventTail
-from outlast.launch import forkserver_client
 from outlast.launch.helper_process import module_command
 from outlast.launch.script import launch_command
 from outlast.tools.rehearse.request import REQUEST, STATE, VICTIM, RehearsalRequest
@@ -104,7 +104,7 @@ def main(args: list[str]) -> int:
     request = RehearsalRequest(**json.loads(os.environ[REQUEST]))
     sandbox.enter(request.writable, request.allows_network)
     os.dup2(1, 2)  # only the sandbox's warnings are for the terminal
-    forkserver_client.entry_override = "outlast.tools.rehearse.rank:run_rehearsal"
+    launch_context.rank_entry = "outlast.tools.rehearse.rank:run_rehearsal"
     return launch_command(args[1:])
 
 

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast.config import Config
-from outlast.engine import factory
+from outlast.config.launch_context import launch_context
 from outlast.script import run_script
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.request import REQUEST, RehearsalRequest
@@ -24,7 +24,7 @@ from outlast.utils.user_program import PROGRAM, Program
 def run_rehearsal(config: Config, incarnation: str) -> int:
     """Run one rank of a script or a trainer in the copy-on-write view, and return the exit code."""
     request = RehearsalRequest(**json.loads(os.environ[REQUEST]))
-    factory.coordinator_override = partial(RehearsalCoordinator, request=request)
+    launch_context.make_coordinator = partial(RehearsalCoordinator, request=request)
     if program := os.environ.get(PROGRAM):
         with request.mirror_dir.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

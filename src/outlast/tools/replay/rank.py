@@ -12,11 +12,10 @@ from typing import Any
 
 import torch
 
-from outlast.api.run import Run
 from outlast.config import UNSAID, Config, FaultTolerance, Profiling, asked_trainer, kept_toml, load_config
+from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.config.sections import with_values
-from outlast.engine import factory as engine_factory
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.supervision import prepare_script
 from outlast.launch.worker import run_rank
@@ -75,7 +74,7 @@ def _run_trainer(request: ReplayRequest) -> int:
     stored = load_config(file, request.overrides, cls=cls, check=False)
     recorded = with_values(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
     saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run
-    engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
+    launch_context.make_coordinator = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
     quiet = replace(
         recorded,
         job=replace(recorded.job, callbacks=()),
@@ -94,14 +93,14 @@ def _run_script(request: ReplayRequest) -> int:
     accumulation = request.trajectory.get("accumulation", config.training.accumulation)
     training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
     config = replace(config, training=training)
-    engine_factory.coordinator_override = partial(ReplayCoordinator, request=request, config_text="")
+    launch_context.make_coordinator = partial(ReplayCoordinator, request=request, config_text="")
 
     def prepare() -> AfterTraining:
         if seed := first_seed(Path(request.run_dir)):
             torch.manual_seed(seed)
         return prepare_script(program, recorded_fault_tolerance(config, request), ScriptOptions.from_env())
 
-    Run.occupied = True
+    launch_context.holds_run_lock = True
     return run_program(_on_this_host(config, request), INCARNATION, program, prepare)
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.launch.unmodified import detection
 
 
@@ -21,7 +21,7 @@ from outlast.launch.unmodified import detection
 )
 def test_only_an_import_that_has_run_counts(monkeypatch: pytest.MonkeyPatch, line: str, expected: bool) -> None:
     monkeypatch.setattr("outlast._used", set())
-    monkeypatch.setattr(Run, "begun", False)
+    monkeypatch.setattr(launch_context, "has_begun", False)
     isolated = SimpleNamespace(modules={}, _current_frames=lambda: {0: sys._getframe(1)})  # without other tests
     monkeypatch.setattr(detection, "sys", isolated)
     for source in (f"{line}\nfound = check()", f"def main():\n  {line}\n  return check()\nfound = main()"):

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from outlast.api.run import Run
+from outlast.config.launch_context import launch_context
 from outlast.launch.unmodified.output_dirs import OutputDirs
 
 Start = Callable[[], Callable[[object], None]]
@@ -18,7 +18,7 @@ Start = Callable[[], Callable[[object], None]]
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Return a function that starts as a new process would. Its result starts to train into a directory."""
     monkeypatch.setattr(os, "mkdir", os.mkdir)
-    monkeypatch.setattr(Run, "begun", False)
+    monkeypatch.setattr(launch_context, "has_begun", False)
     monkeypatch.setattr("outlast.launch.unmodified.output_dirs.imports_outlast", lambda: False)
     (tmp_path / "run/start").mkdir(parents=True)
 

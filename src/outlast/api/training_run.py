@@ -1,0 +1,358 @@
+"""The object that `outlast.run` returns: its loops, and what happens when it is entered and left."""
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from functools import partial
+from types import TracebackType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from outlast.api.accelerate import without_accumulation
+from outlast.api.built_in_objects import BuiltInObjects
+from outlast.api.data_check import DataCheck
+from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
+from outlast.api.epochs import Epoch, EpochLoop
+from outlast.api.items import ItemMapper
+from outlast.api.microbatch_runner import Check, MicrobatchRunner
+from outlast.api.rank_agreement import (
+    describe_split_data,
+    device_of,
+)
+from outlast.api.step import Evaluation, Step
+from outlast.api.step_driver import EVALUATION, StepDriver
+from outlast.api.step_sequence import Ended, StepSequence
+from outlast.api.variables import ScriptVariables
+from outlast.api.wandb_runs import follow_leader
+from outlast.api.workload import CustomLoop
+from outlast.config.launch_context import launch_context
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
+from outlast.gradients.optimizer import norm_by_rows
+from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
+from outlast.parallel.devices import use_script_device
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_lock import RunLock, lock_holder_for
+from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
+from outlast.utils.rank_env import SchedulerTask
+from outlast.utils.signals import install_graceful_stop
+from outlast.utils.user_program import LAUNCHED_AT
+
+MAX_EVALUATION_MICROBATCHES = 10_000_000
+"""Maximum microbatches of one evaluation, which keeps 16 bytes for each."""
+
+
+class Run:
+    """A training run, as `outlast.run` returns it. Enter it as a context manager, and iterate over it for the steps.
+
+    Attributes:
+        group: This replica group's id.
+        microbatches: The number of microbatches per step, including any `--batch-multiplier`.
+        state: A dictionary of plain values that is checkpointed and healed with the rest: `run.state["best"] = loss`.
+    """
+
+    def __init__(
+        self,
+        loop: CustomLoop,
+        built_in: BuiltInObjects,
+        check: Check,
+        check_data: bool,
+        epochs: int | None,
+        settings: ExitStack,
+    ) -> None:
+        changes, feed = built_in.changes, built_in.feed
+        self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
+        self.group: int = loop.engine.events.common["group"]
+        self.microbatches: int = loop.engine.config.training.global_batch_size
+        self.state: dict[str, Any] = built_in.user_values
+        self._unapplied, self._feed = built_in.unapplied, feed
+        self._runner = runner = MicrobatchRunner(loop, built_in, check)
+        for each in (o for o in built_in.in_order if isinstance(o, ScriptVariables)):
+            each.on_copies = self._warn_of_copies
+            runner.hooks.append(each)
+        self._driver = driver = StepDriver(loop, runner, built_in)
+        data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
+        self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
+        self._items = driver.map = ItemMapper(loop, sequence, checks=check is True)
+        self._epochs = None
+        if feed:
+            self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
+            loop.side_effects.watch_data(feed.source, [feed.data])
+        self._verifies = bool(check) and (check_data or not changes)
+        if changes:
+            changes.log = loop.engine.log
+        self._until_exit, self._uses_gpu = settings.pop_all(), torch.cuda.is_initialized()
+        self._resumed_values: dict[str, Any] = {}
+        self._leads_after_end: bool | None = None
+        """Once the run is finished, the leader is the group that marked it so."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is the one process that should log and upload: rank 0 of the leading group."""
+        return self._ranks.rank == 0 and self.is_leader_group
+
+    @property
+    def is_leader_group(self) -> bool:
+        """Whether this process belongs to the leading group. Use it around collectives, such as a sharded export."""
+        sequence = self._sequence
+        if sequence.is_checking_data or sequence.is_repeating or (sequence.is_stopping and self._changes):
+            return False
+        return self._engine.is_leader() if self._leads_after_end is None else self._leads_after_end
+
+    @property
+    def step(self) -> int:
+        """The number of committed steps."""
+        return self._engine.step
+
+    def report_batch_size(self, microbatch_samples: int | None) -> None:
+        """Log the global batch size if the launcher has multiplied it, and warn if some groups have no work."""
+        if self.group == 0:
+            workers = launch_context.num_groups * (1 if self._ranks.layout else self._ranks.size)
+            epoch_steps = self._feed.epoch_steps if self._feed and self._loop.objects.schedulers() else 0
+            for line in batch_size_notices(self.microbatches, microbatch_samples, workers, epoch_steps):
+                self._engine.log(line)
+
+    def norm(self, grads: Sequence[Tensor]) -> float:
+        """Return the L2 norm of some gradients, bitwise identical for any number of ranks, sharded or not."""
+        return norm_by_rows(grads, self._ranks)
+
+    def without_waiting(self) -> AbstractContextManager[Any]:
+        """Return a context manager for slow work that only this group does, such as an upload.
+
+        The other groups keep training instead of waiting for it, and this one catches up afterwards.
+        """
+        return self._engine.coordinator.busy("running code that peers don't wait for", 0.0)
+
+    leads, group_leads, aside = is_leader, is_leader_group, without_waiting  # the first released names
+
+    def evaluation(self, units: int) -> Evaluation:
+        """Return an evaluation of `units` microbatches, which the groups share. Call it after the microbatch loop.
+
+        Example:
+            ```python
+            validation = run.evaluation(20)
+            for microbatch in validation:
+                x, y = held_out[microbatch.number]
+                microbatch.count(F.cross_entropy(model(x), y), len(y))
+            print(validation.loss)
+            ```
+        """
+        if units > MAX_EVALUATION_MICROBATCHES:
+            raise ConfigError(
+                f"run.evaluation({units}): expected at most {MAX_EVALUATION_MICROBATCHES:,} microbatches; use "
+                "larger ones"
+            )
+        step = self._sequence.current
+        is_shared = step is not None and step.settled and not (self._sequence.is_checking_data or step.is_replaced)
+        seed = partial(self._loop.seed, EVALUATION, self.step)
+        return Evaluation(
+            self._loop, units, seed, step if is_shared else None, is_logged=not self._sequence.is_repeating
+        )
+
+    def end(self) -> None:
+        """Stop early: end the run once the current step is committed.
+
+        All groups must call it in the same step, so decide by values that they share, such as `step.loss`.
+        In semi-synchronous training, a call in any one group ends the run with the current round.
+        """
+        if self._sequence.is_repeating:
+            return
+        if self._sequence.current is None:
+            raise ConfigError("run.end() was called outside a step: expected a call inside the loop over the steps")
+        if self._engine.sync.is_synchronous:
+            self._loop.state.is_ending = True
+        elif not self._sequence.is_checking_data:
+            self._engine.sync.request_end()
+
+    # The loop --------------------------------------------------------------------------------------
+
+    def __iter__(self) -> Iterator[Step]:
+        self._begin_loop()
+        while (step := self._sequence.advance()) is not None:
+            yield step
+
+    def epochs(self, start: int = 0) -> Iterator[Epoch]:
+        """Yield the remaining epochs of a run that has `data`, numbered from `start`.
+
+        Example:
+            ```python
+            for epoch in run.epochs():
+                for i, step in epoch.steps():
+                    for x, y in step:
+                        F.cross_entropy(model(x), y).backward()
+                    optimizer.step()
+                scheduler.step()
+            ```
+        """
+        if not self._epochs:
+            raise ConfigError("run.epochs() has no data to count epochs of: call outlast.run(…, data=loader, epochs=N)")
+        self._begin_loop()
+        return self._epochs.epochs(start)
+
+    def _begin_loop(self) -> None:
+        self.state.update(self._resumed_values)  # what the script has set by now are the values of a new run
+        self._resumed_values = {}
+        objects, training = self._loop.objects, self._engine.config.training
+        device = self._ranks.device = device_of([objects.model, *objects.others])  # the script may have moved it
+        if not self._uses_gpu:  # the current GPU stays, because loaded tensors were placed relative to it
+            settings = use_script_device(
+                torch.device(device.type), training.deterministic, training.require_deterministic
+            )
+            self._until_exit.push(settings)
+            self._uses_gpu = torch.cuda.is_initialized()
+        if device.type != "cpu" and not training.deterministic:
+            self._engine.note_nondeterminism(ALL_KERNELS_ALLOWED)
+
+    def seed_end(self) -> None:
+        """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
+        self._sequence.seed_end()
+
+    def _warn_of_copies(self, name: str) -> None:
+        if self.microbatches > batch_multiplier() and self.is_leader:
+            self._loop.log_once(
+                f"warning: each microbatch of a step has its own copy of {name}, and the update sees the last one; for "
+                "a total over the step, use step.loss or microbatch.values"
+            )
+
+    # Start and end ---------------------------------------------------------------------------------
+
+    def __enter__(self) -> "Run":
+        engine, objects, until_exit = self._engine, self._loop.objects, self._until_exit
+        config = engine.config  # resuming a run that ended early shortens `training.steps`
+        is_verifiable = engine.sync.is_synchronous
+        try:
+            if not launch_context.holds_run_lock and self._ranks.rank == 0:
+                copy = None if launch_context.is_launched else SchedulerTask.from_env()
+                lock = RunLock(engine.run_dir, replace(lock_holder_for(config, copy), script=True))
+                until_exit.callback(lock.close)
+                lock.start_heartbeat()
+            until_exit.enter_context(warning_if_concurrent(engine.log))
+            until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
+            until_exit.callback(install_graceful_stop(engine.stop))
+            self._runner.accelerate_steps = until_exit.enter_context(
+                without_accumulation([objects.model, *objects.others], engine.log)
+            )
+            until_exit.callback(self._unapplied.watch())
+            if self._changes:
+                until_exit.enter_context(self._changes.watch())
+                until_exit.enter_context(self._runner.watcher.installed())
+                until_exit.enter_context(self._runner.overriding_accumulation())
+            if self._feed:
+                until_exit.callback(self._feed.source.close)
+            engine.coordinator.__enter__()
+            until_exit.enter_context(self._loop.side_effects.cleanup)
+            if self._changes:  # an integration may restore a finished run's values after it
+                until_exit.callback(self._loop.tracker.close)
+            engine.resume()
+            self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
+            self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.checkpoints.is_read_only
+            engine.checkpoints.check_disk_space(engine.tensors())
+            self._resumed_values = dict(self.state)
+            if self._ranks.first(engine.is_done()):
+                self._leads_after_end = self._ranks.first(self.group == self._leader_of_finished_run())
+        except BaseException as e:
+            engine.coordinator.__exit__(type(e), e, None)
+            if isinstance(e, UserError):
+                raise self._reject(e) from None
+            self._close(EXIT_FAILED, f"{type(e).__name__}: {e}")
+            raise
+        engine.emit_start("a script", 1, self._loop.gradients.num_elements, config.training.steps)
+        if self._runner.check is False and is_verifiable and not (engine.step or self.group):
+            engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
+        if self._changes:  # an integration knows its batch size
+            self.report_batch_size(self._feed and self._feed.batch_size)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Write the final checkpoint. Exceptions propagate; a `UserError` becomes one line and an exit code."""
+        engine = self._engine
+        try:
+            if kind is None and self._sequence.current is not None:
+                self._leave_loop()
+            if kind is None and self._epochs:
+                self._epochs.restore()
+        except (UserError, Ended, KeyboardInterrupt) as e:
+            error = e
+        if error and (hint := hint_for(error, self._loop, self._sequence.current, self._runner.phase)):
+            error.add_note(f"outlast: {hint}")
+        is_early = self._loop.state.is_ending and self._leads_after_end is None and error is None
+        if (is_early or type(error) is SystemExit) and self._loop.tracker.hint:
+            engine.log(f"notice: the script has stopped right after its restart, and {self._loop.tracker.hint}")
+        self._sequence.close()
+        try:
+            if error is None or isinstance(error, Ended):
+                self._finish()
+            self._items.save_after(error)
+        except (UserError, KeyboardInterrupt) as e:
+            error = e
+        if isinstance(error, KeyboardInterrupt) and engine.stop.requested:
+            error = HurriedError(engine.step, checkpoint_files.newest_unverified_step(engine.run_dir))
+        engine.coordinator.__exit__(type(error) if error and not isinstance(error, Ended) else None, error, trace)
+        if error and (message := nondeterminism_message(error)):
+            error = UserError(message)
+        if isinstance(error, UserError):
+            raise self._reject(error) from None
+        code, reason = EXIT_OK, "finished"
+        if isinstance(error, Ended):
+            code = int(str(error.code))
+            reason = "stopped as asked" if code else reason
+            if code and not launch_context.holds_run_lock:
+                # Without a checkpoint, a peer has the state.
+                is_saved = checkpoint_files.newest_unverified_step(engine.run_dir) >= engine.step
+                engine.log(
+                    f"stopped after step {engine.step} of {engine.total_steps}{', with a checkpoint' * is_saved}: "
+                    "run the same command to resume"
+                )
+        elif error:
+            code, reason = EXIT_FAILED, f"{type(error).__name__}: {error}"
+        self._close(code, reason)
+        if code == EXIT_OK and launch_context.choose_final_leader:
+            self._leads_after_end = launch_context.choose_final_leader(engine, self.is_leader_group)
+        if code == EXIT_OK:
+            follow_leader(engine, self.is_leader_group)
+        if kind is None and isinstance(error, Ended):
+            raise error
+
+    def _leader_of_finished_run(self) -> int | None:
+        """Return the group that leads the rest of the script: the one that has finished the run in this job, or 0."""
+        marker = checkpoint_files.done_marker(self._engine.run_dir) or {}
+        return marker.get("leader") if marker.get("time_s", 0) > float(os.environ.get(LAUNCHED_AT, "inf")) else 0
+
+    def _leave_loop(self) -> None:
+        """End the run because the script has left the loop over the steps with `break` or `return`."""
+        engine = self._engine
+        if not self._changes or engine.stop.is_hurried:  # the script may have caught a KeyboardInterrupt
+            raise UserError(
+                f"the loop over the steps was interrupted in step {self._sequence.current} of {engine.total_steps}, so "
+                "the steps since the last checkpoint are lost"
+            )
+        self._sequence.leave()
+
+    def _reject(self, error: UserError) -> SystemExit:
+        """Close the run, and return an exit that prints the error without a traceback."""
+        if error.exit_code != EXIT_STOPPED:
+            self._engine.events.emit("refused", reason=str(error))
+        self._close(error.exit_code, str(error))
+        return exit_for_error(error)
+
+    def _close(self, code: int, reason: str) -> None:
+        launch_context.has_finished = code == EXIT_OK
+        self._until_exit.close()
+        self._engine.events.emit("exit", code=code, step=self.step, reason=reason)
+        self._engine.events.close()
+
+    def _finish(self) -> None:
+        engine, was_unfinished = self._engine, self._leads_after_end is None
+        engine.discard()  # microbatches of a step that was left to the peers
+        is_leader = engine.is_leader()
+        fields = (
+            {"time_s": time.time(), "leader": self.group if is_leader else None} if launch_context.is_launched else {}
+        )
+        has_marked_done = engine.finish(mark_done=was_unfinished, **fields)
+        if was_unfinished and engine.step >= engine.total_steps:
+            self._leads_after_end = is_leader and has_marked_done

@@ -1,0 +1,67 @@
+"""What a launcher has set up in this process, and how far the process's run has come. Imports no torch."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from outlast.config.sections import Config
+
+
+@dataclass
+class LaunchContext:
+    """The context in which this process trains. The defaults describe a process that plain `python` has started.
+
+    The code around a user's program sets the fields: `outlast.script`, `outlast replay` and `outlast rehearse`.
+    Nothing can be passed through that program, so `outlast.run` and the integrations read them from `launch_context`.
+    """
+
+    config: Config = field(default_factory=Config)
+    """The settings that the launcher was given for a user's program."""
+    incarnation: str = ""
+    """The id that the launcher has given this process, if it runs a user's program."""
+    holds_run_lock: bool = False
+    """Whether the launcher holds the lock on the run directory for this process."""
+    is_unmodified: bool = False
+    """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
+    rank_entry: str = ""
+    """In a launcher's own process: the `module:function` that its ranks run instead of the usual entry point."""
+    make_coordinator: Callable[[Any], Any] | None = None
+    """Given an engine of any front end, returns the coordinator that replaces the one that the settings select."""
+    before_run: Callable[[], None] | None = None
+    """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
+    choose_final_leader: Callable[[Any, bool], bool] | None = None
+    """Given the engine and whether this group led the finished run, returns whether it leads the rest of the script."""
+    has_begun: bool = False
+    """Whether this process has called `outlast.run`."""
+    has_finished: bool = False
+    """Whether that call has finished training."""
+
+    @property
+    def is_launched(self) -> bool:
+        """Whether a launcher has started this process's program as a rank of a replica group."""
+        return bool(self.incarnation)
+
+    @property
+    def run_dir(self) -> Path | None:
+        """The run directory that the launcher has named, if any."""
+        return Path(self.config.job.run_dir) if self.config.job.run_dir else None
+
+    @property
+    def group(self) -> int:
+        """The id of this process's replica group."""
+        return self.config.fault_tolerance.replica_id
+
+    @property
+    def num_groups(self) -> int:
+        """The number of replica groups that were launched."""
+        return self.config.fault_tolerance.group_size if self.is_launched else 1
+
+    @property
+    def is_semi_sync(self) -> bool:
+        """Whether training is semi-synchronous, so that step numbers measure progress and don't select batches."""
+        return bool(self.config.fault_tolerance.semi_sync_method)
+
+
+launch_context = LaunchContext()
+"""The context of this process."""
