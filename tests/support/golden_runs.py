@@ -1,21 +1,23 @@
-"""`python golden_runs.py DIRECTORY`: train one tiny run per front end, and print what each has stored, as JSON.
+"""`python golden_runs.py PROGRAM [OPTION…]`: train one of the golden runs into the directory `run`.
 
-It uses only released names, so that it also runs on older versions.
+It uses only released names, so that it also runs on older versions. Changing a program invalidates its recording.
 """
 
 import contextlib
-import json
+import os
+import signal
 import sys
+import tempfile
 from pathlib import Path
 
 import torch
-from tiny_runs import tiny_config, tiny_trainer
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.data import DataLoader, TensorDataset
 
 import outlast
-from outlast.events import read_events
-from outlast.trainer import Trainer
 
 HOOKS = """open_data data_facts build_model init_weights build_optimizer make_sums begin more begin_step run_unit batch
 loss settle commit learning_rate finish""".split()  # noqa: SIM905
@@ -29,10 +31,14 @@ def small_model():
 
 
 def builtin(run_dir):
+    from tiny_runs import tiny_config, tiny_trainer
+
     tiny_trainer(tiny_config(run_dir)).train()
 
 
 def semi_sync(run_dir):
+    from tiny_runs import tiny_config, tiny_trainer
+
     settings = {"semi_sync_method": "diloco", "sync_steps": 2, "num_fragments": 2}
     tiny_trainer(tiny_config(run_dir, fault_tolerance=settings, outer_optimizer={"lr": 0.7})).train()
 
@@ -49,6 +55,51 @@ def custom_loop(run_dir):
             optimizer.step()
             scheduler.step()
             run.state["loss"] = step.loss
+
+
+def demanding_loop(run_dir, *options):
+    """Train with microbatches of different sizes, clipping, a skipped step, a rescaled step and an evaluation.
+
+    The options are `fsdp2` or `mesh` for the layout, `float`, `in_backward` and `kill`.
+    """
+    model, mesh = small_model(), None
+    if "fsdp2" in options:
+        fully_shard(model[0])
+        fully_shard(model)
+    if "mesh" in options:
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+        parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "3": RowwiseParallel()})
+        fully_shard(model, mesh=mesh["dp"])
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, fused=True)
+    settings = {"exact": "float" not in options, "accumulate_in_backward": "in_backward" in options, "mesh": mesh}
+
+    def loss_of(microbatch):
+        rows = [i % len(X) for i in microbatch.samples(3)][: 2 + microbatch.number % 2]
+        return nn.functional.mse_loss(model(X[rows]), Y[rows]), len(rows)
+
+    with outlast.run(run_dir, model, optimizer, steps=6, microbatches=5, digest_every=1, **settings) as run:
+        for step in run:
+            for microbatch in step:
+                loss, num_targets = loss_of(microbatch)
+                microbatch.backward(loss * {7: torch.nan, 22: 1e9}.get(microbatch.number, 1), num_targets)
+                if "kill" in options and microbatch.number == 12:
+                    kill_once()
+            step.clip(0.3)
+            optimizer.step()
+            optimizer.zero_grad()
+            run.state["measured"] = [step.loss, float(step.grad_norm)]  # so that the digest covers them
+            if step == 4:
+                evaluation = run.evaluation(3)
+                for microbatch in evaluation:
+                    microbatch.count(*loss_of(microbatch))
+                run.state["evaluation"] = evaluation.loss
+
+
+def kill_once():
+    """Kill the first process that gets here. A fault schedule could come too late for so short a run."""
+    with contextlib.suppress(FileExistsError):
+        Path("killed").touch(exist_ok=False)
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def transformers_trainer(run_dir):
@@ -91,22 +142,12 @@ def lightning_trainer(run_dir):
     survive(trainer, digest_every=1).fit(Module(), DataLoader(TensorDataset(X, Y), 2))
 
 
-def stored(directory):
-    """Return the run's digests, and the keys of its last checkpoint."""
-    (marker,) = directory.rglob("done.json")
-    metadata = json.loads(max(marker.parent.glob("checkpoints/*/state.json")).read_text())
-    events = list(read_events(marker.parent))
-    return {
-        "digests": [e["sha256"][:16] for e in events if e["kind"] == "digest"],
-        "event fields": " ".join(sorted({f"{e['kind']}.{key}" for e in events for key in e})),
-        "metadata keys": " ".join(sorted(metadata)),
-        "object keys": " ".join(metadata.get("plain", ())),
-        "fingerprint keys": "; ".join(sorted(metadata["trajectory"])),
-    }
-
-
 def hook_calls(run_dir):
-    """Return the order in which a two-step run calls a subclass's hooks."""
+    """Write down the order in which a two-step run calls a subclass's hooks."""
+    from tiny_runs import tiny_config, tiny_trainer
+
+    from outlast.trainer import Trainer
+
     calls = []
 
     def recording(name):
@@ -118,14 +159,9 @@ def hook_calls(run_dir):
 
     cls = type("Recording", (Trainer,), {name: recording(name) for name in HOOKS})
     tiny_trainer(tiny_config(run_dir, training={"steps": 2, "global_batch_size": 4}), cls).train()
-    return " ".join(calls)
+    Path("calls.txt").write_text(" ".join(calls))
 
 
 if __name__ == "__main__":
-    root, found = Path(sys.argv[1]), {}
-    with contextlib.redirect_stdout(sys.stderr):
-        for train in (builtin, semi_sync, custom_loop, transformers_trainer, lightning_trainer):
-            train(str(root / train.__name__))
-            found[train.__name__] = stored(root / train.__name__)
-        found["hook_calls"] = hook_calls(root / "hooks")
-    print(json.dumps(found, indent=1))
+    tempfile.tempdir = str(Path.cwd())  # for the corpus
+    globals()[sys.argv[1]]("run", *sys.argv[2:])

@@ -1,18 +1,16 @@
 """Runs of torchtitan for tests: its interpreters, a generated tokenizer and text, and a server that forks the runs.
 
 torchtitan takes seconds to import, and conflicts with the pinned `datasets`, so no test process imports it. Instead
-`python titan_jobs.py` imports it once, and forks a process for each job that arrives on its standard input.
+a `TitanServer` imports it once, and forks a process for each job.
 """
 
-import json
-import multiprocessing
 import os
 import random
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from job_server import JobServer
 from paths import ROOT, SUPPORT
 from simgpu.device import DEVICE
 from simgpu.monitor import SITE
@@ -61,42 +59,16 @@ def write_assets(directory: Path, documents: int = 400, seed: int = 0) -> None:
     (directory / "tests/assets/c4_test/README.md").write_text(card)
 
 
-class TitanServer:
+class TitanServer(JobServer):
     """A process that has imported one version of torchtitan, and runs jobs one after the other."""
 
-    def __init__(self, version: str, cache: Path) -> None:
+    def __init__(self, version: str, cache: Path, **more_env: str) -> None:
         python, env = interpreter(version)
-        self.version, self.cache, self._env = version, cache, env | {"HF_HOME": str(cache)}
-        pipe = subprocess.PIPE
-        self._process = subprocess.Popen([python, __file__], stdin=pipe, stdout=pipe, env=self._env, text=True)
+        super().__init__(python, env | {"HF_HOME": str(cache)} | more_env, PRELOAD)
+        self.version, self.cache = version, cache
 
     def run(self, directory: Path, words: Sequence[str | Path | int], **env: str) -> tuple[int, str]:
         """Run `python WORDS…` in a directory, which gets the assets if it has none. Return the exit code and output."""
         if not (directory / "tests/assets").exists():
             write_assets(directory)
-        out = directory / f"out{len([*directory.glob('out*.txt')])}.txt"
-        assert self._process.stdin and self._process.stdout
-        print(json.dumps([[*map(str, words)], str(out), env]), file=self._process.stdin, flush=True)
-        return int(self._process.stdout.readline()), out.read_text()
-
-    def close(self) -> None:
-        """Stop the server."""
-        self._process.communicate(timeout=60)
-
-
-def main() -> None:
-    """Serve jobs until the standard input ends."""
-    import forked
-
-    multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOAD, *forked.PRELOAD])
-    for words, out, env in map(json.loads, sys.stdin):
-        job = forked.Forked(words, Path(out), None, os.environ | env, Path(out).parent)
-        try:
-            print(job.wait(400.0), flush=True)
-        except subprocess.TimeoutExpired:
-            job.kill()
-            print(job.wait(10.0), flush=True)
-
-
-if __name__ == "__main__":
-    main()
+        return super().run(directory, words, **env)
