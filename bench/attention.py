@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from outlast.config import Model
-from outlast.models import Llama, build, token_loss
+from outlast.trainer.models import Llama, build, token_loss
 from outlast.utils.memory import retain_freed_memory
 
 VOCAB = 2048

@@ -27,9 +27,10 @@ def train(flavor: str, dtype: str, threads: int, num_bytes: int) -> str:
 
     from outlast.config import Model, Optimizer
     from outlast.gradients.accumulator import make_accumulator
-    from outlast.gradients.optimizer import build_optimizer, clip_, init_optimizer_state, sum_of_squares
-    from outlast.models import build, token_loss
+    from outlast.gradients.optimizer import sum_of_squares
     from outlast.state.checkpoint.state_dict import digest, named_state
+    from outlast.trainer.models import build, token_loss
+    from outlast.trainer.optimizer import build_optimizer, clip_, init_optimizer_state
 
     torch.set_num_threads(threads)
     padding = [torch.empty(num_bytes + 64 * i, dtype=torch.uint8) for i in range(100)]

@@ -18,10 +18,10 @@ from typing import Any
 import numpy as np
 
 from outlast.config import Config, Data, Training
-from outlast.data.corpus import prepare
-from outlast.data.corpus.build import open_data
-from outlast.data.corpus.prefetch import Prefetcher
-from outlast.data.corpus.sampler import stack_samples
+from outlast.trainer.corpus import prepare
+from outlast.trainer.corpus.build import open_data
+from outlast.trainer.corpus.prefetch import Prefetcher
+from outlast.trainer.corpus.sampler import stack_samples
 
 NUM_SAMPLES, MICROBATCH_SIZE, WORK_S = 2000, 4, 0.005
 

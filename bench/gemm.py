@@ -22,8 +22,8 @@ from step import BackgroundLoadMeter, Workload, make_corpus, settings
 
 from outlast.config import load_config
 from outlast.events import NullEventLog
-from outlast.models import Llama, flops_per_token
 from outlast.trainer import Trainer
+from outlast.trainer.models import Llama, flops_per_token
 
 WARMUP = 3
 

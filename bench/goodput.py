@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import Any
 
 from outlast.audit import audit, compare
-from outlast.data.corpus import prepare
 from outlast.events import read_events
+from outlast.trainer.corpus import prepare
 
 FAULTS = ("kill", "stop for 3s", "kill lighthouse", "join", "leave")
 WARM_UP_S = 3.0

@@ -25,10 +25,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from outlast.config import Config, load_config
-from outlast.data.corpus.build import open_data
-from outlast.data.corpus.sampler import stack_samples
 from outlast.events import read_events
-from outlast.models import model_args
+from outlast.trainer.corpus.build import open_data
+from outlast.trainer.corpus.sampler import stack_samples
+from outlast.trainer.models import model_args
 
 ROOT = Path(__file__).resolve().parents[1]
 TINY = {
@@ -202,7 +202,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=list(range(10)), help="seeds to train with")
     parser.add_argument("--out", type=Path, help="keep outlast's runs in this directory")
     options, settings = parser.parse_known_args()
-    file = options.config or ROOT / "src" / "outlast" / "demo.toml"
+    file = options.config or ROOT / "src" / "outlast" / "trainer" / "commands" / "demo.toml"
     if options.config is None:
         settings = [f"--{name}={value}" for name, value in TINY.items()] + settings
     with tempfile.TemporaryDirectory(prefix="outlast_loss_") as scratch:

@@ -15,7 +15,7 @@ import torch
 
 from outlast.audit import audit
 from outlast.events import read_events
-from outlast.tools.demo import CONFIG, Check
+from outlast.trainer.commands.demo import CONFIG, Check
 
 T = TypeVar("T")
 PART_TIMEOUT_S = 240.0

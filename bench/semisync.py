@@ -34,9 +34,8 @@ from torch import Tensor
 
 from outlast.config import Config, load_config
 from outlast.events import EventLog, read_events
-from outlast.gradients import muon
 from outlast.semisync.outer_schedule import automatic_schedule
-from outlast.trainer import Trainer
+from outlast.trainer import Trainer, muon
 from outlast.trainer.testing import InProcessGroups
 
 SETTINGS = {
@@ -164,7 +163,7 @@ def load_pretrained(path: Path) -> dict[str, Tensor]:
 def make_config(settings: dict[str, Any], run_dir: Path) -> Config:
     """Return the demo's config with `SETTINGS` and the given overrides applied."""
     args = [f"--{key}={value}" for key, value in (SETTINGS | settings | {"job.run_dir": run_dir}).items()]
-    return load_config(Path(__file__).parents[1] / "src" / "outlast" / "demo.toml", args)
+    return load_config(Path(__file__).parents[1] / "src" / "outlast" / "trainer" / "commands" / "demo.toml", args)
 
 
 def arm_settings(arm: Arm, model: dict[str, Any], seed: int) -> dict[str, Any]:

@@ -26,8 +26,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from outlast.data.corpus import prepare
 from outlast.events import read_events
+from outlast.trainer.corpus import prepare
 
 Event = dict[str, Any]
 NUM_TOKENS = 1 << 18

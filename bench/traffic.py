@@ -39,10 +39,10 @@ from outlast.config import load_config
 from outlast.events import NullEventLog
 from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait, make_accumulator
 from outlast.gradients.chunk_exchange import ChunkExchange
-from outlast.gradients.optimizer import build_optimizer
 from outlast.gradients.overlap import Background
 from outlast.parallel import Ranks
 from outlast.trainer import Trainer
+from outlast.trainer.optimizer import build_optimizer
 
 VOCAB = 128256
 TIMEOUT_S = 120.0

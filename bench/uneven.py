@@ -23,8 +23,8 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from outlast.data.corpus import prepare
 from outlast.events import read_events
+from outlast.trainer.corpus import prepare
 
 WARMUP_STEPS = 4
 """Initial steps that are excluded, during which the groups learn each other's speed."""

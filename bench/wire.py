@@ -16,10 +16,10 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from outlast.data.corpus import prepare
 from outlast.events import read_events
 from outlast.gradients.accumulator import Totals
 from outlast.trainer import Trainer
+from outlast.trainer.corpus import prepare
 from outlast.utils.sockets import TrafficCounter
 
 SETTINGS = {

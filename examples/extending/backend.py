@@ -4,8 +4,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from outlast.backends import Backend
 from outlast.config import Metrics
+from outlast.trainer.backends import Backend
 
 
 class Prometheus(Backend):

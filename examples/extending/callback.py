@@ -1,6 +1,6 @@
 """A callback that appends each step and each evaluation to a CSV file."""
 
-from outlast.callbacks import Callback, Evaluation, Step
+from outlast.trainer.callbacks import Callback, Evaluation, Step
 
 
 class Table(Callback):

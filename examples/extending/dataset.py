@@ -3,8 +3,8 @@
 import torch
 from torch import Tensor, nn
 
-from outlast.models import build
 from outlast.trainer import Trainer
+from outlast.trainer.models import build
 
 DIGITS = 10
 

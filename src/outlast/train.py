@@ -1,104 +1,10 @@
-"""`outlast train`, and `python -m outlast.train` for torchrun: one rank of a plain run or of a replica group.
+"""`python -m outlast.train` for torchrun: one rank of the built-in trainer."""
 
-torch is imported only after the config is parsed, so that help and errors appear instantly.
-"""
-
-import os
-import shlex
 import sys
-from collections.abc import Sequence
-from contextlib import nullcontext
 
-from outlast.backends import load_backends
-from outlast.config import (
-    DEFAULT_TRAINER,
-    Config,
-    asked_trainer,
-    check_config,
-    last_value,
-    load_config,
-    new_run_dir,
-    take_config_file,
-    with_long_names,
-    with_run_dir,
-)
-from outlast.config.reserved_names import shadowing_warnings
-from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.hf_hub import with_downloads
-from outlast.state.storage.run_lock import RunLock, lock_holder_for
-from outlast.trainer.loader import config_class, load_trainer, replaces_hook
+from outlast.trainer.commands.train import train_command
 from outlast.utils.entry_point import run_command
-from outlast.utils.log import STDERR, logger
-from outlast.utils.parent_death import die_with_torchrun
-from outlast.utils.rank_env import GROUP_ENV, UNDER_TORCHRUN, RankEnv, SchedulerTask
-from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
-from outlast.utils.signals import exit_on_stop_signal, ignore_stop_signals
-
-
-def train_command(args: Sequence[str]) -> int:
-    """Run `outlast train [--config FILE] [--section.key=value …]` and return the exit code.
-
-    Raises:
-        UserError: The config or its inputs are invalid.
-    """
-    ignore_output_errors()
-    exit_on_stop_signal()
-    die_with_torchrun()
-    file, rest = take_config_file(with_long_names(args))
-    if number := os.environ.get(GROUP_ENV, ""):
-        rest = [f"--fault_tolerance.replica_id={number}", *rest]  # a later flag wins
-    rank_env = RankEnv.from_env()
-    trainer = asked_trainer(file, rest)
-    cls, reads_corpus = Config, True
-    if trainer != DEFAULT_TRAINER:
-        trainer_class = load_trainer(trainer)
-        cls, reads_corpus = config_class(trainer_class), not replaces_hook(trainer_class, "open_data")
-        for line in shadowing_warnings(trainer_class) if rank_env.rank == 0 else ():
-            logger.warning(f"outlast: {line}", extra=STDERR)
-    config = load_config(file, rest, cls=cls, prog="outlast train", check=False)
-    check_config(config, rank_env.size)
-    load_backends(config.metrics)  # fail before any file is created
-    if config.job.callbacks:
-        from outlast.callbacks import load_callbacks
-
-        load_callbacks(config.job.callbacks)
-    if reads_corpus:
-        from outlast.data.corpus.preflight import check_inputs  # imports numpy, which `--help` doesn't need
-
-        check_inputs(config)
-    config = with_downloads(config)
-    copy = None if config.fault_tolerance.enable else SchedulerTask.from_env()
-    if not config.job.run_dir:
-        if copy:
-            copy.exit_as_duplicate()
-        # All ranks later adopt rank 0's name.
-        config = with_run_dir(config, new_run_dir(file, shared=config.fault_tolerance.enable))
-    if rank_env.rank == 0:
-        checkpoint_files.make_run_dir(config.job.run_dir, config.checkpoint.enable)
-    with RunLock(config.job.run_dir, lock_holder_for(config, copy)) if rank_env.rank == 0 else nullcontext() as lock:
-        if lock:
-            logger.info(f"run directory {config.job.run_dir}")
-
-        with lock.heartbeat if lock else nullcontext():  # importing torch from a network disk can take a minute
-            from outlast.launch.worker import new_incarnation_id, run_rank
-
-        code = run_rank(config, new_incarnation_id(), lock.start_heartbeat if lock else lambda: None)
-        ignore_stop_signals()
-    if code in (EXIT_STOPPED, EXIT_UNSAVED) and rank_env.rank == 0:
-        newest = max(checkpoint_files.checkpoint_steps(config.job.run_dir), default=None)
-        print("no checkpoint was written" if newest is None else f"the newest checkpoint is at step {newest}")
-        print(f"to resume: {_resume_command(args, config.job.run_dir)}")
-    return code
-
-
-def _resume_command(args: Sequence[str], run_dir: str) -> str:
-    """Return the command that resumes a run, given the arguments that it was started with."""
-    words = [*args, f"--job.run_dir={run_dir}"] if last_value(args, "job.run_dir") != run_dir else [*args]
-    if UNDER_TORCHRUN not in os.environ:
-        return shlex.join(["outlast", "train", *words])
-    return "the same command" + (f" with {shlex.quote(words[-1])}" if len(words) > len(args) else "")
-
+from outlast.utils.safe_stdout import fast_exit
 
 if __name__ == "__main__":
     fast_exit(run_command(train_command, sys.argv[1:]))

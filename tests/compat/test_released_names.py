@@ -12,8 +12,8 @@ from tiny_runs import tiny_config, tiny_trainer, trained
 
 import outlast
 from outlast._compat import ALIASES, MOVED
-from outlast.config.reserved_names import ATTRIBUTES, METHODS
 from outlast.trainer import Trainer
+from outlast.trainer.reserved_names import ATTRIBUTES, METHODS
 
 RELEASED = [line.split() for line in Path(__file__).with_name("released_names.txt").read_text().splitlines()]
 NEEDS_TRITON = "outlast.loop.kernels"

@@ -14,11 +14,11 @@ from torch import Tensor
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from outlast import config
-from outlast.data.corpus import open_corpus
-from outlast.data.corpus.sampler import Samples, stack_samples
-from outlast.data.corpus.sequences import TokenWindows
 from outlast.events import read_events
-from outlast.models import Llama, LlamaArgs, build
+from outlast.trainer.corpus import open_corpus
+from outlast.trainer.corpus.sampler import Samples, stack_samples
+from outlast.trainer.corpus.sequences import TokenWindows
+from outlast.trainer.models import Llama, LlamaArgs, build
 
 SEQ, WARMUP, PEAK, FLOOR, CLIP = 16, 5, 3e-3, 0.1, 1.8
 SEED = 7

@@ -11,12 +11,12 @@ from outlast.audit import audit
 from outlast.events import read_events
 
 ABSENT = ("tokenizers", "datasets", "pyarrow", "grain", "transformers", "matplotlib", "plotly", "torchft")
-ABSENT += ("outlast.models", "outlast.trainer", "outlast.data.corpus")
+ABSENT += ("outlast.trainer.models", "outlast.trainer", "outlast.trainer.corpus")
 SCRIPT = """
 import os, signal, sys, torch
 from outlast import Microbatch, Run, Step, run as start
 
-assert sys.modules["grain"] is sys.modules["outlast.models"] is None
+assert sys.modules["grain"] is sys.modules["outlast.trainer.models"] is None
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -30,10 +30,10 @@ from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.utils.user_program import note_start
 
 PRELOAD = (
-    "outlast.launch.worker",
-    "outlast.data.corpus.grain_shuffle",
+    "outlast.trainer.worker",
+    "outlast.trainer.corpus.grain_shuffle",
     "outlast.replication.coordinator",
-    "outlast.tools.sample",
+    "outlast.trainer.commands.sample",
     "outlast.train",
     "outlast.launch.control",
     "outlast.launch.supervisor",

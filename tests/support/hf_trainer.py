@@ -153,7 +153,7 @@ def byte_level_tokenizer() -> Any:
     """Return a tokenizer with one token per byte."""
     from tokenizers import Tokenizer
 
-    from outlast.data.corpus.tokenizer.hf_format import byte_tokenizer
+    from outlast.trainer.corpus.tokenizer.hf_format import byte_tokenizer
 
     tokenizer, end = Tokenizer.from_buffer(byte_tokenizer()), "<|endoftext|>"
     return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=end, pad_token=end)

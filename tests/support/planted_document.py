@@ -10,7 +10,7 @@ from typing import Any
 from tiny_runs import tiny_config, tiny_corpus
 
 from outlast.config import Config
-from outlast.data.corpus import prepare
+from outlast.trainer.corpus import prepare
 
 SEQ_LEN = 32
 STEPS = 30

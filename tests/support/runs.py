@@ -24,9 +24,9 @@ import pytest
 from forked import Forked
 
 from outlast.audit import Audit, audit, compare
-from outlast.data.corpus import prepare
 from outlast.events import EventTail, from_ranges, read_events
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.corpus import prepare
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.startup_notices import NO_TRITON
 

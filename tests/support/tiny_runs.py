@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast.config import Config, check_config
-from outlast.data.corpus import prepare
 from outlast.events import EventLog, read_events
+from outlast.trainer.corpus import prepare
 
 if TYPE_CHECKING:
     from outlast.trainer import Trainer

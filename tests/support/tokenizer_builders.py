@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from outlast.data.corpus.tokenizer.hf_format import byte_tokenizer
+from outlast.trainer.corpus.tokenizer.hf_format import byte_tokenizer
 
 BOS, END, TURN = 257, 256, 258
 """Ids of `<|begin|>`, `<|endoftext|>` and `<|im_end|>` in `tokenizer_json("<|begin|>", "<|im_end|>")`."""

@@ -19,11 +19,11 @@ from typing import Any, Literal, TypeVar
 
 from outlast.config import bounded_toml
 from outlast.config.bundled_files import config_name, missing_config_hint, resolve_config_file
-from outlast.config.custom_sections import union_members
-from outlast.config.default_lr import with_default_lr
 from outlast.config.sections import DEFAULT_TRAINER, Config
 from outlast.config.validation import check_config
 from outlast.errors import ConfigError
+from outlast.trainer.config.custom_sections import union_members
+from outlast.trainer.config.default_lr import with_default_lr
 from outlast.utils.bounded_json import LimitError
 from outlast.utils.text_io import NotTextError
 

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from outlast.config.custom_sections import union_members
 from outlast.config.sections import Config
 from outlast.config.toml_writer import field_descriptions, toml_value
+from outlast.trainer.config.custom_sections import union_members
 
 _HEAD = """# Settings
 

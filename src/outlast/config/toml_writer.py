@@ -65,7 +65,7 @@ def _absolute(path: str) -> str:
 
 
 def _absolute_or_hub_id(given: str) -> str:
-    """Make a path absolute, but keep a Hub id that is pinned to a revision (see `outlast.state.storage.hf_hub`)."""
+    """Make a path absolute, but keep a Hub id that is pinned to a revision (see `outlast.trainer.hf_hub`)."""
     return given if "@" in given and is_hub_id(given) else _absolute(given)
 
 

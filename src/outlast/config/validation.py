@@ -8,12 +8,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from outlast.config.default_lr import starts_from_weights
 from outlast.config.fault_tolerance import METHODS, OuterOptimizer
 from outlast.config.sections import Checkpoint, Config, LoRA, Model, is_fixed, leaf_values, trajectory_fields
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError, UserError
+from outlast.trainer.config.default_lr import starts_from_weights
 
 MAX_UNITS = 10_000
 """Maximum microbatches per step. The lighthouse's 4 MiB messages and the accumulator's headroom are sized for it."""

@@ -39,12 +39,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from outlast.config import DEFAULT_TRAINER, Config, custom_sections
+from outlast.config import DEFAULT_TRAINER, Config
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.forkserver_client import ENTRY
 from outlast.launch.helper_process import module_command
+from outlast.trainer.config import custom_sections
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_parent

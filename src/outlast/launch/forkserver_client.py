@@ -12,7 +12,7 @@ from outlast.config.launch_context import launch_context
 from outlast.launch import ipc
 from outlast.launch.helper_process import start_helper
 
-ENTRY = "outlast.launch.worker:run_rank"
+ENTRY = "outlast.trainer.worker:run_rank"
 SCRIPT_ENTRY = "outlast.script:run_script"
 _PRELOAD_COMMON = (
     "outlast.replication.coordinator",
@@ -28,7 +28,7 @@ _PRELOAD_COMMON = (
     "numpy.ctypeslib",  # imported lazily when training starts
 )
 """Modules that the fork server preloads for every rank. outlast's are required; the others only speed up restarts."""
-PRELOAD: tuple[str, ...] = ("outlast.launch.worker", "outlast.data.corpus.grain_shuffle", *_PRELOAD_COMMON)
+PRELOAD: tuple[str, ...] = ("outlast.trainer.worker", "outlast.trainer.corpus.grain_shuffle", *_PRELOAD_COMMON)
 """Modules that the fork server preloads for the built-in trainer."""
 PRELOAD_SCRIPT: tuple[str, ...] = ("outlast.script", *_PRELOAD_COMMON)
 """Modules that the fork server preloads for a user's program."""

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from typing import Any, Literal
 
 from outlast.config import Config
-from outlast.config.custom_sections import union_members
 from outlast.config.script_options import ScriptOptions, flag_of
 from outlast.config.script_settings import applies_to_scripts
 from outlast.config.toml_writer import field_descriptions, toml_value
+from outlast.trainer.config.custom_sections import union_members
 
 _TRAINER_USAGE = """usage: outlast launch [OPTIONS] [--section.key=value ...]
 

@@ -12,10 +12,10 @@ import sys
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER, Config
-from outlast.config.custom_sections import rebuild_config_class
 from outlast.errors import ConfigError
 from outlast.launch import ipc
 from outlast.launch.helper_process import module_command, start_helper
+from outlast.trainer.config.custom_sections import rebuild_config_class
 from outlast.utils.user_program import Program
 
 _MODULE = "outlast.launch.inspect_trainer_process"

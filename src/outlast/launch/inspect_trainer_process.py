@@ -14,12 +14,12 @@ import sys
 from typing import Any
 
 from outlast.config import Config, check_section, load_config
-from outlast.config.code_hash import code_hash
-from outlast.config.custom_sections import describe_config_class, with_options
-from outlast.config.reserved_names import shadowing_warnings
 from outlast.errors import ConfigError
 from outlast.launch import ipc
 from outlast.launch.forkserver import config_from_dict
+from outlast.trainer.code_hash import code_hash
+from outlast.trainer.config.custom_sections import describe_config_class, with_options
+from outlast.trainer.reserved_names import shadowing_warnings
 from outlast.utils.entry_point import run_command
 from outlast.utils.log import STDERR, logger
 from outlast.utils.parent_death import die_with_parent
@@ -37,8 +37,8 @@ def _describe_trainer(spec: str) -> dict[str, Any]:
 
 
 def _check_config(config: Config) -> None:
-    from outlast.backends import load_backends
-    from outlast.callbacks import load_callbacks
+    from outlast.trainer.backends import load_backends
+    from outlast.trainer.callbacks import load_callbacks
 
     load_callbacks(config.job.callbacks)
     load_backends(config.metrics)

@@ -23,7 +23,6 @@ from outlast.config import (
     with_long_names,
     with_run_dir,
 )
-from outlast.config.custom_sections import with_options
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.config.script_settings import ignored_settings_warning
 from outlast.config.validation import MAX_UNITS
@@ -40,6 +39,7 @@ from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.ray.settings import RaySettings, parse_settings
 from outlast.state.storage.run_config import CONFIG, trained_config_file
+from outlast.trainer.config.custom_sections import with_options
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver

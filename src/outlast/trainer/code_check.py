@@ -13,7 +13,6 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.config.code_hash import code_hash
 from outlast.config.skipped_batches import SKIP_BATCHES
 from outlast.errors import UserError
 from outlast.gradients.gradient_hooks import GradientSummary
@@ -21,6 +20,7 @@ from outlast.gradients.numerics.flat_gradients import flat_dtype, flatten_gradie
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.optimizer import sum_of_squares
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.code_hash import code_hash
 from outlast.trainer.trainer_type import AnyTrainer
 from outlast.trainer.trial_passes import discarded
 

@@ -5,7 +5,7 @@ from importlib.metadata import version
 import numpy as np
 import xxhash
 
-from outlast.data.corpus.sampler import MAX_SORTED_SEQUENCES, Samples
+from outlast.trainer.corpus.sampler import MAX_SORTED_SEQUENCES, Samples
 
 
 class _IndexCorpus:

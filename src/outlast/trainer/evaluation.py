@@ -11,14 +11,14 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from outlast.callbacks import Evaluation, preserve_global_state
-from outlast.data.corpus.sampler import hash_samples
-from outlast.data.marks import as_non_target
 from outlast.engine.core import Engine
 from outlast.events import seconds_since
 from outlast.parallel.parallelize import reshard
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.callbacks import Evaluation, preserve_global_state
+from outlast.trainer.corpus.sampler import hash_samples
 from outlast.trainer.generation import continue_text
+from outlast.trainer.marks import as_non_target
 from outlast.trainer.trainer_type import AnyTrainer
 
 KEPT_LOSSES = 8

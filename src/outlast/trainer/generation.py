@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 import torch
 from torch import nn
 
-from outlast.data.corpus import Corpus
 from outlast.errors import UserError
+from outlast.trainer.corpus import Corpus
 
 
 @torch.no_grad()

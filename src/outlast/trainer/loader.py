@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from outlast.config import DEFAULT_TRAINER, Config, asked_trainer, load_config
 from outlast.config.class_loader import load_class
-from outlast.config.custom_sections import check_class
-from outlast.config.reserved_names import reject_shadowed_methods
 from outlast.errors import ConfigError
+from outlast.trainer.config.custom_sections import check_class
+from outlast.trainer.reserved_names import reject_shadowed_methods
 
 if TYPE_CHECKING:
     from outlast.trainer import Trainer

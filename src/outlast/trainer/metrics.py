@@ -11,8 +11,8 @@ from pathlib import Path
 
 import torch
 
-from outlast.backends import Backends
 from outlast.config import Config
+from outlast.trainer.backends import Backends
 from outlast.utils.formatting import format_duration
 from outlast.utils.log import logger
 

@@ -7,13 +7,13 @@ import torch
 import xxhash
 from torch import nn
 
-from outlast.callbacks import preserve_global_state
 from outlast.engine.core import Engine
 from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.gradients.numerics.tensor_hash import digest_input
-from outlast.models.probe_weights import use_probe_weights
 from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.checkpoint.state_dict import digest
+from outlast.trainer.callbacks import preserve_global_state
+from outlast.trainer.models.probe_weights import use_probe_weights
 from outlast.trainer.trainer_type import AnyTrainer
 
 

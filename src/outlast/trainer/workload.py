@@ -13,11 +13,11 @@ from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.errors import ConfigError
 from outlast.gradients.accumulator import GradientAccumulator, Totals
-from outlast.gradients.optimizer import init_optimizer_state
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.numerics_version import NUMERICS
 from outlast.state.checkpoint.state_dict import StoredState, group_digest
 from outlast.trainer.code_check import CodeCheck
+from outlast.trainer.optimizer import init_optimizer_state
 from outlast.trainer.optimizer_wrapper import CustomOptimizer, TrainerOptimizer
 from outlast.trainer.trainer_type import AnyTrainer
 
@@ -69,7 +69,7 @@ class TrainerState:
 
     def fingerprint(self) -> dict[str, Any]:
         trainer, data = self._trainer, self._trainer.data_facts()
-        if type(trainer).batch.__module__ == "outlast.trainer" and not trainer._outlast_engine.identifies_corpus:
+        if type(trainer).batch.__module__ == "outlast.trainer.base" and not trainer._outlast_engine.identifies_corpus:
             raise _missing_overrides(trainer, "data_facts", ["batch"])
         return {
             **trajectory_fields(trainer.config),

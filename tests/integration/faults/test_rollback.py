@@ -15,12 +15,12 @@ from outlast.audit import audit
 from outlast.config import Config
 from outlast.errors import UserError
 from outlast.events import last_commit, read_events, rollback_log
-from outlast.launch.worker import run_rank
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quorum import Attempt, Decision, Finish, Leave, RollBack, Verify, decide
 from outlast.state.checkpoint import state_dict
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.trainer.worker import run_rank
 from tests.unit.replication.protocol.test_protocol import NAMES, make_member
 
 UNTIED: dict[str, Any] = {"model__tie_embeddings": "no"}

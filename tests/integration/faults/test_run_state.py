@@ -22,7 +22,7 @@ from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.run_identity import fork_between
 from outlast.state.storage.store_ownership import CLAIM, ForeignStoreError, StoreClaim
-from outlast.tools.sample import RunModel
+from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.evaluation import Evaluator
 from tests.integration.faults.test_rollback import stop_at
 

@@ -21,9 +21,9 @@ from torch import Tensor
 
 from outlast.events import EventTail
 from outlast.launch.lighthouse import free_port
-from outlast.launch.worker import run_rank
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
+from outlast.trainer.worker import run_rank
 from outlast.utils.signals import ONE_PRESS_S, STOP_SIGNALS, KeyPressTracker, block_stop_signals, reset_stop_signals
 
 

@@ -19,8 +19,8 @@ from outlast.audit import audit
 from outlast.config import Config, FaultTolerance
 from outlast.errors import ConfigError
 from outlast.events import read_events
-from outlast.launch.worker import configure_network
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.worker import configure_network
 from outlast.utils.rank_env import RankEnv
 
 

@@ -22,11 +22,11 @@ from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
 from outlast.cli import main
-from outlast.data.corpus import prepare
 from outlast.events import from_ranges, read_events
 from outlast.state.checkpoint.state_dict import SavedCheckpoint
 from outlast.tools.replay.segment_setup import ReplayOptions
 from outlast.tools.replay.session import Replay
+from outlast.trainer.corpus import prepare
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from outlast.audit import Difference, Incident, audit, audit_command, compare, incident_table
 from outlast.tools.docs import docs_command
-from outlast.tools.terminal_plot import loss_curve
+from outlast.trainer.commands.terminal_plot import loss_curve
 
 # --- Valid runs ------------------------------------------------------------------------------------
 

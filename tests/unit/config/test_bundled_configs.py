@@ -8,8 +8,8 @@ from paths import ROOT
 
 from outlast.config import Config, check_config, load_config
 from outlast.gradients.accumulator import make_accumulator
-from outlast.models import build
 from outlast.parallel.parallelize import local
+from outlast.trainer.models import build
 
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))
 GROUPS = {"llama3_100M": (1, 24), "llama3_1B": (1, 80), "llama3_8B": (8, 80), "llama3_70B": (128, 80)}

@@ -44,9 +44,9 @@ from outlast.config import (
     with_long_names,
     with_run_dir,
 )
-from outlast.config.custom_sections import describe_config_class, rebuild_config_class
 from outlast.config.reference import render_reference
 from outlast.errors import ConfigError
+from outlast.trainer.config.custom_sections import describe_config_class, rebuild_config_class
 
 
 def write_toml(folder: Path, text: str) -> Path:

@@ -22,7 +22,7 @@ from outlast.gradients.accumulator import (
 )
 from outlast.gradients.microbatch_stats import BAD as BAD_COLUMN
 from outlast.gradients.numerics.fixed_point_ranges import DEFAULT_LIMIT, OutOfRangeError
-from outlast.models import token_loss
+from outlast.trainer.models import token_loss
 
 SHAPES = ((7, 5), (11,), (1,))
 TOKENS = 24  # per full microbatch; not a power of two

@@ -14,17 +14,9 @@ from torch import nn
 
 from outlast.config import Config, LRScheduler, Optimizer
 from outlast.errors import ConfigError
-from outlast.gradients.optimizer import (
-    build_optimizer,
-    clip_,
-    folded_row_norms,
-    init_optimizer_state,
-    learning_rate,
-    lr_factor,
-    set_lr,
-    sum_of_squares,
-)
+from outlast.gradients.optimizer import folded_row_norms, sum_of_squares
 from outlast.state.checkpoint.state_dict import named_state
+from outlast.trainer.optimizer import build_optimizer, clip_, init_optimizer_state, learning_rate, lr_factor, set_lr
 
 DECAYS: tuple[Literal["linear", "cosine", "sqrt", "constant"], ...] = ("linear", "cosine", "sqrt", "constant")
 

@@ -14,8 +14,8 @@ from paths import SUPPORT
 from runs import Launch, Process, reference, scratch
 
 from outlast.config import Parallelism
-from outlast.parallel.parallelize import reshard_flags
-from outlast.tools.sample import RunModel
+from outlast.trainer.commands.sample import RunModel
+from outlast.trainer.parallelize import reshard_flags
 
 LOCAL_BATCH = {1: 6, 2: 3, 3: 2}
 """Number of ranks -> sequences per rank, for microbatches of six sequences."""

@@ -20,8 +20,8 @@ from outlast.events import from_ranges
 from outlast.semisync import average, diloco
 from outlast.semisync.diloco import DiLoCo
 from outlast.state.checkpoint import state_dict
-from outlast.tools.sample import RunModel
 from outlast.trainer import Trainer
+from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.testing import InProcessGroups
 
 AVERAGING = {"lr": 1.0, "momentum": 0.0, "nesterov": False}

@@ -12,12 +12,12 @@ from paths import ROOT
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
-from outlast.callbacks import Callback, Evaluation, Step
 from outlast.config import Config, load_config, to_toml
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
+from outlast.trainer.callbacks import Callback, Evaluation, Step
 from outlast.trainer.loader import config_class, load_trainer
 
 FLOW = ["--config", "examples/flow_matching/config.toml", "--metrics.digest_every=10", "--training.steps=20"]
@@ -219,7 +219,7 @@ def test_callbacks_are_a_list_in_toml_and_flags(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", ["train", "launch"])
 def test_a_class_that_is_not_a_callback_is_rejected_before_the_run_starts(project_dir: Path, command: str) -> None:
     result = outlast(command, "--job.callbacks=fine:Fine", cwd=project_dir)
-    assert result.returncode == 2 and "isn't a subclass of outlast.callbacks.Callback" in result.stderr
+    assert result.returncode == 2 and "isn't a subclass of outlast.trainer.callbacks.Callback" in result.stderr
     assert not (project_dir / "runs").exists()
 
 

@@ -11,12 +11,12 @@ import pytest
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor
 
-from outlast.backends import Backend
 from outlast.config import Metrics, check_config
-from outlast.data.corpus import prepare
 from outlast.errors import ConfigError
-from outlast.models import flops_per_token
 from outlast.trainer import Trainer
+from outlast.trainer.backends import Backend
+from outlast.trainer.corpus import prepare
+from outlast.trainer.models import flops_per_token
 
 
 class Recorder(Backend):
@@ -139,5 +139,5 @@ def test_enabling_wandb_requires_the_package(tmp_path: Path, monkeypatch: pytest
 
 
 def test_a_class_that_is_not_a_backend_is_rejected(tmp_path: Path):
-    with pytest.raises(ConfigError, match=r"metrics.backends = .* isn't a subclass of outlast.backends.Backend"):
+    with pytest.raises(ConfigError, match=r"metrics.backends = .* isn't a subclass of .*backends.Backend"):
         tiny_trainer(tiny_config(tmp_path, metrics={"backends": ("outlast.trainer:Trainer",)}))

@@ -16,16 +16,16 @@ from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor, nn
 
 from outlast.config import Config, load_config, to_toml, with_run_dir
-from outlast.data.corpus import open_corpus
-from outlast.data.corpus.sampler import Samples, stack_samples
-from outlast.data.corpus.sequences import TokenWindows
 from outlast.errors import UserError
 from outlast.events import EventLog
-from outlast.gradients.optimizer import learning_rate
-from outlast.models import build
 from outlast.parallel.parallelize import blocks
 from outlast.state.checkpoint import state_dict
 from outlast.trainer import Trainer
+from outlast.trainer.corpus import open_corpus
+from outlast.trainer.corpus.sampler import Samples, stack_samples
+from outlast.trainer.corpus.sequences import TokenWindows
+from outlast.trainer.models import build
+from outlast.trainer.optimizer import learning_rate
 
 
 class Shuffled(Trainer):

@@ -1,6 +1,6 @@
 """A fingerprint of a host's floating-point behavior: the gradients of a two-layer transformer.
 
-The computation is that of `outlast.models.llama`, written as plain functions so that a custom loop imports no model.
+The computation is that of the built-in Llama, written as plain functions so that a custom loop imports no model.
 Groups compare the result, so changing it makes them reject those of earlier versions.
 """
 

@@ -38,7 +38,7 @@ def run_rehearsal(config: Config, incarnation: str) -> int:
     mirror.enter(str(Path.cwd()))
     if program:
         return run_script(config, incarnation)
-    from outlast.launch.worker import run_rank  # a script's ranks don't import the trainer
+    from outlast.trainer.worker import run_rank  # a script's ranks don't import the trainer
 
     return run_rank(config, incarnation)
 

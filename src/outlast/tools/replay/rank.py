@@ -18,7 +18,6 @@ from outlast.config.script_options import ScriptOptions
 from outlast.config.sections import with_values
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.supervision import prepare_script
-from outlast.launch.worker import run_rank
 from outlast.script import run_program
 from outlast.state.fingerprint.random_init import first_seed
 from outlast.state.storage.run_config import with_moved_inputs
@@ -26,6 +25,7 @@ from outlast.tools.replay.coordinator import ReplayCoordinator, recorded_fault_t
 from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.request import ReplayRequest
 from outlast.trainer.loader import config_class, load_trainer
+from outlast.trainer.worker import run_rank
 from outlast.utils.entry_point import run_command
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.safe_stdout import fast_exit

@@ -8,9 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.data import marks
-from outlast.data.corpus.tokenizer.load import load_tokenizer
-from outlast.trainer import Trainer
+from outlast.trainer import Trainer, marks
+from outlast.trainer.corpus.tokenizer.load import load_tokenizer
 
 Sample = dict[str, Any]
 """JSON: the `text`, or else the `token_ids` or a `summary`. The built-in trainer adds the `index` and the `loss`."""

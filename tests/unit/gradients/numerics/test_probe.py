@@ -6,7 +6,7 @@ import xxhash
 
 from outlast.config import Model
 from outlast.gradients.numerics.probe import numerics_probe
-from outlast.models import build, token_loss
+from outlast.trainer.models import build, token_loss
 
 
 @pytest.mark.parametrize("bf16", [False, True])

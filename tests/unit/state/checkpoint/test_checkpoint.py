@@ -26,18 +26,18 @@ from torch import Tensor
 
 from outlast.audit import audit
 from outlast.config import Config, load_config, to_toml
-from outlast.data.corpus import prepare
 from outlast.errors import DataError, UnsavedError, UserError
 from outlast.events import EventTail, read_events
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
-from outlast.launch.worker import run_rank
 from outlast.parallel import Ranks
 from outlast.state.checkpoint import manager, state_dict
 from outlast.state.checkpoint import writer as write
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
+from outlast.trainer.corpus import prepare
 from outlast.trainer.evaluation import Evaluator
+from outlast.trainer.worker import run_rank
 from outlast.utils import atomic_fs, signals
 
 TENSORS = "shard-00001-model-00001-of-00001.safetensors"

@@ -32,12 +32,12 @@ from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from outlast.audit import audit, audit_command
 from outlast.audit.report import load_run_events as events_of_run
 from outlast.config import Config, Data, is_folder, kept_toml
-from outlast.data.corpus import open_corpus, prepare
 from outlast.errors import ConfigError, DataError, StorageError, UnsavedError, UserError
 from outlast.state.checkpoint import store_sync
 from outlast.state.storage import checkpoint_files, event_sync, remote_fs
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.trainer.corpus import open_corpus, prepare
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ def stop_at(config: Config, step: int) -> None:
 def test_fresh_host_resumes_from_the_store(
     address: str, tmp_path: Path, reference_digests: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ):
-    from outlast.tools.sample import RunModel  # imports torch, which the killed writers below don't need
+    from outlast.trainer.commands.sample import RunModel  # imports torch, which the killed writers below don't need
 
     stop_at(store_config(tmp_path / "first", address), 3)
     assert CheckpointStore(address).valid_steps() == [3, 2]

@@ -94,7 +94,7 @@ def hub() -> Iterator[FakeHub]:
 def start(code: str, hub: FakeHub, folder: Path, **env: str) -> "subprocess.Popen[str]":
     """Start Python with its own cache. A subprocess is needed because the library reads its settings on import."""
     where = {"HF_ENDPOINT": hub.url, "HF_HOME": str(folder / "cache"), "HF_HUB_DISABLE_XET": "1", **env}
-    command = [sys.executable, "-c", f"from outlast.state.storage.hf_hub import *\n{code}"]
+    command = [sys.executable, "-c", f"from outlast.trainer.hf_hub import *\n{code}"]
     return subprocess.Popen(command, cwd=folder, env=os.environ | where, stdout=-1, stderr=-1, text=True)
 
 

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 from tiny_runs import digests_of, tiny_config, tiny_trainer, trained
 
-from outlast.data.corpus import Corpus, prepare
 from outlast.errors import ConfigError, UnsavedError
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import make_run_dir
+from outlast.trainer.corpus import Corpus, prepare
 from outlast.utils import atomic_fs
 
 

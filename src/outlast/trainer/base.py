@@ -1,0 +1,427 @@
+"""The built-in trainer for language models, and the base class of custom trainers.
+
+A step's global batch is split into microbatches. Each is one forward and backward pass on all ranks, whose gradient
+goes into an accumulator; the accumulator's mean is the step's gradient. The engine decides which microbatches this
+process computes, and takes care of events, checkpoints and resuming.
+
+Subclasses override `open_data`, `batch`, `build_model`, `loss` and `build_optimizer` to train something else, or
+`begin`, `more`, `begin_step`, `run_unit`, `settle`, `commit` and `finish` to extend the loop.
+"""
+
+import math
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from outlast.config import Config
+from outlast.engine.core import Engine
+from outlast.engine.factory import make_coordinator, make_strategy
+from outlast.engine.step_plan import MicrobatchResult
+from outlast.engine.tasks import TaskKind
+from outlast.errors import UserError
+from outlast.events import EventLog, seconds_since
+from outlast.gradients.accumulator import Exchange, GradientAccumulator, Totals, make_accumulator
+from outlast.gradients.folding import DISABLED_MESSAGE
+from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.numerics.rng import RngState, seed_torch
+from outlast.gradients.optimizer import sum_of_squares
+from outlast.parallel import Ranks
+from outlast.parallel.devices import RunAheadLimiter, pick_device, to_device
+from outlast.parallel.parallelize import reshard
+from outlast.trainer.backward_pass import may_fold
+from outlast.trainer.buffer_sync import BufferSync
+from outlast.trainer.callbacks import Callbacks, Step
+from outlast.trainer.code_check import CodeCheck
+from outlast.trainer.config import default_lr
+from outlast.trainer.corpus.build import describe_epochs, open_data
+from outlast.trainer.corpus.prefetch import Prefetcher
+from outlast.trainer.corpus.sampler import hash_samples, microbatch_seed, stack_samples
+from outlast.trainer.data_order import GRAIN
+from outlast.trainer.evaluation import Evaluator
+from outlast.trainer.generation import encode_prompt
+from outlast.trainer.metrics import Metrics
+from outlast.trainer.models import (
+    Llama,
+    check_keeps_documents_apart,
+    count_targets,
+    flops_per_token,
+    make_model,
+    read_batch,
+    token_loss,
+)
+from outlast.trainer.models.memory_check import check_training_fits
+from outlast.trainer.optimizer import build_optimizer, clip_, learning_rate, set_lr
+from outlast.trainer.parallelize import finalize_shards, parallelize_model
+from outlast.trainer.profiling import Profiler
+from outlast.trainer.released_api import ReleasedTrainerApi, TrainerEngine, task_of, unit_of
+from outlast.trainer.workload import TrainerState, TrainerWorkload, check_opened_data
+from outlast.utils.rank_env import RankEnv
+
+
+class Trainer(ReleasedTrainerApi):
+    """Trains one model on one or more ranks.
+
+    Args:
+        config: The validated config, with `job.run_dir` set.
+        events: This process's event log.
+        ranks: The ranks that share the model. Default: only this process.
+
+    Attributes:
+        step: The number of committed steps.
+        units: The number of microbatches per step.
+        unit_size: The number of samples per microbatch, over all ranks.
+        params: The trainable parameters.
+        sums: The gradient accumulator.
+        validation_samples: Held-out samples in the format of the training samples, set by `open_data`.
+
+    Raises:
+        UserError: The corpus, the model or the run directory doesn't match the config.
+    """
+
+    config_class: ClassVar[type[Config]] = Config
+    """The class that the config is parsed into: `Config`, or a subclass with custom sections."""
+
+    def __init__(self, config: Config, events: EventLog, ranks: Ranks | None = None) -> None:
+        training, cls = config.training, type(self)
+        self.ranks = ranks or Ranks(device=pick_device(training.device, RankEnv().local_rank))
+        self.device, self.run_dir = self.ranks.device, Path(config.job.run_dir)
+        self._outlast_engine = engine = TrainerEngine(self, config, events, self.ranks, make_coordinator)
+        self.units = config.own_units(self.ranks.size)
+        self.unit_size = training.local_batch_size * self.ranks.size
+        self.validation_samples: Sequence[Any] = ()
+        self._has_our_loss = cls.loss is Trainer.loss
+        fixed_shape = config.compile.enable and self._has_our_loss
+        self.evaluator = Evaluator(self, engine, cls.evaluate is not Trainer.evaluate, fixed_shape)
+        self._lead = RunAheadLimiter(self.device)
+
+        self.open_data()
+        check_opened_data(self, Trainer)
+        for prompt in config.validation.prompts:
+            encode_prompt(self.corpus, prompt)  # reject a bad prompt now, not at the first validation
+        rng = RngState()
+        seed_torch(training.seed)
+        self.model = self.build_model()
+        rng.restore()
+        if cls.build_model is Trainer.build_model and cls.init_weights is Trainer.init_weights:
+            check_training_fits(self.model, config, self.ranks.size, self.device, is_standard=cls is Trainer)
+        if config.data.document_mask:
+            check_keeps_documents_apart(self.model)
+        is_builtin = self._has_our_loss and cls.build_model is Trainer.build_model and type(self.model) is Llama
+        parallelize_model(self.model, config, self.ranks, sequential=is_builtin)
+        engine.code_check = CodeCheck(self, is_subclass=cls is not Trainer)
+        self.init_weights()
+        finalize_shards(self.model)
+        self.params = [p for p in self.model.parameters() if p.requires_grad]
+        self.optimizer = self.build_optimizer()
+        state = TrainerState(self, engine, engine.code_check, cls.build_optimizer is Trainer.build_optimizer)
+        self.sums = self.make_sums(self.units)
+        self.sums.folder.on_disabled = lambda: self.say(DISABLED_MESSAGE)
+        engine.attach(state, TrainerWorkload(self, engine), lambda engine: make_strategy(engine, self.model))
+        is_custom = not self._has_our_loss or cls.build_model is not Trainer.build_model
+        engine.buffers = BufferSync(engine, self.model, is_custom)
+
+        flops = flops_per_token(self.model, training.seq_len)
+        self.metrics = Metrics(config, self.run_dir, flops, self.device, self.ranks.size, self._has_our_loss)
+        self.profiler = Profiler(config.profiling, self.run_dir, events.common["group"], self.ranks.rank)
+        self.callbacks = Callbacks(config.job.callbacks, self.run_dir)
+        self.last_norm = math.nan
+        has_custom_data = cls.batch is not Trainer.batch or cls.open_data is not Trainer.open_data
+        self.ahead = None if has_custom_data else Prefetcher(self.batch)  # a custom `batch` may use the global RNG
+
+    # Data, model and optimizer ---------------------------------------------------------------------
+
+    def open_data(self) -> None:
+        """Open the datasets that `batch` and `validation_batch` read."""
+        data = open_data(self.config)
+        self.corpus, self.samples, self.validation_samples = data.corpus, data.samples, data.validation
+        self._data_facts = data.metadata
+        for note in data.notes:
+            self.say(note)
+        if self.events.common.get("group", 0) == 0:
+            self.say(describe_epochs(self.config, data.epochs))
+            if reason := default_lr.default_lr_note(self.config):
+                self.say(f"learning rate {self.config.optimizer.lr:g}: {reason}")
+
+    def data_facts(self) -> dict[str, Any]:
+        """Return JSON values that identify the data beyond the config. A resume checks that they are unchanged."""
+        self._outlast_engine.identifies_corpus = True
+        return {**self._data_facts, "grain": GRAIN}  # its version determines the shuffling
+
+    def batch(self, samples: range) -> Tensor:
+        """Return the input of one forward pass, on the CPU. It must be a pure function of the sample indices.
+
+        Args:
+            samples: Indices in the run's global sample order.
+
+        Returns:
+            Token ids, int64 of shape [len(samples), seq_len + 1]. An id stored as `~id` is not a target of the loss;
+            see `outlast.trainer.marks`.
+        """
+        return torch.from_numpy(stack_samples(self.samples, samples.start, len(samples)))
+
+    def validation_batch(self, samples: range) -> Tensor:
+        """Return the CPU input of one validation forward pass, given indices into `validation_samples`."""
+        return torch.from_numpy(np.stack([self.validation_samples[i] for i in samples]))
+
+    def build_model(self) -> nn.Module:
+        """Build the model. torch's RNG is seeded with `training.seed`.
+
+        Build it on the CPU, or on the meta device if it has a method `init_weights(seed, device)`. If it has a
+        dictionary `facts` of JSON values, they become part of the run's fingerprint.
+        """
+        c = self.config
+        return make_model(c.model, self.corpus.vocab_size, c.training.seq_len, self.corpus, c.adapter)
+
+    def init_weights(self) -> None:
+        """Move the parallelized model to its device and initialize it, identically for any number of ranks."""
+        engine, skip_initialization = self._outlast_engine, getattr(self.model, "start_blank", None)
+        if skip_initialization and engine.coordinator.will_heal() and engine.code_check.may_skip_initialization():
+            skip_initialization()
+        initialize = getattr(self.model, "init_weights", None)
+        if initialize is not None:
+            initialize(self.config.training.seed, self.device)
+        elif any(p.is_meta for p in self.model.parameters()):
+            raise UserError(
+                f"{type(self.model).__name__} is on the meta device and has no init_weights(seed, device): "
+                "define that method, or build the model on the CPU"
+            )
+        else:
+            self.model.to(self.device)
+
+    def build_optimizer(self) -> torch.optim.Optimizer:
+        """Build the optimizer. A parameter group's optional `lr_factor` scales the scheduled learning rate."""
+        return build_optimizer(self.model, self.config.optimizer)
+
+    def make_sums(self, units: int) -> GradientAccumulator:
+        """Build the gradient accumulator for steps of `units` microbatches."""
+        training = self.config.training
+        names = {id(p): name for name, p in self.model.named_parameters()}
+        params = {names.get(id(p), str(i)): p for i, p in enumerate(self.params)}
+        ranges = GradientRanges(params, units, "shared" if self._has_our_loss else "sticky")
+        tokens, in_place = self.unit_size * training.seq_len, may_fold(self, Trainer)
+        return make_accumulator(
+            training.accumulation, self.params, units, tokens, self.ranks, self.validation_units, ranges, in_place
+        )
+
+    def learning_rate(self, step: int) -> float:
+        """Return the learning rate of a step, counted from 1. It must be a pure function of the step."""
+        return learning_rate(step, self.config)
+
+    def autocast(self) -> AbstractContextManager[Any]:
+        """Return the mixed-precision context of the forward pass. FSDP2 casts a sharded model itself."""
+        bf16 = self.config.training.mixed_precision_param == "bfloat16" and self.ranks.size == 1
+        return torch.autocast(self.device.type, torch.bfloat16, enabled=bf16)
+
+    def loss(self, batch: Tensor) -> tuple[Tensor, int]:
+        """Return the summed loss of a batch on the device, as a float32 scalar, and its number of targets."""
+        return self._loss(batch)
+
+    def _loss(self, batch: Tensor, count: int | None = None) -> tuple[Tensor, int]:
+        tokens, targets, documents = read_batch(batch, self.config.data.document_mask)
+        with self.autocast():
+            if isinstance(self.model, Llama) and self.device.type != "cpu":
+                return self.model(tokens, documents, targets), count_targets(targets) if count is None else count
+            logits = self.model(tokens) if documents is None else self.model(tokens, documents)
+        return token_loss(logits, targets, count)
+
+    def loss_of(self, batch: Tensor) -> tuple[Tensor, int]:
+        """Move a CPU batch to the device, and return its summed loss and its number of targets.
+
+        The built-in loss counts targets on the CPU, to avoid a device sync.
+        """
+        on_device = to_device(batch, self.device)
+        if self.device.type == "cpu" or not self._has_our_loss:
+            return self.loss(on_device)
+        return self._loss(on_device, count_targets(read_batch(batch, self.config.data.document_mask)[1]))
+
+    def evaluate(self) -> dict[str, float]:
+        """Return custom metrics of the current model, every `metrics.evaluate_every` steps and at the end.
+
+        It is called on all ranks of the leader, in `eval` mode and without gradients; rank 0's values are reported.
+        It may draw random numbers, but must not change the model.
+        """
+        return {}
+
+    def state(self) -> dict[str, Tensor]:
+        """Return the live tensors that training changes, by name. Sharded ones are DTensors."""
+        if self.ranks.size > 1:
+            reshard(self.model)  # a subclass may have run a forward pass without a backward pass
+        engine = self._outlast_engine
+        return engine.with_outer_tensors(engine.state.optimizer.state())
+
+    # The training loop -----------------------------------------------------------------------------
+
+    def train(self) -> None:
+        """Train until the last step, or until a stop is requested."""
+        with self._outlast_engine.coordinator:
+            self.begin()
+            for _ in self._outlast_engine:
+                self.train_step()
+            self.profiler.close()
+            self.finish()
+
+    def begin(self) -> None:
+        """Prepare to train: resume from the newest checkpoint, write the config, and emit the `start` event."""
+        engine, config = self._outlast_engine, self.config
+        if config.checkpoint.enable:
+            self.resume()
+            engine.checkpoints.check_disk_space(self.state())
+        self.write_config()
+        has_builtin_schedule = type(self).learning_rate is Trainer.learning_rate
+        is_first_group = self.events.common.get("group", 0) == 0
+        if has_builtin_schedule and is_first_group and (warning := default_lr.warmup_warning(config)):
+            self.say(warning)
+        self.metrics.restart_clock()
+        num_parameters = sum(p.numel() for p in self.params)
+        engine.emit_start(type(self).__name__, config.training.seq_len, num_parameters, config.training.steps)
+
+    def more(self) -> bool:
+        """Return whether training continues: steps remain, and no stop has taken effect."""
+        return Engine.has_next_step(self._outlast_engine)
+
+    def begin_step(self) -> Sequence[int]:
+        """Return the indices of the next step's microbatches, in the order in which a single group computes them."""
+        return range(self.units_due())
+
+    def train_step(self) -> None:
+        """Compute this process's microbatches of the current step, then update the weights."""
+        engine = self._outlast_engine
+        plan = engine.plan or next(engine.sync.local_steps())  # the latter if a caller drives the steps itself
+        with self.profiler.step(plan.number), self.timed("steps") if plan.is_inner else nullcontext():
+            for task in plan:
+                self.run_unit(unit_of(task))
+            if plan.totals is None:
+                return
+            if plan.is_inner:
+                plan.skipped = self.move(plan.totals, *self.judge(plan.totals, plan.number)) or ""
+            elif plan.is_replay:
+                self.catch_up(plan.totals)
+            else:
+                self.commit(plan.totals, **plan.commit_fields)
+
+    def run_unit(self, unit: int) -> None:
+        """Run the forward and backward pass of one microbatch, and accumulate its gradient.
+
+        Args:
+            unit: The microbatch's index. `outlast.trainer.released_api.task_of` decodes its purpose.
+        """
+        engine, task = self._outlast_engine, task_of(unit, self.is_validation(unit))
+        if task.kind is TaskKind.VALIDATE:
+            return self.run_validation_unit(unit)
+        if task.kind is TaskKind.RECHECK:
+            return self.compare(unit)
+        started_at = time.perf_counter()
+        samples, rank_samples = self.samples_of(engine.step + 1, task.index)
+        is_hashed, is_origin = engine.needs_gradient_hash(task), engine.code_check.is_due and engine.step == 0
+        squares = engine.code_check.summarize_gradients() if is_origin else None
+        with engine.backward.folding(engine.sync.slot(task.index), is_hashed):
+            with engine.buffers.recording(is_discarded=task.is_padding) as values:
+                batch, loss, num_targets = self.gradients_of(rank_samples, not task.is_padding)
+            if engine.plan and is_hashed:
+                engine.plan.gradient_hashes[task.index] = self.hash_of_gradients()
+        if squares and not self.ranks.any(not self.sums.folder.verify()):
+            engine.code_check.record(rank_samples, not task.is_padding, loss, squares)
+        time.sleep(max(0.0, self.config.training.min_unit_ms / 1000 - seconds_since(started_at)))
+        data_hash = 0 if task.is_padding else hash_samples(batch.numpy(), rank_samples.start)
+        engine.record(task, MicrobatchResult(loss, num_targets, data_hash, samples, started_at, side_values=values))
+        return self._lead.wait_for_previous()
+
+    def gradients_of(self, samples: range, counts: bool = True) -> tuple[Tensor, Tensor, int]:
+        """Run forward and backward on this rank's samples. Return the batch, the summed loss and the target count.
+
+        If `counts` is false, the loss, the count and the gradients are multiplied by zero.
+        """
+        seed_torch(microbatch_seed(samples, self.config.training.seed))
+        with self.metrics.timed("data"):
+            batch = self.ahead.get(samples) if self.ahead else self.batch(samples)
+        loss, num_targets = self.loss_of(batch)
+        engine = self._outlast_engine
+        with engine.state.optimizer.checking_backward(self.sums.params), engine.backward.running(num_targets * counts):
+            (loss * (self.sums.scale * counts)).backward()
+        return batch, loss * counts, num_targets * counts
+
+    def settle(self, exchange: Exchange | None = None, seal: int = 0) -> Totals:
+        """All-reduce the step's accumulated gradients, set each `p.grad` to the mean, and return the step's totals."""
+        totals = Engine.reduce_gradients(self._outlast_engine, exchange, seal)
+        if not totals.bad_units:
+            self.sums.hand_out()
+        return totals
+
+    def commit(self, totals: Totals, **facts: Any) -> None:
+        """Update the weights with the step's gradient, then report and checkpoint.
+
+        Args:
+            totals: As returned by `settle`.
+            facts: Additional fields of the `commit` event.
+
+        Raises:
+            UserError: Too many consecutive updates were skipped.
+        """
+        engine = self._outlast_engine
+        if totals.validation is not None:
+            self.evaluator.report_validation(totals.validation)
+        lr, norm, skipped = self.judge(totals, engine.step + 1)
+        seconds = engine.emit_commit(totals, lr, norm, skipped, facts)
+        self.move(totals, lr, norm, skipped)
+        engine.advance()
+        metrics = {"loss": totals.loss, "lr": lr, "grad_norm": norm}
+        self.after_commit(metrics | ({"groups": float(len(facts["by"]))} if "by" in facts else {}), totals.tokens)
+        self.tell_callbacks(totals, lr, norm, seconds)
+
+    def judge(self, totals: Totals, step: int) -> tuple[float, float, str | None]:
+        """Return a step's learning rate, its gradient norm, and the reason to skip its update, if any."""
+        self.last_norm = norm = math.nan if totals.bad_units else self.norm(totals.grad)
+        return self.learning_rate(step), norm, self.why_skip(totals, norm)
+
+    def norm(self, grad: Tensor) -> float:
+        """Return the L2 norm of a flat, sharded gradient. It is bitwise identical on all ranks."""
+        return math.fsum(self.ranks.all(sum_of_squares(grad))) ** 0.5
+
+    def move(self, totals: Totals, lr: float, norm: float, skipped: str | None) -> str | None:
+        """Apply the optimizer update unless `skipped` gives a reason not to, and clear the accumulator.
+
+        Return `skipped`.
+        """
+        self._outlast_engine.code_check.is_due = False
+        self._outlast_engine.buffers.apply()
+        if not skipped:
+            self.update(totals.grad, norm, lr)
+        self.sums.clear()
+        self._outlast_engine.count_skip(skipped)
+        return skipped
+
+    def update(self, grad: Tensor, norm: float, lr: float) -> None:
+        """Clip the flat gradient, whose L2 norm is given, and step the optimizer."""
+        engine = self._outlast_engine
+        clip_(grad, norm, self.config.training.max_norm)
+        self.sums.hand_out()
+        set_lr(self.optimizer, lr)
+        engine.state.optimizer.step(engine.plan.number if engine.plan and engine.plan.is_inner else engine.step + 1)
+
+    def after_commit(self, values: dict[str, float], tokens: int) -> None:
+        """Log a commit's metrics, then evaluate and checkpoint if that is due."""
+        engine = self._outlast_engine
+        computed_tokens = self.last_samples * self.config.training.seq_len if self.ahead else tokens
+        steps = range(engine.previous_step + 1, engine.step + 1)
+        self.metrics.step(steps, tokens, computed_tokens, values, speaks=self.speaks())
+        engine.after_commit()
+
+    def tell_callbacks(self, totals: Totals, lr: float, norm: float, seconds: float) -> None:
+        """Call the callbacks' `on_step` with a committed step's metrics, on rank 0 of the leader group only."""
+        if self.callbacks and self.speaks():
+            self.callbacks.on_step(Step(self.step, self.steps, totals.loss, lr, norm, totals.tokens, seconds))
+
+    def finish(self) -> None:
+        """Wait for the final checkpoint, mark the run as finished if no steps remain, and close the metric loggers."""
+        self._outlast_engine.finish(**self._outlast_engine.code_check.metadata())
+        self.metrics.close()
+
+    def say(self, text: str) -> None:
+        """Log a line, on rank 0 only."""
+        Engine.log(self._outlast_engine, text)

@@ -1,0 +1,1 @@
+"""The commands of the built-in trainer. They import torch only once their arguments are parsed, if at all."""
