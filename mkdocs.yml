@@ -22,6 +22,7 @@ nav:
       - state.md
       - trainer.md
       - extending.md
+      - frameworks.md
       - data.md
       - streaming.md
       - launch.md

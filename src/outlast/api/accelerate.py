@@ -1,13 +1,12 @@
 """Accelerate in a custom loop: the run accumulates the gradient, so the `Accelerator` must not."""
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 
 @contextmanager
-def without_accumulation(objects: Sequence[Any], log: Callable[[str], None]) -> Iterator[int]:
+def without_accumulation(log: Callable[[str], None]) -> Iterator[int]:
     """Context manager that sets `gradient_accumulation_steps` to 1 in every `Accelerator`.
 
     Otherwise `accelerator.backward` divides a gradient that the run averages anyway, and `accelerator.accumulate` makes
@@ -16,12 +15,10 @@ def without_accumulation(objects: Sequence[Any], log: Callable[[str], None]) -> 
     It gives the original number of steps.
 
     Args:
-        objects: The objects passed to `outlast.run`. Nothing is changed if one has a true `manages_accelerator`.
         log: Receives one line if an `Accelerator` was accumulating.
     """
     module = sys.modules.get("accelerate.state")
-    is_managed = any(getattr(obj, "manages_accelerator", False) for obj in objects)
-    if module is None or is_managed or not module.GradientState._shared_state:
+    if module is None or not module.GradientState._shared_state:
         yield 1
         return
     state = module.GradientState()  # shared by all accelerators, optimizers and schedulers of the process

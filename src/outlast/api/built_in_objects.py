@@ -9,7 +9,8 @@ from outlast.api.batch_feed import BatchFeed
 from outlast.api.resume_verification import DATA
 from outlast.api.variables import ScriptVariables
 from outlast.state.earlier_attributes import earlier_formats
-from outlast.state.fingerprint.entries import FingerprintEntries, has_integration
+from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.state.front_end import FrontEnd
 from outlast.state.stateful_objects import UserValues
 from outlast.state.structure_changes import STRUCTURE, StructureChanges
 from outlast.state.unapplied_gradients import UnappliedGradients
@@ -21,7 +22,7 @@ class BuiltInObjects:
     Attributes:
         user_values: `run.state`.
         unapplied: The gradients that a script accumulates across steps before it calls `optimizer.step`.
-        changes: Tracks the layers and hooks that the script changes. None for an integration.
+        changes: Tracks the layers and hooks that the script changes. None if the front end has a fixed loop.
         feed: The run's data, if any.
         variables: The script's variables that last for the run, if any.
         epoch_variables: Those of the current epoch, if the run has data.
@@ -37,16 +38,17 @@ class BuiltInObjects:
         variables: Callable[[], Any] | None,
         allow_change: Sequence[str],
         check_data: bool,
+        front_end: FrontEnd,
     ) -> None:
-        is_script = not has_integration(others)
-        self.user_values, self.unapplied, self.feed = UserValues(), UnappliedGradients(is_script), feed
-        self.changes = StructureChanges([model, *others], STRUCTURE in allow_change) if is_script else None
+        may_change = not front_end.has_fixed_loop
+        self.user_values, self.unapplied, self.feed = UserValues(), UnappliedGradients(may_change), feed
+        self.changes = StructureChanges([model, *others], STRUCTURE in allow_change) if may_change else None
         self.variables = ScriptVariables(variables) if variables else None
         self.epoch_variables = ScriptVariables(is_per_epoch=True)
         floats, attributes, omitted = earlier_formats(model, others)
         self.in_order: list[Any] = [self.user_values, self.unapplied, floats]
         settings = dict[str, Any]()
-        if is_script:
+        if may_change:
             self.in_order += [attributes, self.changes, omitted]
         if self.variables:
             self.in_order.append(self.variables)
@@ -56,4 +58,4 @@ class BuiltInObjects:
             settings |= {"epochs": epochs, "batch_size": feed.batch_size, "batches per epoch": feed.source.length}
         if settings:
             hashed = {DATA: feed.source.read(0, 0, {})} if feed and feed.source.is_indexed and check_data else {}
-            self.in_order.append(FingerprintEntries(hashed, settings, is_integration=False))
+            self.in_order.append(FingerprintEntries(hashed, settings))

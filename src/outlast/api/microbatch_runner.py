@@ -54,16 +54,18 @@ class MicrobatchRunner:
 
     Attributes:
         hooks: Record the side effects of each microbatch.
+        buffers: The one of them for the modules' buffers.
         phase: How many loops over the current step's microbatches have ended.
         is_skipping: Whether microbatches are counted as empty without being yielded.
         accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast.
     """
 
     def __init__(self, loop: CustomLoop, built_in: BuiltInObjects, check: Check) -> None:
-        self._loop, self._engine, self._changes, self._feed = loop, loop.engine, built_in.changes, built_in.feed
+        self._loop, self._engine, self._feed = loop, loop.engine, built_in.feed
+        self._front_end = loop.objects.front_end
         self._user_values, self._unapplied, self.check = built_in.user_values, built_in.unapplied, check
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
-        buffers = ForwardBuffers(loop, is_checked=check is not False)
+        self.buffers = buffers = ForwardBuffers(loop, is_checked=check is not False)
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]
         self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
@@ -92,7 +94,8 @@ class MicrobatchRunner:
         if not self.check or self.phase in self._checked_phases or not self._is_computed(number):
             return None
         self._checked_phases.add(self.phase)
-        if self.check is True and not self._changes and self._loop.state.is_healed and self._engine.sync.is_synchronous:
+        is_healed = self._loop.state.is_healed and self._engine.sync.is_synchronous
+        if self.check is True and self._front_end.has_fixed_loop and is_healed:
             self._is_cold = True
             return None
         with self._computing_first():
@@ -188,7 +191,7 @@ class MicrobatchRunner:
             )
         factor = microbatch.close()
         loop.gradients.check_untrained(number)
-        if self._changes and not slot and self._scalings[self.phase].reports_losses:
+        if not self._front_end.marks_microbatches and not slot and self._scalings[self.phase].reports_losses:
             self._warn_of_hooks(microbatch)
         if any(grad.requires_grad for grad in loop.gradients.assigned()):
             loop.log_once(
@@ -217,7 +220,7 @@ class MicrobatchRunner:
 
     def _count_updates(self) -> list[int]:
         """Return numbers that change when an optimizer or scheduler of a checked custom loop steps."""
-        if not (self.check and self._changes):
+        if not self.check or self._front_end.marks_microbatches:
             return []
         objects = self._loop.objects
         steps = sum(optimizer in objects.optimizers for optimizer in self._unapplied.stepped)
@@ -235,7 +238,7 @@ class MicrobatchRunner:
         self, slot: int, microbatch: Microbatch, is_padding: bool = False
     ) -> Generator[Microbatch, None, None]:
         """Seed the RNGs, yield a microbatch to the script, and record its side effects."""
-        loop, changes, terms = self._loop, self._changes, self._summed_losses(microbatch.number)
+        loop, is_marked, terms = self._loop, self._front_end.marks_microbatches, self._summed_losses(microbatch.number)
         layout, stream = loop.engine.ranks.layout, loop.rng_stream
         suffix = [self.phase, 0, 0, 0, stream] if stream else [self.phase, 0, 0, 0] if self.phase else []
         loop.seed(microbatch.number, *suffix)
@@ -243,19 +246,19 @@ class MicrobatchRunner:
         if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
         microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
-        if changes:
+        if not is_marked:
             self.loss_scaling.warn_of_unregistered()
         with ExitStack() as stack:
-            if changes:  # an integration's callbacks may run while a microbatch is open, so it encloses less
+            if not is_marked:  # an integration's callbacks may run while a microbatch is open, so it encloses less
                 stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
             for hook in self.hooks:
                 stack.enter_context(hook.recording(slot, records[hook.key]))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
             with self.watcher.collecting() as losses, ExitStack() as folding:
-                if changes and not layout:  # an integration, or a mesh's microbatch, encloses only the backward pass
+                if not (is_marked or layout):  # a mesh's microbatch encloses only its backward pass
                     folding.enter_context(microbatch.backward_pass())
-                if changes:
+                if not is_marked:
                     folding.enter_context(loop.gradients.watching_reads())
                 yield microbatch
             if len(losses) > 1 and loop.gradients.has_freed_gradients:  # the script may have cleared the first's

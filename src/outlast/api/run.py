@@ -50,7 +50,6 @@ from outlast.events import EventLog, NullEventLog
 from outlast.parallel import Ranks
 from outlast.parallel.devices import use_script_device
 from outlast.parallel.mesh import MeshLayout
-from outlast.state.fingerprint.entries import has_integration
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.storage import checkpoint_files
 from outlast.utils.batch_multiplier import batch_multiplier
@@ -85,6 +84,7 @@ def run(
     untracked: Sequence[str] = (),
     units: int | None = None,
     save_every: int | None = None,
+    run_class: type[Run] = Run,
 ) -> Run:
     """Start or resume a fault-tolerant run of a custom training loop.
 
@@ -130,6 +130,7 @@ def run(
             names that the log shows, or `"*"` for all. Everything else that training changes is saved and restored.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
+        run_class: Set by `IntegrationRun.open`, for the trainer of a framework.
     """
     settings = ExitStack()
     try:
@@ -139,8 +140,8 @@ def run(
         check_model(model)
         check_flag("accumulate_in_backward", accumulate_in_backward)
         others = tuple(o for o in others if o is not None)
-        is_integration = has_integration(others)
-        microbatches *= 1 if is_integration else batch_multiplier()  # an integration multiplies its trainer's setting
+        front_end = run_class.front_end
+        microbatches *= 1 if front_end.multiplies_batch_size else batch_multiplier()
         config, incarnation = _process_config(str(run_dir), settings)
         interval = checkpoint_interval(checkpoint_every, save_every, config.checkpoint.interval)
         allow_change = [*config.checkpoint.allow_change, *allow_change]
@@ -196,8 +197,8 @@ def run(
         if device.type != "cpu" and not is_deterministic:
             check, recheck = False, 0.0
 
-        built_in = BuiltInObjects(model, others, feed, epochs, variables, allow_change, check_data)
-        objects = StatefulObjects(model, [*others, *built_in.in_order])
+        built_in = BuiltInObjects(model, others, feed, epochs, variables, allow_change, check_data, front_end)
+        objects = StatefulObjects(model, [*others, *built_in.in_order], front_end)
         events = _open_events(config, incarnation, ranks)
         loop = CustomLoop(
             config,
@@ -214,7 +215,7 @@ def run(
         loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
             loop.tracker.program.scope.package = caller
-        return Run(loop, built_in, check, check_data, epochs, settings)
+        return run_class(loop, built_in, check, check_data, epochs, settings)
     except UserError as e:
         raise exit_for_error(e) from None
     finally:

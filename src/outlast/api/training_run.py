@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -34,6 +34,7 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, Hurr
 from outlast.gradients.optimizer import norm_by_rows
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import use_script_device
+from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_lock import RunLock, lock_holder_for
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
@@ -53,6 +54,8 @@ class Run:
         microbatches: The number of microbatches per step, including any `--batch-multiplier`.
         state: A dictionary of plain values that is checkpointed and healed with the rest: `run.state["best"] = loss`.
     """
+
+    front_end: ClassVar[FrontEnd] = CUSTOM_LOOP
 
     def __init__(
         self,
@@ -81,7 +84,7 @@ class Run:
         if feed:
             self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
             loop.side_effects.watch_data(feed.source, [feed.data])
-        self._verifies = bool(check) and (check_data or not changes)
+        self._verifies = bool(check) and (check_data or self.front_end.hashes_data)
         if changes:
             changes.log = loop.engine.log
         self._until_exit, self._uses_gpu = settings.pop_all(), torch.cuda.is_initialized()
@@ -98,7 +101,8 @@ class Run:
     def is_leader_group(self) -> bool:
         """Whether this process belongs to the leading group. Use it around collectives, such as a sharded export."""
         sequence = self._sequence
-        if sequence.is_checking_data or sequence.is_repeating or (sequence.is_stopping and self._changes):
+        is_stopping = sequence.is_stopping and not self.front_end.has_fixed_loop
+        if sequence.is_checking_data or sequence.is_repeating or is_stopping:
             return False
         return self._engine.is_leader() if self._leads_after_end is None else self._leads_after_end
 
@@ -206,10 +210,6 @@ class Run:
         if device.type != "cpu" and not training.deterministic:
             self._engine.note_nondeterminism(ALL_KERNELS_ALLOWED)
 
-    def seed_end(self) -> None:
-        """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
-        self._sequence.seed_end()
-
     def _warn_of_copies(self, name: str) -> None:
         if self.microbatches > batch_multiplier() and self.is_leader:
             self._loop.log_once(
@@ -232,19 +232,18 @@ class Run:
             until_exit.enter_context(warning_if_concurrent(engine.log))
             until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
             until_exit.callback(install_graceful_stop(engine.stop))
-            self._runner.accelerate_steps = until_exit.enter_context(
-                without_accumulation([objects.model, *objects.others], engine.log)
-            )
             until_exit.callback(self._unapplied.watch())
             if self._changes:
                 until_exit.enter_context(self._changes.watch())
+            if not self.front_end.marks_microbatches:
+                self._runner.accelerate_steps = until_exit.enter_context(without_accumulation(engine.log))
                 until_exit.enter_context(self._runner.watcher.installed())
                 until_exit.enter_context(self._runner.overriding_accumulation())
             if self._feed:
                 until_exit.callback(self._feed.source.close)
             engine.coordinator.__enter__()
             until_exit.enter_context(self._loop.side_effects.cleanup)
-            if self._changes:  # an integration may restore a finished run's values after it
+            if not self.front_end.has_fixed_loop:  # a framework may restore a finished run's values after it
                 until_exit.callback(self._loop.tracker.close)
             engine.resume()
             self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
@@ -262,7 +261,7 @@ class Run:
         engine.emit_start("a script", 1, self._loop.gradients.num_elements, config.training.steps)
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
-        if self._changes:  # an integration knows its batch size
+        if not self.front_end.multiplies_batch_size:
             self.report_batch_size(self._feed and self._feed.batch_size)
         return self
 
@@ -326,7 +325,7 @@ class Run:
     def _leave_loop(self) -> None:
         """End the run because the script has left the loop over the steps with `break` or `return`."""
         engine = self._engine
-        if not self._changes or engine.stop.is_hurried:  # the script may have caught a KeyboardInterrupt
+        if self.front_end.has_fixed_loop or engine.stop.is_hurried:  # the script may have caught a KeyboardInterrupt
             raise UserError(
                 f"the loop over the steps was interrupted in step {self._sequence.current} of {engine.total_steps}, so "
                 "the steps since the last checkpoint are lost"

@@ -28,7 +28,8 @@ class UnseededResume:
     def __init__(self, engine: Engine, objects: StatefulObjects, fingerprint: dict[str, Any]) -> None:
         self._engine, self._digest, self.is_waived = engine, fingerprint.get(INITIAL_STATE), False
         is_eligible = self._digest and not engine.config.fault_tolerance.enable and not UnseededResume.has_run
-        self._init = RandomInit.of(objects.model, objects.others) if is_eligible and not engine.ranks.layout else None
+        is_eligible, hashes_data = is_eligible and not engine.ranks.layout, objects.front_end.hashes_data
+        self._init = RandomInit.of(objects.model, objects.others, hashes_data) if is_eligible else None
         UnseededResume.has_run = True
         stored = engine.ranks.first(self._stored_digest())
         if stored and self._init:

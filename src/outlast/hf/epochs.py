@@ -27,7 +27,6 @@ class EpochPosition:
 
     _outlast_label = "Position"
     compared = False
-    manages_accelerator = True
 
     def __init__(self, steps: StepLoader) -> None:
         self._steps, self.epoch_start, self.has_stopped = steps, dict[str, Any](), False

@@ -84,7 +84,7 @@ class TrainerOverrides(Trainer):
     def _evaluated_weights(self, session: Session) -> AbstractContextManager[None]:
         """Return a context manager in which a due evaluation and its checkpoint see the weights that groups share."""
         assert session.run
-        shared = session.run._loop.shared_weights
+        shared = session.run.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
         if not (self.control.should_evaluate and launch_context.is_semi_sync):
@@ -109,7 +109,7 @@ class TrainerOverrides(Trainer):
                 shutil.rmtree(output_dir / incomplete.name.removeprefix(INCOMPLETE_PREFIX), ignore_errors=True)
                 incomplete.unlink(missing_ok=True)
             marker.touch()
-        ranks = self._session.run._ranks if self._session and self._session.run else Ranks()
+        ranks = self._session.run.ranks if self._session and self._session.run else Ranks()
         with self._on_ranks():
             ranks.any(False)  # a barrier
             super()._save_checkpoint(*args, **kwargs)

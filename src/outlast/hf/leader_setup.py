@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.hooks import RemovableHandle
 
 from outlast.api.integrations.callback_setup import RECORDS, SetupHook
-from outlast.api.training_run import Run
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.config.launch_context import launch_context
 from outlast.gradients.numerics.rng import RngState
 from outlast.state.tracking.objects import holds_resource
@@ -24,9 +24,9 @@ class LeaderSetup:
         notify: Calls the callbacks' hook of a given name.
     """
 
-    def __init__(self, trainer: Any, run: Run, notify: Callable[[str], Any]) -> None:
+    def __init__(self, trainer: Any, run: IntegrationRun, notify: Callable[[str], Any]) -> None:
         self._trainer, self._run, self._notify, self._is_pending = trainer, run, notify, False
-        record = run._engine.run_dir / RECORDS / "on_train_begin"
+        record = run.run_dir / RECORDS / "on_train_begin"
         self._hook = SetupHook(trainer.callback_handler, "on_train_begin", record)
         self._initial = {name: dict(vars(callback)) for name, callback in self._hook.callbacks.items()}
 
@@ -43,9 +43,9 @@ class LeaderSetup:
             return
         t, first, self._is_pending = self._trainer, self._hook.first_effects(), False
         lacking = {name: dict(first.get(name, {}).items() - own.items()) for name, own in self._hook.effects.items()}
-        for name, keys in self._run._ranks.first(lacking).items():
+        for name, keys in self._run.ranks.first(lacking).items():
             if keys and self._hook.callbacks.get(name) in t.callback_handler.callbacks:
-                with self._run._engine.coordinator.busy(), preserving(), self._undone(keys):
+                with self._run.busy(), preserving(), self._undone(keys):
                     self._repeat(name, keys)
 
     def _repeat(self, name: str, keys: Collection[str]) -> None:
@@ -60,7 +60,7 @@ class LeaderSetup:
     @contextmanager
     def _undone(self, kept: Collection[str]) -> Iterator[None]:
         """Context manager that removes new torch hooks, and undoes changes except to resources and the `kept` names."""
-        t, program, initialize = self._trainer, self._run._loop.tracker.program, RemovableHandle.__init__
+        t, program, initialize = self._trainer, self._run.tracker.program, RemovableHandle.__init__
         before, rng = program.snapshot(), RngState()
 
         def remove_later(handle: RemovableHandle, *args: Any, **kwargs: Any) -> None:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
-from outlast.api.integrations.folding import FoldingPolicy
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
@@ -25,8 +25,6 @@ from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
 from outlast.hf.trl import TrlMetrics, is_reproducible
 from outlast.hf.trl_buffer import GenerationBuffer
-from outlast.state.tracking.side_effects import SideEffects
-from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 
@@ -57,7 +55,7 @@ class MicrobatchRunner:
         generations: The completions of a TRL trainer that generates them before the microbatches, or None.
     """
 
-    side_effects: SideEffects
+    run: IntegrationRun
     loss = 0.0
     """Sum of the steps' losses since the last log line; the trainer's loop has it in a local variable."""
     microbatch: Microbatch | None = None
@@ -81,7 +79,6 @@ class MicrobatchRunner:
         self._multiplier_warning = mean_loss.multiplier_warning(trainer)
         self._ignores_count = False
         """Whether the model has returned a mean loss regardless of `num_items_in_batch`."""
-        self._logged = set[str]()
         self._has_custom_step = any(is_user_class(c) and "training_step" in vars(c) for c in type(trainer).__mro__[2:])
         self._gradients = list[tuple[int, int]]()
 
@@ -159,7 +156,7 @@ class MicrobatchRunner:
             if microbatch.is_repeat:
                 continue
             # All before it are applied, as in one process. Several ranks must call `Trainer.log` together, later.
-            if microbatch.number == number - index + self._applied and self._trainer._session.ranks.size == 1:
+            if microbatch.number == number - index + self._applied and self.run.ranks.size == 1:
                 self._apply(microbatch.values)
             if microbatch.number == number:
                 return
@@ -182,7 +179,7 @@ class MicrobatchRunner:
         if self._metrics:
             self._metrics.end_step(self._step.values)
         if has_means := any("is_mean" in values for values in self._step.values):
-            self._log_once(mean_loss.notice(self._trainer))
+            self.run.notify(mean_loss.notice(self._trainer))
         if has_means or launch_context.is_semi_sync:
             self._add_loss(self._step.loss)
 
@@ -196,14 +193,14 @@ class MicrobatchRunner:
             return microbatch.count(0.0, 0)
         batch, record, items = self._read(step, 0 if is_empty else slot)  # all ranks must run a sharded model together
         if items is not None and self._multiplier_warning:
-            self._log_once(self._multiplier_warning)
+            self.run.notify(self._multiplier_warning)
         self._scale, self._microbatch_items = 1 / size, None
         # The trainer has scaled each loss so that the gradients add up: all microbatches get the same weight.
         self._weight = 0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / size))
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
         microbatch.report_batch(batch)
-        with self.side_effects.computing(microbatch.is_repeat), self._computing(microbatch, size):
+        with self.run.computing(microbatch), self._computing(microbatch, size):
             trained = self._train_on_leftover(model, slot)
             trained.append((batch, self._training_step(model, batch, items, size, slot)))
         loss = sum(loss for _, loss in trained)
@@ -246,7 +243,7 @@ class MicrobatchRunner:
         ):
             loss = float(self._original.training_step(model, batch, items))
         if self._gradients and self._gradients != self._gradient_versions():
-            self._log_once(
+            self.run.notify(
                 f"warning: {type(t).__name__}.training_step changes gradients after backward, where they are those of "
                 "one microbatch and not yet accumulated; clip or rescale them in a callback's on_pre_optimizer_step"
             )
@@ -276,11 +273,11 @@ class MicrobatchRunner:
         self._is_filler = False
         return trained if slot < size else []
 
-    def backward_pass(self, folding: FoldingPolicy) -> AbstractContextManager[None]:
+    def backward_pass(self) -> AbstractContextManager[None]:
         """Return the context manager for a backward pass, which may fold if `Trainer.training_step` ends with it."""
         if self.microbatch is None or self._has_leftover or self._is_before_backward:
             return nullcontext()
-        return folding.backward_pass(self.microbatch, self._weight, self._scale)
+        return self.run.backward_pass(self.microbatch, self._weight, self._scale)
 
     def after_backward(self) -> None:
         """Record the gradients' versions after `accelerator.backward`, to detect edits by a custom `training_step`."""
@@ -383,9 +380,7 @@ class MicrobatchRunner:
             t.log(dict(logs))
         t.current_flos += times * values["flos"]
         t.state.num_input_tokens_seen += times * values["tokens"]
-        if (
-            "is_mean" not in values and not launch_context.is_semi_sync
-        ):  # otherwise `step.loss` weights the microbatches
+        if "is_mean" not in values and not launch_context.is_semi_sync:  # otherwise `step.loss` weights them
             self._add_loss(values["loss"])
 
     def _add_loss(self, loss: float) -> None:
@@ -395,8 +390,3 @@ class MicrobatchRunner:
         self.loss = float(
             torch.tensor(self.loss, device="cpu") + torch.tensor(loss, device="cpu")
         )  # rounded as in the trainer's loop
-
-    def _log_once(self, line: str) -> None:
-        if line not in self._logged and self._trainer.is_world_process_zero():
-            self._logged.add(line)
-            logger.info(line)

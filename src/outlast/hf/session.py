@@ -10,12 +10,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-import outlast
-from outlast.api.integrations.folding import OPTION, FoldingPolicy
-from outlast.api.integrations.semi_sync import is_extra
+from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.step import Step
-from outlast.api.training_run import Run
 from outlast.config.launch_context import launch_context
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
@@ -34,7 +31,6 @@ from outlast.parallel import Ranks
 from outlast.parallel.parallelize import reshard
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
@@ -51,7 +47,7 @@ class Session:
         stack: An exit stack that is closed when `train` returns.
     """
 
-    run: Run | None = None
+    run: IntegrationRun | None = None
     steps: StepLoader
     microbatches: MicrobatchRunner
     best: BestWeights | None = None
@@ -130,17 +126,14 @@ class Session:
         broadcast_weights([t.model], self.ranks)  # before `BestWeights` copies them
         objects = self._stateful_objects()
         find_obstacle = partial(gradient_access.find_obstacle, t, t.accelerator.backward)
-        self._folding = FoldingPolicy(t._run_options.get(OPTION), t.model, steps.num_microbatches, find_obstacle)
-        run = outlast.run(str(self._starting_point.run_dir), t.model, *objects, **self._run_options())
-        self._attributes.attach(run._loop.tracker)  # first, because a resume already looks for changes
-        self.run = self._run_context.enter_context(run)
-        self._folding.attach(self.run)
-        self._stack.callback(self._attributes.tracker.close)
-        self.microbatches.side_effects = self.run._loop.side_effects
-        self.microbatches.side_effects.watch_data(steps.source, [steps.loader])
-        self.run.report_batch_size(t.args.per_device_train_batch_size)
-        if (sampler := steps.reseeded_sampler()) and self.run.is_leader:
-            logger.info(
+        run = IntegrationRun.open(self._starting_point.run_dir, t.model, objects, self._run_options(), find_obstacle)
+        self._attributes.attach(run.tracker)  # first, because a resume already looks for changes
+        self.run = self.microbatches.run = self._run_context.enter_context(run)
+        self._stack.callback(run.tracker.close)
+        run.watch_data(steps.source, [steps.loader])
+        run.report_batch_size(t.args.per_device_train_batch_size)
+        if sampler := steps.reseeded_sampler():
+            run.notify(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "
                 "differs from that of a Trainer without survive()"
             )
@@ -177,14 +170,13 @@ class Session:
 
     def _run_options(self) -> dict[str, Any]:
         t = self._trainer
-        # A trainer can observe that a microbatch is computed twice, so do that only if other groups depend on it.
-        is_checked = launch_context.is_launched and trl.is_reproducible(t)
-        options: dict[str, Any] = {"check": is_checked or "buffers", "check_data": False}
-        options |= {"steps": t.state.max_steps - self.steps.prior_steps, "microbatches": self.steps.num_microbatches}
-        options["seed"] = t.args.seed
+        steps = t.state.max_steps - self.steps.prior_steps
+        options: dict[str, Any] = {"steps": steps, "microbatches": self.steps.num_microbatches, "seed": t.args.seed}
+        if not trl.is_reproducible(t):
+            options["check"] = "buffers"
         if t.args.save_strategy == "steps" and t.state.save_steps:
             options["checkpoint_every"] = int(t.state.save_steps)
-        options |= {"resume": self._resumes, **t._run_options, OPTION: self._folding.is_enabled}
+        options |= {"resume": self._resumes, **t._run_options}
         if self._resumes:  # as in transformers, there may be more steps now, and the initial weights don't matter
             options["allow_change"] = [*options.get("allow_change", ()), "steps", INITIAL_STATE]
             options["steps"] += self._starting_point.abandoned_steps()
@@ -208,7 +200,7 @@ class Session:
         self._was_leader = is_leader
 
     def _backward(self, *args: Any, **kwargs: Any) -> None:
-        with self.microbatches.backward_pass(self._folding):
+        with self.microbatches.backward_pass():
             self._original_backward(*args, **kwargs)
         self.microbatches.after_backward()
 

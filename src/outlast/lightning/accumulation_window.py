@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.api.integrations.folding import FoldingPolicy
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Microbatch, Step
 from outlast.config import remedies
 from outlast.data.batch_contents import copy_batch
@@ -34,7 +34,6 @@ from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights
-from outlast.state.tracking.side_effects import SideEffects
 from outlast.state.tracking.snapshot import Snapshot
 from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.log import logger
@@ -52,30 +51,28 @@ class WindowContext:
     """The objects shared by all gradient accumulation windows (optimizer steps) of one `Trainer.fit` call.
 
     Attributes:
+        run: The open run.
         trainer: Lightning's trainer.
         data: The training data.
         reader: Reads its batches.
         attributes: The tracked attributes.
-        side_effects: Observes what else a batch changes, such as a global variable.
         effects: Records and replays a batch's effects.
         buffers: Records and applies a batch's writes to buffers.
         sharing: Decides whether a step is sequential.
-        folding: Decides whether gradients are accumulated during backward.
         clock: The training time on which the groups agree.
         notify: Logs a performance notice, once per text.
         has_batch_hooks: Whether code other than `training_step` reads the batches or their outputs.
         shared_steps: The number of this process's steps whose batches were shared with other groups.
     """
 
+    run: IntegrationRun
     trainer: Any
     data: TrainingData
     reader: BatchReader
     attributes: UserAttributes
-    side_effects: SideEffects
     effects: BatchEffects
     buffers: BatchBuffers
     sharing: BatchSharingPolicy
-    folding: FoldingPolicy
     clock: SharedClock
     notify: Callable[[str], None]
     has_batch_hooks: bool = field(init=False)
@@ -254,7 +251,7 @@ class Window:
         """Switch to sequential batches in mid-step: discard the all-reduced gradient and recompute the first `i`."""
         self._exchange()
         self._take_gradients()
-        self._step._loop.gradients.load_state_dict({})  # the discarded gradient must not set the fixed-point ranges
+        self._context.run.discard_gradient()
         self._shared = 0
         if self._changed_weights:
             logger.warning(
@@ -297,7 +294,7 @@ class Window:
             microbatch.count(0.0, 0)
             return
         microbatch.report_batch(self._first_batch)
-        with self._folding(microbatch if folds else None), self._context.side_effects.computing(microbatch.is_repeat):
+        with self._folding(microbatch if folds else None), self._context.run.computing(microbatch):
             loss, recordings = self._speculate(i)
         self._count(microbatch, loss)
         self._context.attach(microbatch.values, self.span.indices[i])
@@ -319,13 +316,13 @@ class Window:
     def _folding(self, microbatch: Microbatch | None) -> AbstractContextManager[None]:
         """Return a context manager in which a batch that is computed out of order may be folded into `microbatch`."""
         make_backward = self._optimization._make_backward_fn
-        if microbatch is None or not self._context.folding.may_fold:
+        if microbatch is None or not self._context.run.may_fold:
             return nullcontext()
         return replaced(self._optimization, "_make_backward_fn", lambda o: self._folded(make_backward(o), microbatch))
 
     def _folded(self, backward_fn: Any, microbatch: Microbatch) -> Any:
         def backward(loss: Tensor) -> None:
-            with self._context.folding.backward_pass(microbatch, 1, self._loss_scale):
+            with self._context.run.backward_pass(microbatch, 1, self._loss_scale):
                 backward_fn(loss)
 
         return backward_fn and backward

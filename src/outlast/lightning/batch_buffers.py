@@ -6,9 +6,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from outlast.api.forward_buffers import ForwardBuffers
-from outlast.api.training_run import Run
-from outlast.state.forward_buffers import running_statistics
+from outlast.state.forward_buffers import BufferRecorder, running_statistics
 from outlast.state.tensor_inventory import submodules
 
 Slots = dict[tuple[nn.Module, str], Tensor | None]
@@ -21,17 +19,14 @@ class BatchBuffers:
     Every record is made from the step's initial buffers, so it is the same whenever and wherever it is computed.
 
     Args:
-        run: The open run, whose hook for buffers this object takes over.
+        recorder: The run's recorder, which this object takes over.
 
     Attributes:
         written: The name of a buffer, other than running statistics, that a batch of this step has written.
     """
 
-    def __init__(self, run: Run) -> None:
-        hooks = run._driver.runner.hooks
-        hook = next(hook for hook in hooks if isinstance(hook, ForwardBuffers))
-        hooks.remove(hook)
-        self._recorder, self._roots = hook.recorder, run._loop.objects.named_modules
+    def __init__(self, recorder: BufferRecorder) -> None:
+        self._recorder, self._roots = recorder, recorder.roots
         self._recorder.watches_caches = False  # non-persistent buffers are tracked as attributes
         self.begin_step(has_several_records=False)
 

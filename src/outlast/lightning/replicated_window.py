@@ -22,7 +22,6 @@ from outlast.lightning.accumulation_window import (
 )
 from outlast.lightning.hooks import reseed
 from outlast.lightning.weight_changes import StagedWeights, Weights
-from outlast.parallel.determinism import nondeterministic_operation
 from outlast.utils.patching import replaced
 
 
@@ -137,8 +136,7 @@ class ReplicatedWindow(Window):
 
     def _check_loss(self, i: int, loss: Tensor | None, recorded: Mapping[str, Any], suspect: str) -> None:
         """Raise a `UserError` if a batch's loss depends on whether the step's earlier batches ran before it."""
-        is_reproducible = not (self._step._loop.engine.nondeterminism or nondeterministic_operation())
-        if i and is_reproducible and not self.span.leased and loss_repr(loss) != recorded["loss"]:
+        if i and self._context.run.is_deterministic and not self.span.leased and loss_repr(loss) != recorded["loss"]:
             raise UserError(
                 f"batch {self.span.indices[i]} has the loss {loss_repr(loss)} after the preceding batches of its "
                 f"step, and {recorded['loss']} without them: training_step depends on {suspect}. Make the batches "

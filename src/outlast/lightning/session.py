@@ -12,10 +12,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import outlast
 from outlast.api.integrations.epochs import EpochLayout
-from outlast.api.integrations.folding import OPTION, FoldingPolicy
-from outlast.api.integrations.semi_sync import is_extra
+from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.step import Step
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
@@ -82,42 +80,29 @@ class Session:
         objects = (*registered, self.progress, self.logged, callbacks, leader_role, entries, self.attributes, sharing)
         objects += tuple(optional)
         microbatches = self._num_microbatches * trainer.world_size
-        find_obstacle = partial(find_gradient_access, trainer)
-        folding = FoldingPolicy(options.get(OPTION), trainer.lightning_module, microbatches, find_obstacle)
         options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
-        options[OPTION] = folding.is_enabled
         options.setdefault("resume", bool(trainer.ckpt_path) or callbacks.is_limit_raised)
         run_dir, record_program = choose_run_dir(trainer, objects, options)
         self._run_context = cleanup.enter_context(ExitStack())
         self._run = self._run_context.enter_context(
-            outlast.run(str(run_dir), trainer.lightning_module, *objects, **options)
+            IntegrationRun.open(
+                run_dir, trainer.lightning_module, objects, options, partial(find_gradient_access, trainer)
+            )
         )
         record_program()
-        folding.attach(self._run)
         if (
             launch_context.is_semi_sync and trainer.enable_validation
         ):  # a checkpoint has the weights that its metrics describe
-            (shared := self._run._loop.shared_weights).expect_evaluation()
+            (shared := self._run.shared_weights).expect_evaluation()
             for owner, name in ((loop.epoch_loop.val_loop, "run"), (trainer, "save_checkpoint")):
                 method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
                 cleanup.enter_context(replaced(owner, name, method))
-        tracker, side_effects = self._run._loop.tracker, self._run._loop.side_effects
-        self.attributes.attach(tracker)
-        side_effects.watch_data(data.source, data.loaders)
-        cleanup.callback(tracker.close)
-        effects, buffers = BatchEffects(trainer, self.attributes), BatchBuffers(self._run)
+        self.attributes.attach(self._run.tracker)
+        self._run.watch_data(data.source, data.loaders)
+        cleanup.callback(self._run.tracker.close)
+        effects, buffers = BatchEffects(trainer, self.attributes), BatchBuffers(self._run.take_buffer_recorder())
         self._context = WindowContext(
-            trainer,
-            data,
-            self.reader,
-            self.attributes,
-            side_effects,
-            effects,
-            buffers,
-            sharing,
-            folding,
-            self.clock,
-            self._notify,
+            self._run, trainer, data, self.reader, self.attributes, effects, buffers, sharing, self.clock, self._notify
         )
         if self._manual:
             cleanup.enter_context(self._manual.watching_losses())
@@ -128,7 +113,7 @@ class Session:
             launch_context.is_launched or max(trainer.world_size, int(os.environ.get("WORLD_SIZE", 1))) > 1
         )
         self._steps: Iterator[Step] = iter(self._run)
-        self._notified, self._staged_names = set[str](), list[str]()
+        self._staged_names = list[str]()
         self._staging, self._before_batch = StagedWeights(), dict[str, Any]()
         self._batch_signature: list[Any] | None = None
         self._last_batch: Any = None
@@ -342,9 +327,8 @@ class Session:
 
     def _notify(self, text: str) -> None:
         could_share = self._is_replicated and (self._num_microbatches * self._trainer.world_size > 1 or self._manual)
-        if could_share and self._run.is_leader and text not in self._notified:
-            self._notified.add(text)
-            logger.info(f"outlast: {text}")
+        if could_share:
+            self._run.notify(f"outlast: {text}")
 
 
 def _loss_scalers(trainer: Any) -> list[Any]:

@@ -29,7 +29,7 @@ class BufferRecorder:
     """
 
     def __init__(self, roots: Mapping[str, nn.Module], num_ranks: int, log: Callable[[str], None]) -> None:
-        self._roots, warn = roots, functools.cache(log)
+        self.roots, warn = roots, functools.cache(log)
         self._statistics, self._writes = RunningStatistics(num_ranks, warn), BufferWrites(warn)
         self._caches = ChangingCaches(warn)
         self.records_writes = self.watches_caches = True
@@ -41,7 +41,7 @@ class BufferRecorder:
         Raises:
             UserError: The microbatch changed a buffer in a way that can't be recorded.
         """
-        modules = submodules(self._roots)
+        modules = submodules(self.roots)
         owners = {name: module for name, module in modules.items() if len(module._buffers)}
         with ExitStack() as stack:
             if layers := _norm_layers(owners):
@@ -60,7 +60,7 @@ class BufferRecorder:
         """
         if not any(records):
             return
-        modules = submodules(self._roots)
+        modules = submodules(self.roots)
         if statistics := [record for record in records if "offsets" in record]:
             self._statistics.apply(_norm_layers(modules), statistics)
         self._writes.apply(modules, records)

@@ -21,6 +21,7 @@ from outlast.parallel.parallelize import full_tensor
 from outlast.state.checkpoint.encoding_cache import EncodingCache
 from outlast.state.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.state.constant_tensors import ConstantTensors
+from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed
 from outlast.state.tensor_inventory import ParameterInventory, buffers, submodules
@@ -89,13 +90,14 @@ class StatefulObjects:
     Args:
         model: The first module. Its frozen parameters are omitted from the state for as long as they don't change.
         others: Further modules, optimizers, schedulers, averaged weights, gradient scalers.
+        front_end: The kind of code that has passed them.
 
     Raises:
         UserError: An object can't be checkpointed, or a scheduler is missing.
     """
 
-    def __init__(self, model: nn.Module, others: Sequence[Any]) -> None:
-        self.model, self.others = _without_ddp(model), list(others)
+    def __init__(self, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP) -> None:
+        self.model, self.others, self.front_end = _without_ddp(model), list(others), front_end
         self.ranks = Ranks()
         """The ranks of this replica group. `CustomLoop` sets them."""
         self.initial_device = self.ranks.device

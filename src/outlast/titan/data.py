@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
-from outlast.api.training_run import Run
 from outlast.data.batch_contents import hash_batch
 from outlast.data.loader_workers import pin_batch
 from outlast.data.streams.state_encoding import decode_state
@@ -66,14 +66,14 @@ class TrainingData:
         self._trainer, self._microbatches, self._restore_shard = trainer, microbatches, restore_shard
         self._is_semi_sync, self._loaders = is_semi_sync, TrainerLoaders(trainer)
         self._hashed, self._settings = fingerprint_data(trainer, self._loaders.check_rebuilt())
-        self._run: Run | None = None
+        self._run: IntegrationRun | None = None
         self._origins: list[torch.Tensor | None] = [None] * self._shards
         self._layout: RoundLayout | None = None
         self._steps: StepFeed | None = None
         self._rounds: RoundFeed | None = None
         self._record: dict[str, Any] = {}
         self._records: Sequence[Mapping[str, Any]] | None = None
-        self._share, self._has_run_out = ReadingShare(), False
+        self._share = ReadingShare()
 
     def load_checkpoint(self, load: Callable[[], int]) -> None:
         """Call `load`, which loads torchtitan's checkpoint and returns its step, and start the data where that was."""
@@ -81,21 +81,16 @@ class TrainingData:
         self.close()
         self._origins = [torch.frombuffer(bytearray(each), dtype=torch.uint8) if each else None for each in origins]
 
-    def objects(self) -> list[Any]:
-        """Return the stateful objects for `outlast.run`."""
-        return [self]
-
     def fingerprint(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the `hashed` and `settings` of `FingerprintEntries`, which are equal on all ranks."""
         return self._hashed, self._settings | {"data_shards": self._shards}
 
-    def attach(self, run: Run) -> None:
+    def attach(self, run: IntegrationRun) -> None:
         """Connect to a run that was entered."""
         self._run = run
-        run._runner.hooks.append(self)
+        run.add_microbatch_hook(self)
         if self._is_semi_sync and self._layout is None:
-            leases: Any = run._engine.sync.work  # pyright: ignore[reportAttributeAccessIssue]
-            self._layout = RoundLayout(self._shards, leases.step_units * leases.round_steps, leases.total)
+            self._layout = RoundLayout(self._shards, *run.leased_microbatches)
 
     def exporting(self) -> AbstractContextManager[None]:
         """Return a context manager in which torchtitan's checkpoints hold the run's position, if one loader can."""
@@ -119,12 +114,12 @@ class TrainingData:
         """
         assert self._run
         self._share.begin_step(time.perf_counter())
-        hint = self._share.hint(self._run._engine.coordinator.num_groups)
-        if hint and self._shards == 1 and self._run.is_leader:
-            self._run._engine.log(hint)
+        hint = self._share.hint(self._run.num_groups)
+        if hint and self._shards == 1:
+            self._run.notify(hint)
         if self._is_semi_sync:
             return
-        with self._run._engine.coordinator.busy("reading its data"):
+        with self._run.busy("reading its data"):
             if not self._has_step():
                 raise DataError(
                     f"the data runs out in step {step}: expected {self._microbatches * self._loaders.size} more "
@@ -159,7 +154,7 @@ class TrainingData:
         if records is None or self._is_semi_sync:
             return
         self._step_feed().commit(records)
-        if not self._loaders.is_endless and step < self._run._engine.total_steps and not self._has_step():
+        if not self._loaders.is_endless and step < self._run.total_steps and not self._has_step():
             self._end(f"Ran out of data; the run ends with step {step}.")
 
     @contextmanager
@@ -179,9 +174,7 @@ class TrainingData:
     def _end(self, reason: str) -> None:
         assert self._run
         self._run.end()
-        if not self._has_run_out:
-            self._run._engine.log(f"warning: {reason}")
-        self._has_run_out = True
+        self._run.log_once(f"warning: {reason}")
 
     # State -----------------------------------------------------------------------------------------
 
@@ -223,7 +216,7 @@ class TrainingData:
         if self._rounds is None:
             assert self._run and self._layout
             data = hash_batch([self._hashed, self._shards, self._origins])
-            folder = self._run._engine.run_dir / "data-positions" / f"{data:016x}-rank-{self._loaders.rank}"
+            folder = self._run.run_dir / "data-positions" / f"{data:016x}-rank-{self._loaders.rank}"
             readers = self._loaders.readers(self._origin_states())
             self._rounds = RoundFeed(readers, self._layout, self._run.microbatches, folder)
         return self._rounds

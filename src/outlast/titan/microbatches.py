@@ -8,10 +8,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
 from outlast.parallel.parallelize import local
-from outlast.state.tracking.side_effects import SideEffects
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.router_statistics import RouterStatistics
@@ -42,13 +42,13 @@ class MicrobatchLoop:
         self.statistics = RouterStatistics(model)
         self._step_ratios: Tensor | None = None
 
-    def run(self, step: Step, side_effects: SideEffects) -> float | None:
+    def run(self, step: Step, run: IntegrationRun) -> float | None:
         """Compute a step's gradient. Return this rank's mean loss, or None if the step has no update."""
         self._step_ratios = None
         self._data.begin_step(step)
         with internals.once_per_step(self._trainer):
             for microbatch in step:
-                with side_effects.computing(microbatch.is_repeat):
+                with run.computing(microbatch):
                     self._compute(microbatch)
         self._data.end_step(step)
         records = [values[KEY] for values in step.values if KEY in values]

@@ -11,11 +11,10 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-import outlast
-from outlast.api.integrations.folding import OPTION, FoldingPolicy, is_defined_in
+from outlast.api.integrations.folding import OPTION, is_defined_in
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.step import Step
-from outlast.api.training_run import Run
 from outlast.config import Config
 from outlast.config.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
@@ -66,7 +65,7 @@ class Session:
         restore_shard: See `survive`.
     """
 
-    _run: Run
+    _run: IntegrationRun
     _steps: Iterator[Step]
     _loop: MicrobatchLoop
 
@@ -117,18 +116,16 @@ class Session:
     def _open_run(self) -> None:
         t, optimization = self._trainer, internals.optimization(self._trainer)
         hashed, settings = self._data.fingerprint()
-        objects = [*optimization.optimizers, *optimization.lr_schedulers, *self._data.objects()]
+        objects = [*optimization.optimizers, *optimization.lr_schedulers, self._data]
         objects.append(FingerprintEntries(hashed, config_settings(t.config, self._initial_step) | settings))
         if (ema := getattr(optimization, "ema", None)) is not None:
             objects.append(_Averages(ema))
-        folding = FoldingPolicy(self._folding_option(), self._model, self._microbatches, str)
         self._loop = MicrobatchLoop(t, self._model, self._data)
         self._stack.enter_context(internals.without_layout_hooks(self._model))
-        options: dict[str, Any] = self._run_options() | self._options | {OPTION: folding.is_enabled}
-        self._run = self._stack.enter_context(outlast.run(str(self._run_dir), self._model, *objects, **options))
-        folding.attach(self._run)
+        options = self._run_options() | self._options
+        self._run = self._stack.enter_context(IntegrationRun.open(self._run_dir, self._model, objects, options))
         self._data.attach(self._run)
-        program = self._run._loop.tracker.program
+        program = self._run.tracker.program
         program.roots["trainer"] = t
         program.scope.filters = {type(t): lambda o, name: name in user_attributes(o) and not callable(vars(o)[name])}
         self._run.report_batch_size(None)
@@ -136,7 +133,7 @@ class Session:
         self._set_progress(self._run.step)
         self._start.record()
         if (ignored := self._start.ignored_checkpoint(self._initial_step + self._run.step)) and self._run.group == 0:
-            self._run._engine.log(
+            self._run.log_once(
                 f"warning: {ignored} is ignored, because the run in {self._run_dir} resumes from its own checkpoints. "
                 "To continue from that one, use another run directory"
             )
@@ -144,10 +141,7 @@ class Session:
     def _run_options(self) -> dict[str, Any]:
         config = self._trainer.config
         options = {"steps": config.training.steps - self._initial_step, "microbatches": self._microbatches}
-        options |= {"seed": config.debug.seed or 0, "mesh": self._mesh(), "check_data": False}
-        options["check"] = (
-            True if launch_context.is_launched else "buffers"
-        )  # only other groups depend on a reproducible microbatch
+        options |= {"seed": config.debug.seed or 0, "mesh": self._mesh(), OPTION: self._folding_option()}
         if internals.checkpointer(self._trainer) and self._launched.checkpoint.interval == Config().checkpoint.interval:
             options["checkpoint_every"] = internals.checkpoint_config(config).interval
         if (step := self._start.rollback_step) is not None:
@@ -167,10 +161,10 @@ class Session:
         return init_device_mesh(self._core.device.type, tuple(used.values()), mesh_dim_names=tuple(used))
 
     def _folding_option(self) -> bool | None:
-        """Return the user's choice, or False if ranks could decide differently or user code could read `p.grad`."""
+        """Return False if ranks could decide differently or user code could read `p.grad`, else the default."""
         is_own = is_defined_in(inspect.unwrap(getattr(self._core, internals.FORWARD_BACKWARD)), "torchtitan")
         is_safe = is_own and not internals.parallel_dims(self._trainer).pp_enabled
-        return self._options.get(OPTION, None if is_safe else False)
+        return None if is_safe else False
 
     def _replace_methods(self) -> None:
         t, processor = self._trainer, self._trainer.metrics_processor
@@ -239,7 +233,7 @@ class Session:
                 "train_step; put further passes inside that method"
             )
         counter = internals.completed_steps(t)
-        if (loss := self._loop.run(step, self._run._loop.side_effects)) is None:
+        if (loss := self._loop.run(step, self._run)) is None:
             raise _NoUpdate
         self._set_progress(counter - self._initial_step, token_steps=step)
         # `train_step` has counted one target on each data-parallel rank, and derives this rank's mean loss from that.
@@ -261,6 +255,6 @@ class Session:
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step = self._step
         if step and not step.is_extra and not step.is_replaced:
-            with self._run._engine.coordinator.busy(), self._run._loop.shared_weights.swapped_in():
+            with self._run.busy(), self._run.shared_weights.swapped_in():
                 validate(*args, **kwargs)
             self._loop.statistics.clear()

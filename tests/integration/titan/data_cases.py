@@ -24,7 +24,7 @@ import titan_configs
 import torch
 from titan_jobs import write_assets
 
-import outlast
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.config import Config
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import hash_batch
@@ -300,7 +300,7 @@ def run(trainer, directory, steps, load=lambda: 0, export=lambda: None, **option
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     given = {"steps": steps, "microbatches": 4, "check": False, "check_data": False, "allow_change": ["steps"]}
     given["untracked"] = ["hashes"]
-    with closing(data), outlast.run(directory, model, optimizer, *data.objects(), entries, **given) as training:
+    with closing(data), IntegrationRun.open(directory, model, [optimizer, data, entries], given) as training:
         data.attach(training)
         for step in training:
             data.begin_step(step)

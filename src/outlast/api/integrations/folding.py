@@ -5,17 +5,13 @@ runs between the start of a microbatch's backward pass and its accumulation.
 """
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import nn
 
 from outlast.api import gradients
-from outlast.api.step import Microbatch
-from outlast.api.training_run import Run
 from outlast.errors import ConfigError
 from outlast.gradients.rank_accumulator import is_sharded
-from outlast.utils.log import logger
 
 OPTION = "accumulate_in_backward"
 
@@ -31,6 +27,7 @@ class FoldingPolicy:
 
     Attributes:
         is_enabled: The value of `accumulate_in_backward` for `outlast.run`.
+        is_forced: Whether the user has asked for it.
 
     Raises:
         ConfigError: The option has another type.
@@ -41,36 +38,17 @@ class FoldingPolicy:
     ) -> None:
         if requested not in (True, False, None):
             raise ConfigError(f"survive(…, {OPTION}={requested!r}): expected True, False or None")
-        self._is_forced, self._model, self._find_obstacle = bool(requested), model, find_obstacle
-        self._run: Run | None = None
-        self._has_warned = False
+        self.is_forced, self._model, self._find_obstacle = bool(requested), model, find_obstacle
         is_wanted = not _is_small(model, num_microbatches) if requested is None else bool(requested)
         # The ranks of a sharded model must agree, even if a script adds a callback on only one of them.
-        self.is_enabled = is_wanted and (is_sharded(model) or self._is_safe())
+        self.is_enabled = is_wanted and (is_sharded(model) or self.is_safe())
 
-    def attach(self, run: Run) -> None:
-        """Report to a user who has asked for folding, and only to such a user, when the open run can't fold."""
-        self._run, run._loop.gradients.warns_of_fallback = run, self._is_forced
-        self._is_safe()
-
-    @property
-    def may_fold(self) -> bool:
-        """Whether the open run accumulates gradients during backward, even if it doesn't free them."""
-        return self._run is not None and self._run._loop.gradients.may_fold
-
-    def backward_pass(self, microbatch: Microbatch, weight: int, scale: float) -> AbstractContextManager[None]:
-        """Return the context manager for a microbatch's last backward pass. Pass the same numbers to `count`."""
-        if not (self.may_fold and weight) or (self.is_enabled and not self._is_safe()):
-            return nullcontext()
-        microbatch.expect(weight, scale)
-        return microbatch.backward_pass()
-
-    def _is_safe(self) -> bool:
+    def is_safe(self, warn: Callable[[str], None] = lambda _: None) -> bool:
+        """Return whether no code could use a microbatch's gradients. Only a user who has asked is warned otherwise."""
         obstacle = self._find_obstacle()
-        if obstacle and self._is_forced and not self._has_warned and self._run and self._run.is_leader:
-            self._has_warned = True
-            logger.info(f"warning: {OPTION}=True is ignored, because {obstacle}, and may use a microbatch's p.grad")
-        return not obstacle and (self._is_forced or not _has_backward_hooks(self._model))
+        if obstacle and self.is_forced:
+            warn(f"warning: {OPTION}=True is ignored, because {obstacle}, and may use a microbatch's p.grad")
+        return not obstacle and (self.is_forced or not _has_backward_hooks(self._model))
 
 
 def is_defined_in(function: Any, *packages: str) -> bool:

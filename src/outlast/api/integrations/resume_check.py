@@ -13,6 +13,7 @@ from outlast.config.launch_context import launch_context
 from outlast.events import first_event
 from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
 from outlast.state.fingerprint.random_init import RandomInit
+from outlast.state.front_end import INTEGRATION
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import INITIAL_STATE, differences, is_allowed
 
@@ -39,9 +40,9 @@ class Experiment:
         if exact is not None:
             training = replace(training, accumulation="exact" if exact else "float")
         model = model.module if isinstance(model, DistributedDataParallel) else model
-        self._fingerprint = experiment_fingerprint(replace(config, training=training), model, others)
+        self._fingerprint = experiment_fingerprint(replace(config, training=training), model, others, INTEGRATION)
         is_eligible = not launch_context.is_launched and not UnseededResume.has_run
-        self._random_init = RandomInit.of(model, others) if is_eligible else None
+        self._random_init = RandomInit.of(model, others, INTEGRATION.hashes_data) if is_eligible else None
         self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}
 
     def differences(self, run_dir: str | Path) -> dict[str, list[Any]] | None:

@@ -16,7 +16,7 @@ from outlast.data.private_generators import PrivateGenerators
 from outlast.gradients.rank_accumulator import is_sharded
 from outlast.parallel import Ranks
 from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
-from outlast.state.fingerprint.entries import FingerprintEntries, has_integration
+from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import (
     abbreviate,
     describe,
@@ -27,6 +27,7 @@ from outlast.state.fingerprint.hyperparameters import (
     unique_labels,
 )
 from outlast.state.fingerprint.initial_state import initial_digests, leaves, parameter_groups_digest, wrapped_digests
+from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_label
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.storage.run_identity import (
@@ -53,7 +54,7 @@ def script_fingerprint(config: Config, objects: StatefulObjects, ranks: Ranks) -
 
     All ranks call this together, while the stateful objects are still in their initial state.
     """
-    out = experiment_fingerprint(config, objects.model, objects.others)
+    out = experiment_fingerprint(config, objects.model, objects.others, objects.front_end)
     if ranks.layout:
         version = out[NUMERICS_KEY]
         known = {key: value for key, value in version.previous.items() if value}
@@ -88,7 +89,9 @@ def _merge_stages(stages: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return out
 
 
-def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[Any]) -> dict[str, Any]:
+def experiment_fingerprint(
+    config: Config, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP
+) -> dict[str, Any]:
     """Return the settings and hashes that identify an experiment, without host details such as the thread count.
 
     Readable entries come first, and hashes last.
@@ -103,7 +106,7 @@ def experiment_fingerprint(config: Config, model: nn.Module, others: Sequence[An
     if any(unwrap(layer) is not layer for module in modules for layer in module.modules()):
         previous |= initial_digests(model, others) | {"parameter groups": parameter_groups_digest(modules, optimizers)}
     released: dict[str, Collection[str]] = {key: {state[key]} for key in required}
-    wrapped = wrapped_digests(model, others) if has_integration(others) else {}
+    wrapped = wrapped_digests(model, others) if front_end.had_wrapped_model else {}
     released |= {key: {previous.get(key, value), *wrapped.get(key, ())} for key, value in digests.items()}
     released |= {key: {value} for each in integration_entries for key, value in each.released.items()}
     if PrivateGenerators.were_found:

@@ -35,15 +35,11 @@ class FingerprintEntries:
         hashed: Name -> a module, whose layers are hashed, or data of any structure, whose contents are hashed.
         settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
             `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
-        is_integration: Whether the entries come from a trainer's integration, and not from a custom loop.
     """
 
     _outlast_label = "Given"
 
-    def __init__(
-        self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None, is_integration: bool = True
-    ) -> None:
-        self.is_integration = is_integration
+    def __init__(self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> None:
         self.entries: dict[str, str] = {}
         self.left_out: dict[str, Any] = {}
         for name, value in (settings or {}).items():
@@ -61,11 +57,6 @@ class FingerprintEntries:
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Ignore the hashes that older checkpoints hold."""
-
-
-def has_integration(objects: Sequence[Any]) -> bool:
-    """Return whether the objects passed to `outlast.run` come from a trainer's integration."""
-    return any(isinstance(o, FingerprintEntries) and o.is_integration for o in objects)
 
 
 def omitted_settings(objects: Sequence[Any]) -> list[str]:

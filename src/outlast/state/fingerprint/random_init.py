@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from outlast.gradients.rank_accumulator import is_sharded
-from outlast.state.fingerprint.entries import FingerprintEntries, has_integration
+from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.storage.checkpoint_files import done_marker
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.atomic_fs import sync
@@ -68,15 +68,15 @@ class RandomInit:
 
     Args:
         modules: The model and the other modules, before training.
-        is_integration: Whether a trainer runs the loop. It hashes its data itself, whereas a custom loop's is checked
-            by recomputing the first step, which needs all the first start's weights.
+        hashes_data: Whether a trainer runs the loop, and hashes its data. A custom loop's is checked by
+            recomputing the first step, which needs all the first start's weights.
         may_be_seeded: Whether the seed of these weights is unknown. They then match no finished run, which may be the
             previous one of a sweep over seeds.
     """
 
-    def __init__(self, modules: Sequence[nn.Module], is_integration: bool, may_be_seeded: bool) -> None:
+    def __init__(self, modules: Sequence[nn.Module], hashes_data: bool, may_be_seeded: bool) -> None:
         self._may_be_seeded = may_be_seeded
-        self._is_integration, self._seed = is_integration, torch.initial_seed()
+        self._hashes_data, self._seed = hashes_data, torch.initial_seed()
         self._tensors: dict[str, Tensor] = {}
         unsaved: dict[str, Any] = {}
         for i, module in enumerate(modules):
@@ -89,18 +89,17 @@ class RandomInit:
         self._unsaved = FingerprintEntries({"unsaved": unsaved}).entries["unsaved"]
 
     @classmethod
-    def of(cls, model: nn.Module, others: Sequence[Any]) -> "RandomInit | None":
+    def of(cls, model: nn.Module, others: Sequence[Any], hashes_data: bool) -> "RandomInit | None":
         """Return the initial weights of the objects for `outlast.run`, or None if the script has set a seed."""
-        is_integration = has_integration(others)
         # A transformers trainer sets a seed when it is constructed, which is after the model was.
-        seed = _parameter_seed if is_integration and "transformers.trainer" in sys.modules else torch.initial_seed()
+        seed = _parameter_seed if hashes_data and "transformers.trainer" in sys.modules else torch.initial_seed()
         if (seed is not None and seed < MIN_RANDOM_SEED) or is_sharded(model):
             return None
-        return cls([model, *(o for o in others if isinstance(o, nn.Module))], is_integration, seed is None)
+        return cls([model, *(o for o in others if isinstance(o, nn.Module))], hashes_data, seed is None)
 
     def record(self, run_dir: Path, digest: str) -> None:
         """Store these weights as those with which the run began, and whose fingerprint entry is `digest`."""
-        values = {name: _sample(t) if self._is_integration else t for name, t in self._dense().items()}
+        values = {name: _sample(t) if self._hashes_data else t for name, t in self._dense().items()}
         copies = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in values.items()}
         metadata, staged = {"digest": digest, "unsaved": self._unsaved, "seed": str(self._seed)}, run_dir / f".{FILE}"
         with suppress(OSError, SafetensorError, KeyError, ValueError):  # a resume is then checked as if seeded
@@ -124,13 +123,13 @@ class RandomInit:
 
     def adopt(self, run_dir: Path) -> None:
         """Give a custom loop's modules the weights with which the run began, which `matches` has accepted."""
-        if not self._is_integration:
+        if not self._hashes_data:
             with safe_open(run_dir / FILE, "pt") as file, torch.no_grad():
                 for name, tensor in self._dense().items():
                     tensor.copy_(file.get_tensor(name))
 
     def _fits(self, old: Tensor, new: Tensor) -> bool:
-        shape = _sample(new).shape if self._is_integration else new.shape
+        shape = _sample(new).shape if self._hashes_data else new.shape
         if old.shape != shape or old.dtype != new.dtype:
             return False
         return not new.is_floating_point() or is_redraw(_sample(old), _sample(new))

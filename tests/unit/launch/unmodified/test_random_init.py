@@ -10,7 +10,6 @@ from torch import nn
 
 import outlast
 from outlast.api.unseeded_resume import UnseededResume
-from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.random_init import RandomInit
 
 Train = Callable[..., nn.Linear]
@@ -94,4 +93,4 @@ def test_seed_of_the_model_counts_and_not_that_of_its_trainer(monkeypatch: pytes
     torch.manual_seed(seed)
     model = nn.Linear(2, 2)
     torch.manual_seed(42)
-    assert (RandomInit.of(model, [FingerprintEntries({})]) is None) == (seed == 1)
+    assert (RandomInit.of(model, [], hashes_data=True) is None) == (seed == 1)

@@ -20,11 +20,13 @@ from torch.optim import lr_scheduler
 
 import outlast
 from outlast.api.integrations.resume_check import Experiment
+from outlast.api.training_run import Run
 from outlast.audit import audit, compare
 from outlast.config import Config, FaultTolerance
 from outlast.events import read_events
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries, omitted_settings
+from outlast.state.front_end import INTEGRATION
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, differences
 
@@ -74,16 +76,26 @@ def build(
     )
 
 
+def run_class(objects: list[Any]) -> type[Run]:
+    return _Integration if any(isinstance(o, FingerprintEntries) for o in objects) else Run
+
+
+class _Integration(Run):
+    front_end = INTEGRATION
+
+
 def fingerprint(objects: list[Any], **fault_tolerance: Any) -> dict[str, Any]:
     config = Config(fault_tolerance=FaultTolerance(**fault_tolerance))
     training = dataclasses.replace(config.training, steps=6, global_batch_size=2)
-    return experiment_fingerprint(dataclasses.replace(config, training=training), objects[0], objects[1:])
+    return experiment_fingerprint(
+        dataclasses.replace(config, training=training), objects[0], objects[1:], run_class(objects).front_end
+    )
 
 
 def train(run_dir: Path, objects: list[Any], **options: Any) -> None:
     model, optimizer = objects[:2]
     options = {"steps": 6, "microbatches": 2, "checkpoint_every": 3} | options
-    with outlast.run(str(run_dir), *objects, **options) as run:
+    with outlast.run(str(run_dir), *objects, **options, run_class=run_class(objects)) as run:
         for step in run:
             for unit in step:
                 unit.backward(model(torch.randn(4, 4)).square().mean(), 4)

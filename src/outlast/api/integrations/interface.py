@@ -1,0 +1,182 @@
+"""The interface through which a framework's trainer uses a run. docs/frameworks.md has a complete example."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any, Self, cast
+
+from torch import nn
+
+from outlast.api.integrations.folding import OPTION, FoldingPolicy
+from outlast.api.microbatch_hook import MicrobatchHook
+from outlast.api.run import run
+from outlast.api.shared_weights import SharedWeights
+from outlast.api.step import Microbatch, Step
+from outlast.api.training_run import Run
+from outlast.config.launch_context import launch_context
+from outlast.data.batch_source import BatchSource
+from outlast.parallel import Ranks
+from outlast.parallel.determinism import nondeterministic_operation
+from outlast.state.forward_buffers import BufferRecorder
+from outlast.state.front_end import INTEGRATION
+from outlast.state.tracking.tracker import StateTracker
+
+
+class IntegrationRun(Run):
+    """A `Run` whose steps a framework's loop takes, with the operations that a custom loop doesn't need.
+
+    Create it with `open`, and enter it for as long as the framework trains. Each `next` on its iterator commits the
+    open step and begins another. It may first load a checkpoint's or a peer's state, so take the loop's position from
+    the step's number. `outlast.state.front_end` lists what the run leaves to an integration.
+    """
+
+    front_end = INTEGRATION
+    _folding: FoldingPolicy
+
+    @classmethod
+    def open(
+        cls,
+        run_dir: str | Path,
+        model: nn.Module,
+        objects: Sequence[Any],
+        options: Mapping[str, Any],
+        find_obstacle: Callable[[], str] = str,
+    ) -> Self:
+        """Return a run that has yet to be entered. All ranks call this.
+
+        Args:
+            run_dir: The run directory, unless the launcher names one.
+            model: The model with its initial weights.
+            objects: The other stateful objects, whose order is part of the checkpoint format. One is the
+                `FingerprintEntries` with the trainer's settings and hashes of its data.
+            options: Arguments of `outlast.run`, with `steps` and the `microbatches` after `--batch-multiplier`. By
+                default, a microbatch is computed twice only if other groups depend on it, and `accumulate_in_backward`
+                is on if the model isn't small.
+            find_obstacle: Returns a clause that says which code could use a microbatch's `p.grad`, or an empty string.
+
+        Raises:
+            UserError: `accumulate_in_backward` is invalid. Other mistakes exit, as in `outlast.run`.
+        """
+        folding = FoldingPolicy(options.get(OPTION), model, options["microbatches"], find_obstacle)
+        defaults = {"check": launch_context.is_launched or "buffers", "check_data": False}
+        arguments: dict[str, Any] = {**defaults, **options, OPTION: folding.is_enabled}
+        opened = cast(Self, run(str(run_dir), model, *objects, **arguments, run_class=cls))
+        opened._folding = folding
+        return opened
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self._loop.gradients.warns_of_fallback = self._folding.is_forced
+        self._folding.is_safe(self.notify)
+        return self
+
+    # The run ---------------------------------------------------------------------------------------
+
+    @property
+    def run_dir(self) -> Path:
+        """The run directory."""
+        return self._engine.run_dir
+
+    @property
+    def ranks(self) -> Ranks:
+        """The ranks of this group, with collectives for plain values such as `first` and `any`."""
+        return self._ranks
+
+    @property
+    def num_groups(self) -> int:
+        """The number of groups that share the current step."""
+        return self._engine.coordinator.num_groups
+
+    @property
+    def total_steps(self) -> int:
+        """The step with which the run ends."""
+        return self._engine.total_steps
+
+    @property
+    def is_deterministic(self) -> bool:
+        """Whether a microbatch gives the same bits each time, as far as the kernels are concerned."""
+        return not (self._engine.nondeterminism or nondeterministic_operation())
+
+    def log_once(self, line: str) -> None:
+        """Log a line on this group's rank 0, unless it has been logged."""
+        self._loop.log_once(line)
+
+    def notify(self, line: str) -> None:
+        """Log a line once, in the leader only."""
+        if self.is_leader:
+            self.log_once(line)
+
+    def busy(self, reason: str = "") -> AbstractContextManager[Any]:
+        """Return a context manager for slow work that isn't a hang. With a reason, peers wait only for a while."""
+        return self._engine.coordinator.busy(reason)
+
+    def seed_end(self) -> None:
+        """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
+        self._sequence.seed_end()
+
+    # State -----------------------------------------------------------------------------------------
+
+    @property
+    def tracker(self) -> StateTracker:
+        """Saves what no `state_dict()` does. Add the framework's objects to `program.roots`, and `close` it at the end.
+
+        A framework whose start hooks create objects sets `restores_itself` to False, runs those hooks inside
+        `opening_code`, and calls `restore` afterwards.
+        """
+        return self._loop.tracker
+
+    def watch_data(self, source: BatchSource, loaders: Iterable[Any]) -> None:
+        """Track what user code changes in the loaders behind a source, but not what reading them changes."""
+        self._loop.side_effects.watch_data(source, loaders)
+
+    # Microbatches ----------------------------------------------------------------------------------
+
+    def computing(self, microbatch: Microbatch) -> AbstractContextManager[None]:
+        """Return the context manager for a microbatch's forward and backward pass, without the callbacks around it."""
+        return self._loop.side_effects.computing(microbatch.is_repeat)
+
+    @property
+    def may_fold(self) -> bool:
+        """Whether `backward_pass` may accumulate gradients as they are produced."""
+        return self._loop.gradients.may_fold
+
+    def backward_pass(self, microbatch: Microbatch, weight: int, scale: float) -> AbstractContextManager[None]:
+        """Return the context manager for a microbatch's last backward pass. Pass the same numbers to `count`."""
+        if not (self.may_fold and weight) or (self._folding.is_enabled and not self._folding.is_safe(self.notify)):
+            return nullcontext()
+        microbatch.expect(weight, scale)
+        return microbatch.backward_pass()
+
+    def add_microbatch_hook(self, hook: MicrobatchHook) -> None:
+        """Have a side effect of each microbatch recorded, and applied on every group after the all-reduce."""
+        self._runner.hooks.append(hook)
+
+    def take_buffer_recorder(self) -> BufferRecorder:
+        """Return the recorder of the buffers that a forward pass writes, which from now on only the caller drives."""
+        self._runner.hooks.remove(self._runner.buffers)
+        return self._runner.buffers.recorder
+
+    def discard_gradient(self) -> None:
+        """Keep the step's all-reduced gradient, which won't be applied, from setting the fixed-point ranges."""
+        self._loop.gradients.load_state_dict({})
+
+    # Semi-synchronous training ---------------------------------------------------------------------
+
+    @property
+    def shared_weights(self) -> SharedWeights:
+        """Gives evaluations the weights that the groups share, with `expect_evaluation` and `swapped_in`."""
+        return self._loop.shared_weights
+
+    @property
+    def leased_microbatches(self) -> tuple[int, int]:
+        """The number of microbatches that one group trains on in a full round, and that of the entire run."""
+        leases = cast(Any, self._engine.sync).work
+        return leases.step_units * leases.round_steps, leases.total
+
+
+def is_extra(step: Step | None, num_counted: int) -> bool:
+    """Return whether a semi-synchronous step must not advance the trainer's step count.
+
+    That includes the `num_counted` steps of the run that the trainer has counted, as it may have in older checkpoints.
+    """
+    return step is not None and launch_context.is_semi_sync and (step.is_extra or step <= num_counted)
