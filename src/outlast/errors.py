@@ -9,6 +9,8 @@ import os
 import re
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from outlast.utils.atomic_fs import write_atomic
@@ -105,3 +107,12 @@ def exit_for_error(error: UserError) -> SystemExit:
     """Report a user error, and return a SystemExit that ends the program without a traceback."""
     report_exit(str(error), error.exit_code)
     return SystemExit(error.exit_code)
+
+
+@contextmanager
+def exit_on_user_error() -> Iterator[None]:
+    """Context manager and decorator that reports a `UserError`, and raises `SystemExit` in its place."""
+    try:
+        yield
+    except UserError as e:
+        raise exit_for_error(e) from None

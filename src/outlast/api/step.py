@@ -398,17 +398,21 @@ class Step(int):
         norm is that of all pipeline stages.
         """
         grads, ranks = self.grads, self._loop.engine.ranks
-        if not (ranks.any(bool(grads)) if ranks.layout else grads):
-            return self.norm
-        norm = norm_by_rows(grads, ranks)
-        if (factor := max_norm / (norm + 1e-6)) < 1:
-            for grad in grads:
-                grad.mul_(factor)
-        return norm
+        has_grads = ranks.any(bool(grads)) if ranks.layout else grads
+        return clip_by_rows(grads, max_norm, ranks) if has_grads else self.norm
 
     def __reduce__(self) -> tuple[type[int], tuple[int]]:
         """Copy and serialize a step as a plain integer."""
         return int, (int(self),)
+
+
+def clip_by_rows(grads: Sequence[Tensor], max_norm: float, ranks: Ranks) -> float:
+    """Clip gradients like `clip_grad_norm_` and return their norm, bitwise independent of the sharding."""
+    norm = norm_by_rows(grads, ranks)
+    if (factor := max_norm / (norm + 1e-6)) < 1:
+        for grad in grads:
+            grad.mul_(factor)
+    return norm
 
 
 class Evaluation:

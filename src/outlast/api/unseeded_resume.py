@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
+from outlast.data.open_source import stored_metadata
 from outlast.engine.core import Engine
 from outlast.state.fingerprint.random_init import RandomInit, first_seed
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import INITIAL_STATE, is_allowed
 
 
@@ -51,9 +51,7 @@ class UnseededResume:
         engine = self._engine
         if not self._init or is_allowed(INITIAL_STATE, engine.config.checkpoint.allow_change):
             return None
-        steps = checkpoint_files.checkpoint_steps(engine.run_dir)
-        metadata = next(filter(None, (checkpoint_files.read_metadata(engine.run_dir, step) for step in steps)), None)
-        stored = metadata["trajectory"] if metadata else {}
+        stored = (stored_metadata(engine.run_dir) or {}).get("trajectory", {})
         if stored.get(INITIAL_STATE) in (None, self._digest):
             return None
         is_waived, seed = self._init.matches(engine.run_dir, stored), first_seed(engine.run_dir)

@@ -1,16 +1,15 @@
 """The adapter through which the engine drives a custom training loop."""
 
 import functools
-import struct
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
-import xxhash
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
 from outlast.config import Config
+from outlast.data.sample_orders import derive_seed
 from outlast.engine.core import Engine
 from outlast.engine.factory import make_coordinator, make_strategy
 from outlast.engine.workload import Workload, WorkSpec
@@ -97,8 +96,7 @@ class CustomLoop(Workload):
 
     def seed(self, *section: int) -> None:
         """Seed the global RNGs for a section of the run, identically on every group."""
-        key = struct.pack(f"<{len(section)}q", *section)
-        seed_all(xxhash.xxh3_64_intdigest(key, seed=self.engine.config.training.seed))
+        seed_all(derive_seed(self.engine.config.training.seed, *section))
 
     def learning_rate(self, step: int) -> float | None:
         """Return the first optimizer's current learning rate. Semi-synchronous groups each have their own."""

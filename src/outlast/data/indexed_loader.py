@@ -12,7 +12,7 @@ from outlast.data.dataset_snapshot import DatasetSnapshot
 from outlast.data.loader_workers import BatchLoader, BatchRequest, PrefetchPool, isolated_rng, pin_batch
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.sample_orders import SampleOrders, derive_seed
-from outlast.errors import DataError, UserError, exit_for_error
+from outlast.errors import DataError, exit_on_user_error
 from outlast.parallel import Ranks
 from outlast.utils.log import logger
 
@@ -61,10 +61,8 @@ def batches(data: Any, *, seed: int = 0, **options: Unpack[LoaderOptions]) -> "B
         seed: The seed of the sample orders and of random augmentation. The loader's `generator` isn't used.
         options: `DataLoader` arguments, if `data` is a dataset. Unlike there, `shuffle` defaults to True.
     """
-    try:
+    with exit_on_user_error():
         result = Batches(_loader(data, options), seed)
-    except UserError as e:
-        raise exit_for_error(e) from None
     result.warn_of_bypass("pass the loader as outlast.run(data=…)")
     Batches.numbered.add(result)
     return result

@@ -59,8 +59,7 @@ def open_source(
             f"the training data is a {type(data).__name__}: expected a DataLoader, or a sequence or iterable of batches"
         )
     if _is_sequence(data):
-        sequence: Any = data
-        loader = DataLoader(sequence, batch_size=None, collate_fn=copy_batch)
+        loader = as_loader(data)
         return IndexedSource(loader, prepared, Batches(loader, seed))
     loaders = [data, *(dataset.parts if isinstance(dataset, Shards) else ())]
     pins = any(getattr(loader, "pin_memory", False) is True for loader in loaders)
@@ -74,6 +73,11 @@ def open_source(
         return ShardedSource(readers, deliver, prepared.enter)
     _check_unsplit(dataset)
     return StreamedSource(_reader(data, seed), lambda: _length(data), deliver, prepared.enter)
+
+
+def as_loader(data: Any) -> Any:
+    """Wrap a sequence, whose items are batches, in a `DataLoader`. Return other data as it is."""
+    return DataLoader(data, batch_size=None, collate_fn=copy_batch) if _is_sequence(data) else data
 
 
 def stored_metadata(run_dir: str | Path, store: str = "") -> Mapping[str, Any] | None:

@@ -6,18 +6,17 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from outlast.api.integrations.subclasses import is_from
 from outlast.errors import ConfigError
 from outlast.parallel import Ranks
 from outlast.utils.rank_env import RankEnv
 
-
-def _is_embedding_trainer(trainer: Any) -> bool:
-    return any(cls.__module__.startswith("sentence_transformers.") for cls in type(trainer).__mro__)
+_LIBRARY = "sentence_transformers"
 
 
 def check_supported(trainer: Any) -> None:
     """Raise a `ConfigError` if a loss takes negatives from the batches of the group's other ranks."""
-    if not _is_embedding_trainer(trainer) or trainer.args.world_size == 1:
+    if not is_from(trainer, _LIBRARY) or trainer.args.world_size == 1:
         return
     losses = trainer.loss.values() if isinstance(trainer.loss, Mapping) else [trainer.loss]
     modules = [module for loss in losses if isinstance(loss, nn.Module) for module in loss.modules()]
@@ -38,7 +37,7 @@ class EvaluatorMetrics:
 
     def share(self, trainer: Any, metrics: dict[str, Any]) -> None:
         """Add the first rank's metrics that this rank lacks. All ranks call this together."""
-        if not (_is_embedding_trainer(trainer) and trainer.evaluator is not None and dist.is_initialized()):
+        if not (is_from(trainer, _LIBRARY) and trainer.evaluator is not None and dist.is_initialized()):
             return
         self._ranks = self._ranks or Ranks(RankEnv.from_env())
         first = self._ranks.first({name: v.tolist() if hasattr(v, "tolist") else v for name, v in metrics.items()})

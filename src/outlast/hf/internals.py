@@ -17,13 +17,12 @@ from torch import Tensor
 from transformers import ProgressCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
+from outlast.api.integrations.rejection import check_version
 from outlast.config.launch_context import launch_context
-from outlast.errors import ConfigError
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding, accelerate_states
 from outlast.parallel import Ranks
 from outlast.utils.default_env import default_env_vars
-from outlast.utils.tested_versions import warn_if_untested
 
 METHODS = (
     *("_load_best_model", "_load_from_checkpoint", "_load_optimizer_and_scheduler"),
@@ -45,12 +44,7 @@ def check_private_api() -> None:
     source = Path(str(transformers.trainer.__file__)).read_text(encoding="utf-8")
     missing = [name for name in METHODS if not hasattr(Trainer, name)]
     missing += [name for name in ATTRIBUTES if f"self.{name}" not in source]
-    if missing:
-        raise ConfigError(
-            f"transformers {transformers.__version__} has no Trainer.{missing[0]}: expected a version that outlast.hf "
-            "was tested with; run `pip install transformers==5.25.0`"
-        )
-    warn_if_untested("transformers", transformers.__version__)
+    check_version("transformers", transformers.__version__, (f"Trainer.{name}" for name in missing))
 
 
 def last_checkpoint(output_dir: str | None) -> str | None:

@@ -25,7 +25,7 @@ from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
 from outlast.hf.trl import TrlMetrics, is_reproducible
 from outlast.hf.trl_buffer import GenerationBuffer
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 
 
 class Placeholder(dict[str, Tensor]):
@@ -320,13 +320,13 @@ class MicrobatchRunner:
     def _computing(self, microbatch: Microbatch, size: int) -> Iterator[None]:
         """Context manager that sets the trainer's gradient accumulation state for computing one microbatch."""
         t = self._trainer
-        synchronizes = t.accelerator.sync_gradients
-        self.microbatch, t.accelerator.sync_gradients = microbatch, self._position(microbatch)[1] == size - 1
-        try:
-            with t._as_main_process(), self._metrics.collecting(microbatch.values) if self._metrics else nullcontext():
-                yield
-        finally:
-            t.accelerator.sync_gradients, self.microbatch = synchronizes, None
+        with (
+            replaced(self, "microbatch", microbatch),
+            assigned(t.accelerator, "sync_gradients", self._position(microbatch)[1] == size - 1),
+            t._as_main_process(),
+            self._metrics.collecting(microbatch.values) if self._metrics else nullcontext(),
+        ):
+            yield
 
     def corrected(self, loss: Any) -> Any:
         """Return the result of `compute_loss`, scaled if it is a mean that transformers would fail to average."""

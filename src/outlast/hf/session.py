@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.rank_agreement import broadcast_weights
-from outlast.api.step import Step
+from outlast.api.step import Step, clip_by_rows
 from outlast.config.launch_context import launch_context
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
@@ -31,7 +31,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.parallelize import reshard
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 from outlast.utils.rank_env import RankEnv
 
 
@@ -65,8 +65,8 @@ class Session:
         trainer.args.ignore_data_skip = True  # batches are read by number
         stack.callback(vars(trainer.args).update, self._args)
         # Restored afterwards, because the script may use the same arguments for another trainer or another call.
-        stack.callback(setattr, trainer.args, "gradient_accumulation_steps", trainer.args.gradient_accumulation_steps)
-        trainer.args.gradient_accumulation_steps *= batch_multiplier()
+        accumulation = trainer.args.gradient_accumulation_steps * batch_multiplier()
+        stack.enter_context(assigned(trainer.args, "gradient_accumulation_steps", accumulation))
         self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
         trainer.args.seed = self.ranks.first(trainer.args.seed)
         self._store = trainer._run_options.get("store") or launch_context.config.checkpoint.store
@@ -215,10 +215,7 @@ class Session:
         self._trainer.accelerator.unscale_gradients()
         parameters = [parameters] if isinstance(parameters, torch.Tensor) else parameters
         grads = [p.grad for p in parameters if p.grad is not None]
-        if (factor := max_norm / ((norm := self.run.norm(grads)) + 1e-6)) < 1:
-            for grad in grads:
-                grad.mul_(factor)
-        return torch.tensor(norm, device="cpu")
+        return torch.tensor(clip_by_rows(grads, max_norm, self.run.ranks), device="cpu")
 
     def _end(self) -> None:
         """Commit the last update and close the run. Later changes are not part of its state."""

@@ -7,8 +7,9 @@ On a CPU, transformers ignores `fsdp` and replicates the model; here it is shard
 """
 
 import dataclasses
+import itertools
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, OffloadPolicy
 from transformers import __version__
 
 from outlast.errors import ConfigError
+from outlast.utils.patching import assigned
 
 
 def accelerate_states(trainer: Any) -> tuple[Any, ...]:
@@ -76,14 +78,9 @@ class FsdpSharding:
             reads: Whether every group does the work, and so needs a process with index 0. Otherwise only the leader has
                 index 0.
         """
-        names = ("distributed_type", "num_processes", "process_index")
-        before = [{name: getattr(state, name) for name in names} for state in self._states]
-        index = self._rank or (0 if reads else before[0]["process_index"])
-        for state in self._states:
-            state.distributed_type, state.num_processes, state.process_index = DistributedType.FSDP, self._size, index
-        try:
+        index = self._rank or (0 if reads else self._states[0].process_index)
+        values = {"distributed_type": DistributedType.FSDP, "num_processes": self._size, "process_index": index}
+        with ExitStack() as stack:
+            for state, (name, value) in itertools.product(self._states, values.items()):
+                stack.enter_context(assigned(state, name, value))
             yield
-        finally:
-            for state, values in zip(self._states, before, strict=True):
-                for name, value in values.items():
-                    setattr(state, name, value)

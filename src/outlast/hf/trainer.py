@@ -19,9 +19,9 @@ from torch import nn
 from transformers import Trainer
 
 from outlast.api.integrations.mixins import mix_in
-from outlast.api.integrations.rejection import exit_on_user_error, reject_unsupported
+from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
 from outlast.hf import embedding_trainers, fused_backward, trl
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
 from outlast.hf.microbatches import Placeholder

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from outlast.api.integrations.rejection import reject_unsupported
-from outlast.api.integrations.subclasses import user_attributes
+from outlast.api.integrations.subclasses import is_from, user_attributes
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import replaced
@@ -34,7 +34,7 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
     t, args, prompts = trainer, trainer.args, (options or {}).get("prompts_per_item", 1)
     if type(prompts) is not int or prompts < 1:
         raise ConfigError(f"survive({type(t).__name__}): prompts_per_item={prompts!r}: expected a positive integer")
-    if not _is_trl(t):
+    if not is_from(t, "trl"):
         return
     names = [*(ENTROPY_NAMES if AdaptiveEntropy.is_used(t) else ())]
     names += ["_metrics", counter_name(t)] if generates_completions(t) else []
@@ -64,13 +64,9 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
     reject_unsupported(t, unsupported)
 
 
-def _is_trl(trainer: Any) -> bool:
-    return any(cls.__module__.startswith("trl.") for cls in type(trainer).__mro__)
-
-
 def _trl_attribute(trainer: Any, *names: str) -> str:
     """Return the first of the names that TRL itself has assigned on a trainer, or an empty string."""
-    assigned = vars(trainer).keys() - user_attributes(trainer).keys() if _is_trl(trainer) else ()
+    assigned = vars(trainer).keys() - user_attributes(trainer).keys() if is_from(trainer, "trl") else ()
     return next((name for name in names if name in assigned), "")
 
 
@@ -86,12 +82,14 @@ def has_metrics(trainer: Any) -> bool:
 
 def generates_completions(trainer: Any) -> bool:
     """Return whether a trainer generates the completions that it trains on into a buffer, as GRPO does."""
-    return _is_trl(trainer) and hasattr(trainer, "_buffered_inputs")
+    return is_from(trainer, "trl") and hasattr(trainer, "_buffered_inputs")
 
 
 def is_reproducible(trainer: Any) -> bool:
     """Return whether a trainer that was passed to `survive` takes nothing from a server, a tool or the like."""
-    is_external = _is_trl(trainer) and any(getattr(trainer, name, None) for name in (*_EXTERNAL, "teacher_client"))
+    is_external = is_from(trainer, "trl") and any(
+        getattr(trainer, name, None) for name in (*_EXTERNAL, "teacher_client")
+    )
     return bool(trainer._run_options.get("reproducible", True)) and not is_external
 
 

@@ -5,8 +5,8 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
+from outlast.data.open_source import as_loader
 from outlast.errors import ConfigError
 from outlast.lightning.loader_sources import open_loaders
 
@@ -28,7 +28,7 @@ class TrainingData:
 
     def __init__(self, loop: Any, seed: int) -> None:
         self._loop, self._trainer, self._seed = loop, loop.trainer, seed
-        self.loaders = [_as_loader(loader) for loader in loop._combined_loader.flattened]
+        self.loaders = [as_loader(loader) for loader in loop._combined_loader.flattened]
         self.loader = self.loaders[0]
         self._open()
         self.source.refresh()
@@ -77,12 +77,6 @@ class TrainingData:
         batch = self._trainer.precision_plugin.convert_input(batch)
         batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
-
-
-def _as_loader(data: Any) -> Any:
-    """Wrap a sequence, whose items are batches, in a DataLoader."""
-    is_sequence = hasattr(data, "__getitem__") and hasattr(data, "__len__") and not isinstance(data, IterableDataset)
-    return DataLoader(data, batch_size=None, collate_fn=copy_batch) if is_sequence else data
 
 
 def _is_map_style(loader: Any) -> bool:

@@ -9,9 +9,8 @@ import torch
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from outlast.api.integrations.mixins import mix_in
-from outlast.api.integrations.rejection import exit_on_user_error
 from outlast.config.launch_context import launch_context
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.device_strategy import DeviceStrategy, disable_metric_sync
 from outlast.lightning.hooks import inherits
 from outlast.utils.log import logger

@@ -19,9 +19,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from outlast.api.integrations.rejection import exit_on_user_error
 from outlast.api.rank_agreement import broadcast_weights
-from outlast.errors import ConfigError, UserError
+from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.lightning.internals import Mixin
 from outlast.lightning.leader import StrategyMixin
 from outlast.lightning.loader_sources import unsharded

@@ -5,8 +5,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
-from outlast.api.integrations.rejection import exit_on_user_error
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.accumulation_window import StateReplaced
 from outlast.lightning.hooks import Phase, has_hook, reseed
 from outlast.lightning.internals import Mixin, import_for

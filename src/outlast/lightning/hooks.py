@@ -1,13 +1,11 @@
 """Detection of user-defined hooks, and the random seeds with which hooks run."""
 
-import struct
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any
 
-import xxhash
-
 from outlast.api.integrations.folding import is_defined_in
+from outlast.data.sample_orders import derive_seed
 from outlast.gradients.numerics.rng import seed_all
 
 BATCH_HOOKS = (
@@ -66,5 +64,4 @@ def reseed(trainer: Any, *position: int) -> None:
     seed = trainer.fit_loop.options.get("seed", 0)
     if device := getattr(trainer.strategy, "device_index", None):
         position = (*position, Phase.OTHER_DEVICE, device)
-    digest = xxhash.xxh3_64_intdigest(struct.pack(f"<{len(position)}q", *position), seed=seed)
-    seed_all(digest)
+    seed_all(derive_seed(seed, *position))

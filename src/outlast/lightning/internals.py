@@ -5,8 +5,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from outlast.errors import ConfigError
-from outlast.utils.tested_versions import warn_if_untested
+from outlast.api.integrations.rejection import check_version
 
 Mixin: Any = object
 """The base of mixins for Lightning's classes. Its type lets them use the attributes of the class that they extend."""
@@ -63,16 +62,12 @@ def check_private_api(root: str) -> None:
     Raises:
         ConfigError: A name is missing.
     """
-    version = import_module(root.partition(".")[0]).__version__
+    missing = list[str]()
     for path, names in PRIVATE_NAMES.items():
         module, _, kind = path.rpartition(".") if path.rpartition(".")[2].startswith("_") else (path, "", "")
         try:
             source = Path(str(import_module(f"{root}.{module}").__file__)).read_text(encoding="utf-8")
         except ImportError:
             source = ""
-        if missing := [name for name in (*names, kind) if name not in source]:
-            raise ConfigError(
-                f"Lightning {version} has no {root}.{path}.{missing[0]}: expected a version that outlast.lightning "
-                "was tested with; run `pip install lightning==2.6.6`"
-            )
-    warn_if_untested("lightning", version)
+        missing += [f"{root}.{path}.{name}" for name in (*names, kind) if name not in source]
+    check_version("lightning", import_module(root.partition(".")[0]).__version__, missing)

@@ -11,8 +11,7 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader
 
-from outlast.api.integrations.rejection import exit_on_user_error
-from outlast.errors import ConfigError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import replaced
 

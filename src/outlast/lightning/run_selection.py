@@ -11,11 +11,10 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from outlast.api.integrations.rejection import exit_on_user_error
 from outlast.api.integrations.resume_check import Experiment, stored_fingerprint
 from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
 from outlast.config.launch_context import launch_context
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, exit_on_user_error
 from outlast.lightning.attributes import tracked_callbacks
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import inherits, is_builtin

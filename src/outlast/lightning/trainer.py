@@ -13,10 +13,10 @@ import os
 from typing import Any, TypeVar, cast
 
 from outlast.api.integrations.mixins import mix_in
-from outlast.api.integrations.rejection import exit_on_user_error, reject_unsupported
+from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
 from outlast.config.launch_context import launch_context
-from outlast.errors import ConfigError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.lightning.device_setup import use_group_ranks
 from outlast.lightning.device_strategy import DeviceStrategy
 from outlast.lightning.fit_loop import FitLoop

@@ -12,9 +12,8 @@ import torchtitan
 from torch import Tensor, nn
 from torchtitan.components.loss import IGNORE_INDEX
 
-from outlast.errors import ConfigError
+from outlast.api.integrations.rejection import check_version
 from outlast.utils.patching import replaced
-from outlast.utils.tested_versions import warn_if_untested
 
 VERSION: str = torchtitan.__version__
 IS_03 = not hasattr(import_module("torchtitan.trainer"), "TrainingEngine")
@@ -36,19 +35,12 @@ _REQUIRED = {
 }[IS_03] + " train_step should_continue_training gradient_accumulation_steps metrics_processor.data_loading_times"
 
 
-def check_version(trainer: Any) -> None:
+def check_private_api(trainer: Any) -> None:
     """Raise `ConfigError` if the trainer or the installed torchtitan lacks a name that this module uses."""
     needed = [(trainer, path) for path in _REQUIRED.split()] + [(metrics_module(), "_get_metrics_rank")]
     needed += [(manager, "_find_load_step")] if (manager := checkpointer(trainer)) else []
-    for owner, path in needed:
-        try:
-            functools.reduce(getattr, path.split("."), owner)
-        except AttributeError:
-            raise ConfigError(
-                f"{type(trainer).__name__} of torchtitan {VERSION} has no {path}: expected the Trainer of torchtitan "
-                "0.3 or 0.4; install one of these releases"
-            ) from None
-    warn_if_untested("torchtitan", VERSION)
+    found = {path: functools.reduce(lambda o, name: getattr(o, name, ...), path.split("."), o) for o, path in needed}
+    check_version("torchtitan", VERSION, (path for path, value in found.items() if value is ...))
 
 
 # Components --------------------------------------------------------------------------------------

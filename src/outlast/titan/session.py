@@ -30,7 +30,7 @@ from outlast.titan.microbatches import MicrobatchLoop
 from outlast.titan.starting_point import StartingPoint
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 from outlast.utils.rank_env import RankEnv
 
 
@@ -181,9 +181,8 @@ class Session:
         self._stack.enter_context(replaced(processor, "logger", writers))
         if launch_context.is_launched:
             for name in ("save_traces_folder", "save_memory_snapshot_folder"):
-                folder = getattr(t.config.profiler, name)
-                self._stack.callback(setattr, t.config.profiler, name, folder)
-                setattr(t.config.profiler, name, f"{folder}/replica_{self._run.group}")
+                folder = f"{getattr(t.config.profiler, name)}/replica_{self._run.group}"
+                self._stack.enter_context(assigned(t.config.profiler, name, folder))
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Replace a method until the run closes. `wrapper` gets the original method as its first argument."""

@@ -10,14 +10,14 @@ import torch
 from torchtitan.tools import utils
 
 import outlast
-from outlast.api.integrations.rejection import exit_on_user_error
 from outlast.api.integrations.run_options import with_current_names
-from outlast.errors import ConfigError, exit_for_error
+from outlast.api.integrations.subclasses import is_from
+from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.titan import internals
 from outlast.titan.session import Session
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 
 T = TypeVar("T")
 
@@ -55,16 +55,15 @@ def survive(
         options = with_current_names(options)
         _check_options(options)
         _check_class(target)
-        internals.check_version(target)
+        internals.check_private_api(target)
         _check_losses(target, data_shards or 1)
     if _disable_cuda_graphs(target.config):
         internals.unwrap_cuda_graphs(target)
     original = getattr(target.train, "_outlast_original", target.train)
 
     def train() -> None:
-        with exit_on_user_error():
-            with _checking_train_step(target):
-                Session(target, options, data_shards, restore_shard).train(original)
+        with exit_on_user_error(), _checking_train_step(target):
+            Session(target, options, data_shards, restore_shard).train(original)
 
     vars(train)["_outlast_original"], target.train = original, train
     return trainer
@@ -83,13 +82,8 @@ def building(config: Any) -> Iterator[None]:
     if config.debug.seed is None:
         config.debug.seed = 0
     _disable_cuda_graphs(config)
-    metrics = config.metrics
-    flags = metrics.enable_tensorboard, metrics.enable_wandb
-    metrics.enable_tensorboard = metrics.enable_wandb = False
-    try:
+    with assigned(config.metrics, "enable_tensorboard", False), assigned(config.metrics, "enable_wandb", False):
         yield
-    finally:
-        metrics.enable_tensorboard, metrics.enable_wandb = flags
 
 
 def _disable_cuda_graphs(config: Any) -> bool:
@@ -110,13 +104,12 @@ def _check_options(options: dict[str, Any]) -> None:
 
 def _check_class(trainer: Any) -> None:
     """Reject an object that isn't torchtitan's plain trainer or a subclass."""
-    classes = type(trainer).__mro__
-    if any(cls.__name__ == "FaultTolerantTrainer" for cls in classes):
+    if any(cls.__name__ == "FaultTolerantTrainer" for cls in type(trainer).__mro__):
         raise ConfigError(
             "survive was given torchft's FaultTolerantTrainer: expected a plain Trainer; see `outlast docs torchft` "
             "for how to run its config"
         )
-    if not any(cls.__module__ == "torchtitan.trainer" for cls in classes):
+    if not is_from(trainer, "torchtitan.trainer"):
         raise ConfigError(f"survive was given a {type(trainer).__name__}: expected torchtitan's Trainer, once built")
 
 

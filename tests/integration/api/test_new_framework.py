@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import torch
 from manual import code_block
-from runs import Shell
+from runs import Shell, end_all
 
 from outlast.audit import audit
 from outlast.errors import EXIT_STOPPED
@@ -99,7 +99,11 @@ def test_it_rejects_other_data(tmp_path: Path, capsys: pytest.CaptureFixture[str
 def test_it_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "toy.py").write_text(FRAMEWORK + SCRIPT)
     line = 'outlast launch toy.py --run-dir run --groups 2 --chaos "kill all at step 4" --checkpoint.interval 2'
-    assert Shell(out := tmp_path / "out.txt", line, tmp_path).wait(120.0) == 0, out.read_text()
+    try:
+        assert (launch := Shell(tmp_path / "out.txt", line, tmp_path)).end() == 0, launch.output()
+    finally:
+        end_all()
+    assert "warning" not in launch.output()
     events = read_events(tmp_path / "run")
     assert any(e["kind"] == "died" for e in events) and not audit(events).broken
     assert torch.load(tmp_path / "weight.pt").equal(train(tmp_path / "alone").model.weight)

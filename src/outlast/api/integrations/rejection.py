@@ -1,19 +1,10 @@
-"""How the integrations reject a trainer: with one line and an exit code, and without a traceback."""
+"""How the integrations reject a trainer's settings, or the installed version of its framework."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from outlast.errors import ConfigError, UserError, exit_for_error
-
-
-@contextmanager
-def exit_on_user_error() -> Iterator[None]:
-    """Context manager and decorator that reports a `UserError`, and raises `SystemExit` in its place."""
-    try:
-        yield
-    except UserError as e:
-        raise exit_for_error(e) from None
+from outlast.errors import ConfigError
+from outlast.utils.tested_versions import NEWEST_TESTED, warn_if_untested
 
 
 def reject_unsupported(trainer: Any, unsupported: Mapping[str, bool]) -> None:
@@ -21,3 +12,13 @@ def reject_unsupported(trainer: Any, unsupported: Mapping[str, bool]) -> None:
     for message, applies in unsupported.items():
         if applies:
             raise ConfigError(f"survive({type(trainer).__name__}): {message}")
+
+
+def check_version(library: str, version: str, missing: Iterable[str]) -> None:
+    """Raise a `ConfigError` if a framework lacks private names that its integration uses. Warn if it is untested."""
+    for name in missing:
+        raise ConfigError(
+            f"{library} {version} has no {name}: expected a version that outlast was tested with; run "
+            f"`pip install '{library}=={NEWEST_TESTED[library]}.*'`"
+        )
+    warn_if_untested(library, version)

@@ -14,6 +14,11 @@ def is_user_class(cls: type) -> bool:
     return cls is not object and cls.__module__.partition(".")[0] not in LIBRARIES
 
 
+def is_from(owner: Any, package: str) -> bool:
+    """Return whether an object's class or one of its bases is defined in a package, which needn't be installed."""
+    return any(f"{cls.__module__}.".startswith(f"{package}.") for cls in type(owner).__mro__)
+
+
 def user_attributes(owner: Any) -> dict[str, Any]:
     """Return the attributes that user code has set on an object, omitting those of its library base classes."""
     return {name: value for name, value in vars(owner).items() if not _assigning_methods(type(owner), name)}

@@ -7,7 +7,7 @@ from typing import Any
 from outlast import titan
 from outlast.config import Config
 from outlast.config.torchtitan_args import TORCHFT_TRAINER
-from outlast.errors import UserError, exit_for_error
+from outlast.errors import exit_on_user_error
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.utils.import_hooks import when_imported
 
@@ -54,10 +54,8 @@ class TitanBuilds:
                 return object.__new__(cls)
             from outlast.titan.torchft_trainer import build_plain_trainer  # imports torchtitan
 
-            try:
+            with exit_on_user_error():
                 self._converted.append(build_plain_trainer(cls, config, self._config))
-            except UserError as e:
-                raise exit_for_error(e) from None
             return self._converted[-1][0]  # not an instance of `cls`, so Python doesn't initialize it again
 
         module.FaultTolerantTrainer.__new__ = staticmethod(new)

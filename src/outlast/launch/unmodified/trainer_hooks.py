@@ -6,9 +6,10 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+from outlast.api.integrations.subclasses import is_from
 from outlast.config import Checkpoint, Config
 from outlast.config.launch_context import launch_context
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.plain_loop import TRAINER_MODULES
 from outlast.launch.unmodified.titan_builds import TitanBuilds
@@ -99,10 +100,8 @@ class TrainerHooks:
         self.trainer, launch_context.is_unmodified = trainer, True
         if self._announces:
             logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
-        try:
+        with exit_on_user_error():
             self._before_training(trainer)
-        except UserError as e:
-            raise exit_for_error(e) from None
         import_module(integration).survive(trainer, **arguments)
 
 
@@ -116,8 +115,7 @@ def _is_fault_tolerant(trainer: Any) -> bool:
     """Return whether `survive` has added its mixin to a trainer or a Lightning trainer's loop, or replaced `train`."""
     if getattr(vars(trainer).get("train"), "__module__", "").startswith(f"{_TITAN}."):
         return True
-    classes = (*type(trainer).__mro__, *type(getattr(trainer, "fit_loop", None)).__mro__)
-    return any(cls.__module__.startswith((f"{_HF}.", f"{_LIGHTNING}.")) for cls in classes)
+    return is_from(trainer, _HF) or is_from(getattr(trainer, "fit_loop", None), _LIGHTNING)
 
 
 def _is_tuning(trainer: Any) -> bool:
