@@ -20,14 +20,12 @@ from outlast.state.storage import checkpoint_files
 
 TOGETHER = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", "renamed_method")
 MORE = (
-    *("causal", "causal-ranks", "masked", "t5", "classified", "vision", "by_epochs", "reported", "pushed"),
+    *("causal-ranks", "masked", "t5", "classified", "vision", "by_epochs", "reported", "pushed"),
     *("sft", "dpo", "dpo-lora", "reward", "grpo", "streamed", "streamed-ranks", "packed"),
 )
 """Cases of `hf_trainer.py`. With the suffix `-ranks`, each group has two ranks."""
 
 Run = Callable[[str], Path]
-
-pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
@@ -74,6 +72,7 @@ def events(run: Path, kind: str) -> list[dict[str, Any]]:
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("case", ["sft", "streamed", "packed"])
 def test_training_matches_the_plain_trainer(run_case: Run, case: str) -> None:
     """Dropout and shuffling are off, because outlast draws different random numbers than the plain trainer."""
@@ -83,16 +82,19 @@ def test_training_matches_the_plain_trainer(run_case: Run, case: str) -> None:
         assert line == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.full
 def test_an_unsupported_trainer_is_rejected_in_one_line(run_case: Run) -> None:
     out = (run_case("renamed_method") / "alone/out.txt").read_text()
     assert (run_case("renamed_method") / "alone/code").read_text() == str(EXIT_REFUSED)
     assert "Traceback" not in out and "has no Trainer._maybe_log_save_evaluate" in out.splitlines()[-1]
 
 
+@pytest.mark.full
 def test_a_group_that_becomes_leader_after_the_last_step_can_finish(run_case: Run) -> None:
     assert "the script ends after step 3" in output_of(run_case("late_leader") / "alone")
 
 
+@pytest.mark.full
 def test_experiment_trackers_and_the_hub_see_one_run(run_case: Run) -> None:
     groups = run_case("reported") / "groups"
     assert len([*(groups / "out/runs").iterdir()]) == 1, "TensorBoard"
@@ -102,7 +104,8 @@ def test_experiment_trackers_and_the_hub_see_one_run(run_case: Run) -> None:
     assert pushed == ["Training in progress, step 12", "Training in progress, step 24", "Model save"]
 
 
-@pytest.mark.parametrize("case", ["sharded-ranks", "sft-lora", *MORE])
+@pytest.mark.variations
+@pytest.mark.parametrize("case", ["causal", "sharded-ranks", "sft-lora", *MORE])
 def test_killed_groups_match_the_weights_and_log_of_one_process(run_case: Run, case: str) -> None:
     alone, groups = run_case(case) / "alone", run_case(case) / "groups"
     output_of(alone)
@@ -120,6 +123,7 @@ def weights(run: Path, subdir: str = "final") -> dict[str, Any]:
     return load_file(run / subdir / "model.safetensors")
 
 
+@pytest.mark.full
 def test_a_sharded_model_is_saved_like_an_unsharded_one(run_case: Run) -> None:
     alone, groups = run_case("sharded-ranks") / "alone", run_case("sharded-ranks") / "groups"
     assert (groups / "out/checkpoint-12/pytorch_model_fsdp.bin").exists(), "as transformers does with fsdp"
@@ -128,6 +132,7 @@ def test_a_sharded_model_is_saved_like_an_unsharded_one(run_case: Run) -> None:
         assert all(weight.equal(sharded[name]) for name, weight in weights(alone, subdir).items())
 
 
+@pytest.mark.full
 def test_a_sharded_model_trains_on_leftover_batches_like_an_unsharded_one(run_case: Run) -> None:
     """Dropout is off, because the leftover batches belong to other microbatches there."""
     alone, groups = run_case("sharded_stream-ranks-even") / "alone", run_case("sharded_stream-ranks-even") / "groups"
@@ -136,6 +141,7 @@ def test_a_sharded_model_trains_on_leftover_batches_like_an_unsharded_one(run_ca
         assert line == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.full
 def test_a_sharded_transformers_checkpoint_can_be_resumed(run_case: Run, tmp_path: Path) -> None:
     script = str(SUPPORT / "hf_trainer.py")
     for mode, start in (("alone", []), ("groups", ["-m", "outlast.torchrun", "--nproc-per-node=2"])):
@@ -147,6 +153,7 @@ def test_a_sharded_transformers_checkpoint_can_be_resumed(run_case: Run, tmp_pat
     assert all(weight.equal(sharded[name]) for name, weight in weights(tmp_path / "alone").items())
 
 
+@pytest.mark.full
 def test_only_the_adapter_is_transferred_and_checkpointed(run_case: Run) -> None:
     from safetensors import safe_open
 
@@ -161,6 +168,7 @@ def test_only_the_adapter_is_transferred_and_checkpointed(run_case: Run) -> None
         assert all("lora_" in name for name in adapter.keys())  # noqa: SIM118 - it isn't a dict
 
 
+@pytest.mark.full
 def test_the_finetuning_example_survives_a_kill_and_answers_questions(run_case: Run) -> None:
     alone, groups = run_case("answers") / "alone", run_case("answers") / "groups"
     output_of(alone)
@@ -169,6 +177,7 @@ def test_the_finetuning_example_survives_a_kill_and_answers_questions(run_case: 
     assert len(re.findall(r"^(?:\[g\d\] )?[A-Z][\w ]+\? ", output_of(groups), re.MULTILINE)) == 3
 
 
+@pytest.mark.full
 def test_the_documented_accelerate_loop_survives_a_kill(run_case: Run) -> None:
     alone, groups = run_case("accelerate-ranks") / "alone", run_case("accelerate-ranks") / "groups"
     output_of(alone)

@@ -300,7 +300,7 @@ def launch(directory: Path, name: str, k: int) -> None:
     subprocess.run([sys.executable, SUPPORT / "preloaded.py", directory, json.dumps(jobs)], check=True, timeout=300)
 
 
-@pytest.mark.full
+@pytest.mark.variations
 @pytest.mark.parametrize("name, k", [*((name, 3) for name in PROGRAMS), ("Teacher", 1), ("Counts", 1)])
 def test_groups_with_a_kill_match_one_process(tmp_path: Path, name: str, k: int) -> None:
     launch(tmp_path, name, k)

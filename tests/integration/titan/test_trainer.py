@@ -86,11 +86,11 @@ def assert_parity(server: TitanServer, output: Path, plain: Path, steps: range) 
         assert error <= (1e-2 if is_rounded else 1e-4) * tensor.double().norm(), name
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("version", "case"),
     [
-        ("0.3", "moe-dp2-ep2-masked"),
+        ("0.3", "llama"),
+        full("0.3", "moe-dp2-ep2-masked"),
         full("0.3", "llama-dp2-validate-fold"),
         full("0.3", "llama-tp2-stream-defaults"),
         full("0.3", "llama-cp2-masked"),
