@@ -7,9 +7,19 @@ concurrency:
   cancel-in-progress: true
 jobs:
   check:
+    if: github.ref_type != 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
       - run: scripts/check
+  release:
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+      - uses: ./.github/actions/setup
+      # Without root, the tests that need network namespaces or mounts would be skipped.
+      - run: sudo --preserve-env env "PATH=$PATH" HOME=/root scripts/check --release

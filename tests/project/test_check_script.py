@@ -11,7 +11,7 @@ from paths import ROOT
 def run_check(directory: Path, python: str, args: str = "") -> subprocess.CompletedProcess[str]:
     """Run the script, with the shell code `python` in place of the interpreter."""
     tools = f"set -euo pipefail; ruff() {{ :; }}; basedpyright() {{ :; }}; python() {{ {python}; }}"
-    titan = "install_titan_overlay() { :; }; install_titan_venv() { :; }"
+    titan = "install_titan_overlay() { :; }; install_titan_venv() { echo installs 0.4; }"
     files = {"scripts/_venv": tools, "scripts/_titan": titan, ".gitignore": "ignored"}
     for name, text in (files | dict.fromkeys((".venv/triton", ".ci/run", "run_train.sh"), "")).items():
         (directory / name).parent.mkdir(exist_ok=True)
@@ -34,3 +34,16 @@ def test_check_fails_if_the_tests_change_the_checkout(tests: str, changed: str, 
 def test_the_pass_on_the_simulated_gpu_may_be_empty(on_cpu: int, on_gpu: int, expected: int, tmp_path: Path) -> None:
     python = f"[[ $* == *--simulated-gpu* ]] && return {on_gpu}; return {on_cpu}"
     assert run_check(tmp_path, python, "--full tests/unit").returncode == expected
+
+
+@pytest.mark.parametrize(
+    ("option", "markers"), [("", "not full"), ("--release", "release or not full"), ("--full", "full or not full")]
+)
+def test_only_the_full_check_has_a_second_pass_and_environment(option: str, markers: str, tmp_path: Path) -> None:
+    result = run_check(tmp_path, 'echo "$*"', f"{option} tests/unit")
+    assert result.returncode == 0 and f" -m {markers} tests/unit\n" in result.stdout, result.stdout + result.stderr
+    assert ("--simulated-gpu" in result.stdout) == ("installs 0.4" in result.stdout) == (option == "--full")
+
+
+def test_the_release_check_does_not_run_the_newest_versions(tmp_path: Path) -> None:
+    assert run_check(tmp_path, ":", "--release").returncode == 0  # this repository lacks scripts/newest
