@@ -57,14 +57,14 @@ CONSTANTS = {
     "Characters in a group's name": "replication/lighthouse/server.py:MAX_NAME",
     "Watched processes": "replication/lighthouse/server.py:MAX_ATTENDING",
     "Connections": "replication/lighthouse/server.py:MAX_CONNECTIONS",
-    "Calls per connection": "replication/lighthouse/http2.py:MAX_CALLS",
+    "Calls per connection": "replication/lighthouse/grpc_server.py:MAX_CALLS",
     "Readers of the status page": "replication/lighthouse/status_http.py:MAX_READERS",
-    "A request": "replication/lighthouse/http2.py:MAX_REQUEST",
-    "A request's headers": "replication/lighthouse/http2.py:MAX_HEADERS",
-    "All calls not yet accepted": "replication/lighthouse/http2.py:MAX_OPEN",
-    "All partially received requests": "replication/lighthouse/http2.py:MAX_UNFINISHED",
+    "A request": "replication/lighthouse/grpc_server.py:MAX_REQUEST",
+    "A request's headers": "replication/lighthouse/grpc_server.py:MAX_HEADERS",
+    "All calls not yet accepted": "replication/lighthouse/grpc_server.py:MAX_OPEN",
+    "All partially received requests": "replication/lighthouse/grpc_server.py:MAX_UNFINISHED",
     "All pending quorum requests": "replication/lighthouse/server.py:MAX_WAITING",
-    "All unsent responses": "replication/lighthouse/http2.py:MAX_UNSENT",
+    "All unsent responses": "replication/lighthouse/grpc_server.py:MAX_UNSENT",
 }
 """A row's first cell -> the file and name of its constant."""
 UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}

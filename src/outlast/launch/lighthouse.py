@@ -15,7 +15,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.launch.helper_process import start_helper
 from outlast.utils.process_handle import ProcessHandle
-from outlast.utils.sockets import listen
+from outlast.utils.sockets import accepts_connections, listen
 
 READY_TIMEOUT_S = 15.0
 """Maximum wait for a new lighthouse to accept connections."""
@@ -185,8 +185,7 @@ class LighthouseProcess:
         assert self.process is not None
         deadline = time.monotonic() + READY_TIMEOUT_S
         while self.process.poll() is None:
-            with contextlib.suppress(OSError):
-                socket.create_connection((self.address.host, self.address.port), 1.0).close()
+            if accepts_connections((self.address.host, self.address.port), 1.0):
                 self._standby = self._spawn_standby()
                 return
             if time.monotonic() > deadline:

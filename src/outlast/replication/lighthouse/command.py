@@ -2,7 +2,6 @@
 
 import argparse
 import asyncio
-import ipaddress
 import os
 import ssl
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from outlast.replication.lighthouse.server import LighthouseServer, ServerSettin
 from outlast.utils.cli_args import Parser
 from outlast.utils.log import STDERR, logger
 from outlast.utils.signals import handle_stop_signals
+from outlast.utils.sockets import is_loopback
 
 PORT = 29510
 
@@ -146,7 +146,7 @@ async def _serve(
         settings = server.settings
         for (host, _), port in zip(settings.binds, ports, strict=True):
             _log(f"listens on {'https' if settings.tls else 'http'}://{host_port(host, port)}")
-            if not _is_loopback(host) and not (settings.require_token and settings.tls):
+            if not is_loopback(host) and not (settings.require_token and settings.tls):
                 _warn(_exposure_warning(settings))
         if http != "none":
             host, port = http or ("127.0.0.1", min(ports[0] + 1, 65535))
@@ -160,7 +160,7 @@ async def _serve(
                     "different --http, or --http none"
                 ) from None
             _log(f"status on http://{host_port(host, status_server.sockets[0].getsockname()[1])}")
-            if not _is_loopback(host):
+            if not is_loopback(host):
                 _warn("the status page has neither TLS nor a token, and shows the members' addresses: keep it private")
         await stop.wait()
         _log("stopped as asked")
@@ -182,10 +182,3 @@ def _exposure_warning(settings: ServerSettings) -> str:
         f"without TLS, anyone who can read this network's traffic can join any job{extra_risk}: keep the network "
         "private, or use --tls-cert"
     )
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -1,4 +1,7 @@
-"""Encoding of HTTP/2 frames (RFC 9113) and gRPC messages."""
+"""Encoders of HTTP/2 frames (RFC 9113), with which tests and benchmarks write raw clients.
+
+The lighthouse doesn't use them. They are in the package because the released path `outlast.lighthouse.frames` is.
+"""
 
 import struct
 

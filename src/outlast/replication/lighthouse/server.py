@@ -12,9 +12,8 @@ from typing import Any
 
 from outlast.config import host_port
 from outlast.errors import ConfigError, os_error_message
-from outlast.replication.lighthouse import http2, messages
-from outlast.replication.lighthouse.http2 import Call
-from outlast.replication.lighthouse.http2_frames import message
+from outlast.replication.lighthouse import messages
+from outlast.replication.lighthouse.grpc_server import CALL_BYTES, Call, GrpcServer, encode_message
 from outlast.replication.lighthouse.job_state import JobState, PendingRequest, RejectedError
 from outlast.replication.lighthouse.persistence import JobRecord, StateStore
 from outlast.replication.lighthouse.port_probe import has_closed, probe_address, probe_port
@@ -33,7 +32,7 @@ MAX_CONNECTIONS = 20_000
 CHECK_S = 5.0
 """The interval between checks for idle and dead connections."""
 _KEY = re.compile(r"[0-9a-f]{64}|")
-_EMPTY = message(b"")
+_EMPTY = encode_message(b"")
 
 
 @dataclass(frozen=True)
@@ -124,7 +123,7 @@ class LighthouseServer:
         self._stopping = False
         self._last_response = (b"", _EMPTY)
         max_connections = min(MAX_CONNECTIONS, raise_open_file_limit())  # each rank has a few
-        self.net = http2.GrpcServer(self._dispatch, max_connections, metadata=(messages.JOB,))
+        self.net = GrpcServer(self._dispatch, max_connections, metadata=(messages.JOB,))
         self._handlers: dict[str, Callable[[Call, bytes], None]] = {
             messages.QUORUM: self._quorum,
             messages.HEARTBEAT: self._heartbeat,
@@ -168,9 +167,9 @@ class LighthouseServer:
     # Calls -----------------------------------------------------------------------------------------
 
     def _dispatch(self, call: Call, data: bytes) -> None:
-        method = self._handlers.get(call.path)
+        method = self._handlers.get(path := call.headers.get(":path", ""))
         if method is None:
-            call.fail("UNIMPLEMENTED", f"unknown lighthouse method {call.path[:100]}")
+            call.fail("UNIMPLEMENTED", f"unknown lighthouse method {path[:100]}")
             return
         try:
             key, only_key = call.headers.get(messages.JOB, ""), self.settings.only_key
@@ -189,9 +188,9 @@ class LighthouseServer:
     def _quorum(self, call: Call, data: bytes) -> None:
         request = _parse(messages.QuorumRequest, data)
         entry = self._job_entry(call, request.requester.replica_id)
-        size = len(data) + http2.CALL_BYTES
+        size = len(data) + CALL_BYTES
         if self._pending_bytes + size > MAX_WAITING:
-            own = size + sum(each.member.ByteSize() + http2.CALL_BYTES for each in entry.job.requests.values())
+            own = size + sum(each.member.ByteSize() + CALL_BYTES for each in entry.job.requests.values())
             if own > MAX_WAITING:  # even without other jobs
                 raise RejectedError(f"at least {own} bytes, expected at most {MAX_WAITING}", "OUT_OF_RANGE")
             raise RejectedError(
@@ -209,7 +208,7 @@ class LighthouseServer:
             self._reject(call, response)
             return
         if response is not self._last_response[0]:
-            self._last_response = (response, message(response))
+            self._last_response = (response, encode_message(response))
         call.respond(self._last_response[1])
 
     def _withdraw(self, entry: JobEntry, pending: PendingRequest, size: int) -> None:
@@ -219,7 +218,7 @@ class LighthouseServer:
     def _heartbeat(self, call: Call, data: bytes) -> None:
         name = _parse(messages.HeartbeatRequest, data).replica_id
         entry = self._job_entry(call, name)
-        if entry.job.heartbeat(name, self.clock(), call.peer):
+        if entry.job.heartbeat(name, self.clock(), call.connection.peer):
             self._schedule_update(entry)
         call.respond(_EMPTY)
 
@@ -232,7 +231,7 @@ class LighthouseServer:
             others=entry.job.peer_has_state(name), peer_alive=step is not None, peer_step=step
         )
         response.highest_step = entry.job.step
-        call.respond(message(response.SerializeToString()))
+        call.respond(encode_message(response.SerializeToString()))
 
     def _attend(self, call: Call, data: bytes) -> None:
         request = _parse(messages.AttendRequest, data)
@@ -252,7 +251,7 @@ class LighthouseServer:
         call.flush()
         if missed := entry.job.absent_members():  # the caller may have been reconnecting when they left
             call.send(_encode_departures(missed))
-        if probe := probe_address(request.probe, call.peer):
+        if probe := probe_address(request.probe, call.connection.peer):
             self._spawn(self._try_probe(entry, call, probe))
 
     async def _try_probe(self, entry: JobEntry, call: Call, probe: tuple[str, int]) -> None:
@@ -287,7 +286,7 @@ class LighthouseServer:
     def _wait_reason(self, call: Call, data: bytes) -> None:
         name = _parse(messages.WaitsRequest, data).replica_id
         text = self._job_entry(call, name).job.wait_reason(name, self.clock())
-        call.respond(message(messages.WaitsResponse(text=text).SerializeToString()))
+        call.respond(encode_message(messages.WaitsResponse(text=text).SerializeToString()))
 
     def _reserve_ids(self, call: Call, data: bytes) -> None:
         request = _parse(messages.NumberRequest, data)
@@ -296,7 +295,7 @@ class LighthouseServer:
         first = entry.job.reserve_ids(request.launch, request.had, self.clock())
         if is_new:
             self._persist(entry)
-        call.respond(message(messages.NumberResponse(first=first).SerializeToString()))
+        call.respond(encode_message(messages.NumberResponse(first=first).SerializeToString()))
 
     # Liveness --------------------------------------------------------------------------------------
 
@@ -417,7 +416,7 @@ class LighthouseServer:
 
 def _encode_departures(departures: Iterable[tuple[str, str, bool, int]]) -> bytes:
     return b"".join(
-        message(messages.Departure(replica_id=name, reason=cause, gone=gone, after=after).SerializeToString())
+        encode_message(messages.Departure(replica_id=name, reason=cause, gone=gone, after=after).SerializeToString())
         for name, cause, gone, after in departures
     )
 

@@ -31,7 +31,7 @@ def test_an_invalid_argument_gives_a_one_line_error(
 
 
 def test_a_missing_dependency_gives_a_one_line_error() -> None:
-    code = "import sys; sys.modules['hpack'] = None; from outlast.cli import main; sys.exit(main(['lighthouse']))"
+    code = "import sys; sys.modules['h2'] = None; from outlast.cli import main; sys.exit(main(['lighthouse']))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.returncode == 2
-    assert done.stderr.startswith("outlast: hpack isn't installed") and done.stderr.count("\n") == 1
+    assert done.stderr.startswith("outlast: h2 isn't installed") and done.stderr.count("\n") == 1

@@ -24,6 +24,8 @@ from typing import Any
 
 import pytest
 from forked import Forked
+from h2.connection import H2Connection
+from h2.events import TrailersReceived
 from lighthouse_helpers import HELLO, request
 
 from outlast.cli import main
@@ -426,9 +428,18 @@ def test_an_oversized_request_is_rejected_before_it_is_complete(server: Server) 
     host, _, port = server.url.removeprefix("http://").partition(":")
     with socket.create_connection((host, int(port)), 30) as s:
         s.sendall(HELLO + request(messages.QUORUM, b"", end=0) + frame(DATA, 0, 1, bytes(16384)) * 257)
-        received = b""
-        while b"exceeds the lighthouse's limit of 4 MiB" not in received:
-            received += s.recv(4096)
+        client, received = H2Connection(), []
+        client.send_headers(1, [(":method", "POST"), (":scheme", "http"), (":authority", "a"), (":path", "/")])
+        while not (trailers := [dict(event.headers) for event in received if isinstance(event, TrailersReceived)]):
+            received = client.receive_data(s.recv(4096) or pytest.fail("the connection was closed"))
+    assert b"exceeds the lighthouse's limit of 4 MiB" in trailers[0][b"grpc-message"]
+
+
+def test_messages_of_nearly_the_maximum_size_arrive_intact(job: Make) -> None:
+    """Together they exceed the flow-control windows in both directions."""
+    client, data = job("large").client, random.Random(0).randbytes(2_000_000).hex()
+    for _ in range(4):
+        assert client.quorum(messages.QuorumMember(replica_id="a", data=data), 60.0).participants[0].data == data
 
 
 @pytest.mark.parametrize(
