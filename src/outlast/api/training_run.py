@@ -31,6 +31,7 @@ from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.config.launch_context import launch_context
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
+from outlast.events import SCRIPT_TRAINER
 from outlast.gradients.optimizer import norm_by_rows
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import use_script_device
@@ -258,7 +259,7 @@ class Run:
                 raise self._reject(e) from None
             self._close(EXIT_FAILED, f"{type(e).__name__}: {e}")
             raise
-        engine.emit_start("a script", 1, self._loop.gradients.num_elements, config.training.steps)
+        engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.training.steps)
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:

@@ -1,7 +1,7 @@
 """Invariant checks for a synchronous run's events."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from typing import Any, Literal, TypeVar
@@ -137,15 +137,24 @@ def missing_events(run: RecordedRun) -> list[str]:
     """Return a note on each group and step that can't be checked, because a remote store lacks their events."""
     if not run.is_uploaded:
         return []
+    members = ((name, step) for step, commits in run.commits.items() for c in commits for name in c.by or ())
+    notes = describe_missing(run, "step", members)
+    return notes + [f"{which} not checked, because no group uploaded the events" for _, _, which in _gaps(run)]
+
+
+def describe_missing(
+    run: RecordedRun, count: Literal["step", "round"], members: Iterable[tuple[str, int]]
+) -> list[str]:
+    """Return a note on each group whose events a remote store lacks, given the members of all steps or rounds."""
     unverified: dict[str, set[int]] = {}
-    for step, commits in run.commits.items():
-        for name in {name for c in commits for name in c.by or () if run.lacks_events(name, step)}:
-            unverified.setdefault(name, set()).add(step)
+    for name, number in members:
+        if run.lacks_events(name, number, count):
+            unverified.setdefault(name, set()).add(number)
     return [
-        f"{name} is still running or was lost before it uploaded its events of step{'s' * (len(steps) > 1)} "
-        f"{to_ranges(steps)}, so only its peers' account of them was checked"
-        for name, steps in unverified.items()
-    ] + [f"{which} not checked, because no group uploaded the events" for _, _, which in _gaps(run)]
+        f"{name} is still running or was lost before it uploaded its events of {count}{'s' * (len(numbers) > 1)} "
+        f"{to_ranges(numbers)}, so only its peers' account of them was checked"
+        for name, numbers in unverified.items()
+    ]
 
 
 def _gaps(run: RecordedRun) -> Iterator[tuple[int, int, str]]:
@@ -244,7 +253,7 @@ def _check_microbatch_data(run: RecordedRun) -> Iterator[Finding]:
     if run.reference is None:
         return
     per_step, size, skipped = run.reference.units, run.reference.unit_samples, run.skipped_batches
-    hashes_vary = run.nondeterminism and run.reference.trainer == "a script"  # whose hashes cover the losses
+    hashes_vary = run.nondeterminism and run.reference.is_script  # whose hashes cover the losses
     for computed in run.microbatches.values():
         first: dict[int, Unit] = {}
         for u in computed:

@@ -15,7 +15,7 @@ from outlast.audit.run_model import RecordedRun, read_run
 from outlast.config import is_folder
 from outlast.config.store_urls import check_store
 from outlast.errors import DataError, StorageError
-from outlast.events import iter_line_blocks, parse_event
+from outlast.events import event_files, iter_line_blocks, parse_event
 from outlast.state.storage.event_sync import download_events, source_of
 from outlast.utils.formatting import pluralize
 from outlast.utils.log import STDERR, logger
@@ -42,9 +42,9 @@ def open_run(
     Raises:
         UserError: The run has no readable events.
     """
-    files = event_files(run)
+    files = fetch_event_files(run)
     for other in others:
-        if not (more := event_files(other)):
+        if not (more := fetch_event_files(other)):
             raise DataError(f"{other}/events: no events found; check that {other} is a run directory")
         sources = {source_of(file) for file in more}  # a host's own log is at least as long as a copy in the store
         files = [file for file in files if source_of(file) not in sources] + more
@@ -65,7 +65,7 @@ def _observed(events: Iterable[dict[str, Any]], call: Callable[[dict[str, Any]],
         yield event
 
 
-def event_files(run: str) -> list[Path]:
+def fetch_event_files(run: str) -> list[Path]:
     """Return a run's event files, after downloading them if `run` is a checkpoint store URL."""
     run_dir = Path(run)
     if not is_folder(run):
@@ -77,8 +77,7 @@ def event_files(run: str) -> list[Path]:
     elif not run_dir.is_dir():
         raise DataError(f"{run}: no such directory; pass the run directory that `train` or `launch` printed")
     with _explain_os_errors():
-        folder = run_dir / "events"
-        files = [file for file in folder.iterdir() if file.name.endswith(".jsonl")] if folder.exists() else []
+        files = event_files(run_dir)
     return sorted(files, key=lambda file: (source_of(file), len(file.name), file.name))  # chunks by their offsets
 
 
@@ -103,8 +102,8 @@ def stream_events(
     is_wanted = re.compile(f'"kind": ?"(?:{"|".join(kinds)})"'.encode()).search if kinds else None
     with _explain_os_errors():
         for file in files:
-            offset = line_number = 0
-            for lines, end in iter_line_blocks(file):
+            line_number = 0
+            for lines in iter_line_blocks(file, {}):
                 for line in lines:
                     line_number += 1
                     if is_wanted and not is_wanted(line):
@@ -118,8 +117,7 @@ def stream_events(
                     else:
                         num_events += 1
                         yield event
-                on_read(end - offset)
-                offset = end
+                on_read(sum(map(len, lines)) + len(lines))
     if not num_events:
         raise DataError(f"{run}/events: no events found; check that {run} is a run directory or checkpoint store")
     report_skipped(num_damaged, first_damaged)

@@ -8,9 +8,8 @@ records rather than collect them.
 import json
 import zlib
 from bisect import bisect_right
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any, Generic, TypeVar, cast
@@ -85,25 +84,14 @@ class _UnpackedBlock(Generic[R]):
 
 
 class BlockCache:
-    """The most recently used blocks of a run, unpacked.
-
-    Attributes:
-        num_groups: The number of replica groups. A pass over the steps reads a few blocks of each group at a time.
-    """
+    """The most recently used blocks of a run. `unpack` returns a block's records, decompressing them if necessary."""
 
     def __init__(self) -> None:
-        self.num_groups = 0
-        self._blocks: OrderedDict[_Block[Any], _UnpackedBlock[Any]] = OrderedDict()
+        self.resize(0)
 
-    def unpack(self, block: _Block[R]) -> _UnpackedBlock[R]:
-        """Return a block's records, decompressing them unless they are cached."""
-        if block in self._blocks:
-            self._blocks.move_to_end(block)
-        else:
-            self._blocks[block] = _UnpackedBlock(block)
-            if len(self._blocks) > 16 + 4 * self.num_groups:
-                self._blocks.popitem(last=False)
-        return self._blocks[block]
+    def resize(self, num_groups: int) -> None:
+        """Make room for a pass over the steps, which reads a few blocks of each replica group at a time."""
+        self.unpack: Callable[[_Block[Any]], _UnpackedBlock[Any]] = lru_cache(16 + 4 * num_groups)(_UnpackedBlock)
 
 
 class PackedRecords(Sequence[R]):

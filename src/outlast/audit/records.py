@@ -9,15 +9,16 @@ if it has a default.
 
 import dataclasses
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from types import NoneType
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar, dataclass_transform, get_args
 
+from outlast.audit.labels import Labels
 from outlast.audit.range_set import RangeSet
 from outlast.config import MAX_LEASED
-from outlast.events import VERSION, from_ranges, parse_ranges
+from outlast.events import SCRIPT_TRAINER, VERSION, from_ranges, parse_ranges
 from outlast.events import checks as event_checks
 from outlast.events.checks import FIELD_TYPES, Validator, group_number, mapping_of, optional, read_field, string
 
@@ -72,7 +73,23 @@ class Record:
     life: str = ""
 
 
-@dataclass(frozen=True, kw_only=True)
+R = TypeVar("R", bound=Record)
+GROUP_KINDS: dict[str, type[Record]] = {}
+LAUNCHER_KINDS: dict[str, type[Record]] = {}
+
+
+@dataclass_transform(frozen_default=True, kw_only_default=True)
+def _event(kind: str, kinds: dict[str, type[Record]] = GROUP_KINDS) -> Callable[[type[R]], type[R]]:
+    """Return a decorator that makes a class the dataclass for the groups' or the launcher's events of one kind."""
+
+    def register(cls: type[R]) -> type[R]:
+        kinds[kind] = cls
+        return dataclass(frozen=True, kw_only=True)(cls)
+
+    return register
+
+
+@_event("start")
 class Start(Record):
     """Event: a replica group has started or restarted, and is ready to train."""
 
@@ -88,8 +105,18 @@ class Start(Record):
     arithmetic: int = 1
     trainer: str = ""
 
+    @property
+    def is_script(self) -> bool:
+        """Whether the group ran `outlast.run`, directly or through an integration."""
+        return self.trainer == SCRIPT_TRAINER
 
-@dataclass(frozen=True, kw_only=True)
+    @property
+    def labels(self) -> Labels:
+        """The labels of the run's loss and throughput."""
+        return Labels.of(self.trainer, self.trajectory)
+
+
+@_event("unit")
 class Unit(Record):
     """Event: a group computed a microbatch and accumulated its gradient."""
 
@@ -121,7 +148,7 @@ class Committed(Record):
         return self.key if self.key is not None else f"{self.life}@{self.t}"
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("commit")
 class Commit(Committed):
     """Event: a synchronous step was committed.
 
@@ -184,7 +211,7 @@ class Round(Committed):
         return self.weights.get(name, self.weights.get("", 0))
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("fragment")
 class Fragment(Record):
     """Event: in a semi-synchronous run, a group captured its update to one fragment (part) of the model for sending."""
 
@@ -194,7 +221,7 @@ class Fragment(Record):
     finite: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("digest")
 class Digest(Record):
     """Event: a group logged the SHA-256 of its weights and optimizer state after a step."""
 
@@ -203,7 +230,7 @@ class Digest(Record):
     last: bool = False
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("validation")
 class Validation(Record):
     """Event: a group measured the loss on the validation set after a step."""
 
@@ -211,7 +238,7 @@ class Validation(Record):
     loss: float | None
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("checkpoint")
 class Checkpoint(Record):
     """Event: a checkpoint operation, such as a save or a load."""
 
@@ -219,7 +246,7 @@ class Checkpoint(Record):
     step: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("change")
 class Change(Record):
     """Event: the run resumed from the checkpoint of `step` with deliberately changed settings."""
 
@@ -232,7 +259,7 @@ class Change(Record):
         return str(self.changes)
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("undo")
 class Undo(Change):
     """Event: the run was rolled back to `step`, so the steps committed after it no longer count."""
 
@@ -254,7 +281,7 @@ class Upgrade(Change):
     """
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("branch", LAUNCHER_KINDS)
 class Branch(Change):
     """Event: `outlast branch` created the run from the first `step` steps of `parent`, without its steps `skip`."""
 
@@ -262,7 +289,7 @@ class Branch(Change):
     skip: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("wrong")
 class Wrong(Record):
     """Event: the host `machine`, on which the member `wrong` ran, was found to have silent data corruption."""
 
@@ -270,7 +297,7 @@ class Wrong(Record):
     wrong: str = ""
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("suspect")
 class Suspect(Record):
     """Event: the weights contain unchecked work of the faulty host `machine` from these `steps`, or none."""
 
@@ -278,14 +305,14 @@ class Suspect(Record):
     steps: tuple[int, int] | None = _parsed(event_checks.step_range)
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("exit")
 class Exit(Record):
     """Event: a group's process exited cleanly."""
 
     code: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("quorum")
 class Quorum(Record):
     """Event: the lighthouse reported which groups take part in an attempt at a step (the quorum)."""
 
@@ -293,7 +320,7 @@ class Quorum(Record):
     members: tuple[str, ...] = _parsed(event_checks.member_names)
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("plan")
 class Plan(Record):
     """Event: a step's microbatches were assigned to the participating groups."""
 
@@ -304,7 +331,7 @@ class Plan(Record):
     exchange: bool
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("retry")
 class Retry(Record):
     """Event: an attempt at a step failed."""
 
@@ -312,7 +339,7 @@ class Retry(Record):
     held: frozenset[int] = _parsed(microbatch_ranges)
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("heal")
 class Heal(Record):
     """Event: a group finished loading the training state from a peer."""
 
@@ -320,31 +347,31 @@ class Heal(Record):
     seconds: float
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("heal_failed")
 class HealFailed(Record):
     """Event: loading the training state from a peer failed, and none of it was applied."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("bucket")
 class Bucket(Record):
     """Event: a group can't use the bucket for the reason `why`, or can again if that is empty."""
 
     why: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("refused")
 class Refused(Record):
     """Event: a starting group was not allowed to join the run."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("nondeterminism")
 class Nondeterminism(Record):
     """Event: a group has learned that the run isn't reproducible."""
 
     reason: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("died", LAUNCHER_KINDS)
 class Died(Record):
     """Event: the launcher saw a group's process exit."""
 
@@ -353,7 +380,7 @@ class Died(Record):
     code: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("chaos", LAUNCHER_KINDS)
 class Chaos(Record):
     """Event: the launcher is about to inject a fault."""
 
@@ -367,60 +394,28 @@ class Chaos(Record):
         return group_number(self.target)
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("lighthouse", LAUNCHER_KINDS)
 class Lighthouse(Record):
     """Event: the lighthouse started or died."""
 
     action: str
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("join", LAUNCHER_KINDS)
 class Join(Record):
     """Event: groups were added to the run."""
 
     groups: tuple[int, ...]
 
 
-@dataclass(frozen=True, kw_only=True)
+@_event("leave", LAUNCHER_KINDS)
 class Leave(Record):
     """Event: groups were asked to finish their step and leave the run."""
 
     groups: tuple[int, ...]
 
 
-GROUP_KINDS: dict[str, type[Record]] = {
-    "start": Start,
-    "unit": Unit,
-    "commit": Commit,
-    "fragment": Fragment,
-    "digest": Digest,
-    "validation": Validation,
-    "checkpoint": Checkpoint,
-    "change": Change,
-    "undo": Undo,
-    "wrong": Wrong,
-    "suspect": Suspect,
-    "exit": Exit,
-    "quorum": Quorum,
-    "plan": Plan,
-    "retry": Retry,
-    "heal": Heal,
-    "heal_failed": HealFailed,
-    "bucket": Bucket,
-    "refused": Refused,
-    "nondeterminism": Nondeterminism,
-}
-LAUNCHER_KINDS: dict[str, type[Record]] = {
-    "died": Died,
-    "chaos": Chaos,
-    "lighthouse": Lighthouse,
-    "join": Join,
-    "leave": Leave,
-    "branch": Branch,
-}
 KINDS = GROUP_KINDS | LAUNCHER_KINDS
-
-R = TypeVar("R", bound=Record)
 
 # --- Reading ---------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from outlast.audit.event_source import event_files, open_run, stream_events
+from outlast.audit.event_source import fetch_event_files, open_run, stream_events
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
@@ -67,7 +67,7 @@ def load_run_events(run: str) -> list[dict[str, Any]]:
     Raises:
         UserError: The run has no readable events.
     """
-    return sorted(stream_events(run, event_files(run)), key=lambda e: e["t"])
+    return sorted(stream_events(run, fetch_event_files(run)), key=lambda e: e["t"])
 
 
 # --- JSON ------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, chain, takewhile
-from typing import Any
+from typing import Any, Literal
 
 from outlast.audit.numerics_versions import Versions
 from outlast.audit.record_store import BlockCache, RecordLog, RecordsByStep, count_until, iter_from
@@ -21,6 +21,7 @@ from outlast.audit.records import (
     Nondeterminism,
     R,
     Record,
+    Round,
     Start,
     Unit,
     Upgrade,
@@ -114,11 +115,12 @@ class RecordedRun:
         """Iterate over the groups' event records of type `kind`, including its subclasses, by incarnation."""
         return chain.from_iterable(x.all(kind) for x in self.incarnations)
 
-    def lacks_events(self, member: str, step: int) -> bool:
-        """Return whether a group's events of a step may exist, but haven't been uploaded to the remote store."""
+    def lacks_events(self, member: str, number: int, count: Literal["step", "round"] = "step") -> bool:
+        """Return whether a group's events of a step or round may exist, but haven't been uploaded to the store."""
         if not self.is_uploaded or (incarnation := self.by_name.get(member)) is None:
             return self.is_uploaded
-        return not incarnation.all(Exit) and not (incarnation.commits and incarnation.commits[-1].step >= step)
+        commits = incarnation.all(Round if count == "round" else Committed)
+        return not incarnation.all(Exit) and not (commits and getattr(commits[-1], count) >= number)
 
     @property
     def first_t(self) -> float:
@@ -285,6 +287,6 @@ def read_run(events: Iterable[Mapping[str, Any]]) -> RecordedRun:
         incarnations[record.life].records.append(record)
     for incarnation in incarnations.values():
         incarnation.records.flush()
-    cache.num_groups = len(newest)
+    cache.resize(len(newest))
     ordered = sorted(incarnations.values(), key=lambda x: x.first_t)
     return RecordedRun(tuple(ordered), tuple(sorted(launcher, key=lambda r: r.t)), tuple(unreadable))

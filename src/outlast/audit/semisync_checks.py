@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from outlast.audit.checks import Finding, Invariant, check_configs, describe_digests, fingerprint
+from outlast.audit.checks import Finding, Invariant, check_configs, describe_digests, describe_missing, fingerprint
 from outlast.audit.numerics_versions import Versions, bitwise_equal, values_agree
 from outlast.audit.range_set import RangeSet, overlap, union
 from outlast.audit.record_store import group_by
 from outlast.audit.records import Digest, Round, Unit
 from outlast.audit.run_model import Incarnation, run_changes
 from outlast.audit.semisync_history import RoundHistory
-from outlast.audit.trainer_kind import target_name, trainer_kind
 from outlast.config import MAX_LEASED
 from outlast.events import HASH_BITS, to_ranges
 
@@ -109,7 +108,7 @@ def compute_stats(history: RoundHistory, findings: list[Finding]) -> SemiSyncSta
         sent_bytes=sent,
         bytes_per_token=sent / tokens if tokens else None,
         gradient_bytes_per_token=gradients / tokens if tokens else None,
-        target_name=target_name(trainer_kind(start.trainer, start.trajectory)) if start else "target",
+        target_name=start.labels.target_name if start else "target",
     )
 
 
@@ -162,15 +161,7 @@ def notes(history: RoundHistory) -> list[str]:
             f"round{'s' * several} {rounds} {'were' if several else 'was'} committed by groups that then failed, "
             "and redone by the others; this is allowed"
         )
-    unverified: dict[str, set[int]] = {}
-    for c in history.final_rounds:
-        for name in (name for name in c.holders if history.lacks_events(name, c)):
-            unverified.setdefault(name, set()).add(c.round)
-    out += [
-        f"{name} is still running or was lost before it uploaded its events of round{'s' * (len(numbers) > 1)} "
-        f"{to_ranges(numbers)}, so only its peers' account of them was checked"
-        for name, numbers in unverified.items()
-    ]
+    out += describe_missing(history.run, "round", ((name, c.round) for c in history.final_rounds for name in c.holders))
     absent = sorted({name for c in history.final_rounds for name in c.holders} - history.run.by_name.keys())
     if absent and not history.run.is_uploaded:
         out.append(
@@ -314,7 +305,7 @@ def _check_contributions(history: RoundHistory) -> Iterator[Finding]:
         for contribution in segment.contributions:
             c = contribution.round
             contributed.add((c.node_id, name))
-            if history.lacks_events(name, c):
+            if history.run.lacks_events(name, c.round, "round"):
                 continue
             listed, weight = c.holders.get(name, RangeSet()), c.weight_of(name)
             if listed != contribution.done or contribution.repeats:
@@ -334,7 +325,7 @@ def _check_contributions(history: RoundHistory) -> Iterator[Finding]:
                 yield Finding(c.round, "weights", text)
     for c in history.final_rounds:
         for name, units in c.holders.items():
-            is_missing = (c.node_id, name) not in contributed and not history.lacks_events(name, c)
+            is_missing = (c.node_id, name) not in contributed and not history.run.lacks_events(name, c.round, "round")
             if is_missing and (units or c.weight_of(name)):
                 problem = "which never sent them" if name in history.run.by_name else "which has no events"
                 text = f"round {c.round} has microbatches {units or 'none'} from {name}, {problem}"

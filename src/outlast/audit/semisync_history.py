@@ -15,7 +15,7 @@ from itertools import islice
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.range_set import RangeSet, union
 from outlast.audit.record_store import group_by, iter_from
-from outlast.audit.records import Checkpoint, Digest, Exit, Fragment, Heal, Plan, Retry, Round, Start, Unit
+from outlast.audit.records import Checkpoint, Digest, Fragment, Heal, Plan, Retry, Round, Start, Unit
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config import MAX_UNITS
 
@@ -137,15 +137,6 @@ class RoundHistory:
         incarnation = self.run.by_name.get(member)
         ratio = incarnation.unit_samples // self.unit_samples if incarnation and incarnation.start else 1
         return units if ratio == 1 else RangeSet.from_spans((a * ratio, b * ratio) for a, b in units.spans())
-
-    def lacks_events(self, member: str, c: Round) -> bool:
-        """Return whether a group's events of a round may exist, but haven't been uploaded to the remote store."""
-        if not self.run.is_uploaded:
-            return False
-        if (incarnation := self.run.by_name.get(member)) is None:
-            return True
-        commits = incarnation.all(Round)
-        return not incarnation.all(Exit) and (not commits or commits[-1].round < c.round)
 
     def committed_units(self, segment: Segment) -> RangeSet:
         """Return the microbatches from one period of a group's training that belong to rounds the run kept."""

@@ -7,6 +7,7 @@ Imports no torch.
 """
 
 import heapq
+import itertools
 import json
 import os
 import threading
@@ -26,6 +27,8 @@ HASH_BITS = 48
 """Width of a sample's hash in events, chosen so that the sum of 32,768 hashes fits in 63 bits."""
 OPEN_ENDED_STEPS = 99_000_000
 """A run with at least this many steps has no known length: it lasts until the script ends it."""
+SCRIPT_TRAINER = "a script"
+"""The `trainer` in the `start` event of a program that calls `outlast.run`, directly or through an integration."""
 MAX_EVENT_BYTES = 8 << 20
 """The maximum length of an event's line. Readers skip longer lines without holding them in memory."""
 MAX_EVENT_DEPTH = 64
@@ -80,7 +83,7 @@ class EventLog:
         with self._lock:
             self._last = max(self._last, round(time.time(), 6))  # keep the order even if the clock is set back
             event = {"v": VERSION, "t": self._last, "kind": kind, **self.common, **fields}
-            self._buffer += json.dumps(event, separators=(",", ":")).encode() + b"\n"
+            self._buffer += to_line(event).encode()
             error = self._write()
         if error and len(self._buffer) > _MAX_BUFFERED_BYTES:
             raise UnsavedError(f"events can't be written to {self.path}: {error}; free disk space and restart")
@@ -148,13 +151,9 @@ class EventTail:
     ) -> None:
         self.folder = Path(run_dir) / "events"
         self._on_damaged, self._check = on_damaged, check
-        self._offsets: dict[str, int] = {}
-        self._finished = set[str]() if past else self._files()
+        self._offsets: dict[Path, int] = {}
+        self._finished = set[str]() if past else _file_names(self.folder)
         """Files that are no longer written. A long run has thousands, so they are not opened again."""
-
-    def _files(self) -> set[str]:
-        names = os.listdir(self.folder) if self.folder.exists() else ()
-        return {name for name in names if name.endswith(".jsonl")}
 
     def read(self) -> list[dict[str, Any]]:
         """Return the complete events appended since the last call, sorted by time."""
@@ -168,12 +167,11 @@ class EventTail:
         return heapq.merge(*self._new_events(), key=lambda e: e["t"])
 
     def _new_events(self) -> list[Iterator[dict[str, Any]]]:
-        return [self._events_of(self.folder / name) for name in sorted(self._files() - self._finished)]
+        return [self._events_of(self.folder / name) for name in sorted(_file_names(self.folder) - self._finished)]
 
     def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
-        for lines, offset in iter_line_blocks(path, self._offsets.get(path.name, 0)):
-            self._offsets[path.name] = offset
-            yield from parse_events(lines, self._on_damaged and partial(self._on_damaged, path), self._check)
+        lines = itertools.chain.from_iterable(iter_line_blocks(path, self._offsets))
+        return parse_events(lines, self._on_damaged and partial(self._on_damaged, path), self._check)
 
     def follow(self, source: str) -> None:
         """Read a source whose process is still running, although it started before this reader."""
@@ -182,6 +180,16 @@ class EventTail:
     def mark_finished(self, source: str) -> None:
         """Stop reading a source whose process has exited and whose events have all been read."""
         self._finished.add(f"{source}.jsonl")
+
+
+def event_files(run_dir: str | Path, prefix: str = "", directory: str = "events") -> list[Path]:
+    """Return a run's event files whose names start with `prefix`, such as "g" or "launch", sorted by name."""
+    folder = Path(run_dir, directory)
+    return [folder / name for name in sorted(_file_names(folder)) if name.startswith(prefix)]
+
+
+def _file_names(folder: Path) -> set[str]:
+    return {name for name in os.listdir(folder) if name.endswith(".jsonl")} if folder.is_dir() else set()
 
 
 def iter_events(path: str | Path, on_damaged: OnDamaged | None = None) -> Iterator[dict[str, Any]]:
@@ -197,28 +205,28 @@ def iter_events(path: str | Path, on_damaged: OnDamaged | None = None) -> Iterat
 
 
 def iter_lines(path: Path, offset: int = 0) -> Iterator[bytes]:
-    """Yield the lines of `iter_line_blocks` one by one."""
-    for lines, _ in iter_line_blocks(path, offset):
-        yield from lines
+    """Yield the lines of `iter_line_blocks` one by one, from a byte offset on."""
+    return itertools.chain.from_iterable(iter_line_blocks(path, {path: offset}))
 
 
-def iter_line_blocks(path: Path, offset: int = 0) -> Iterator[tuple[list[bytes], int]]:
-    """Yield the complete lines that a file has now, from `offset` on, in blocks.
+def iter_line_blocks(path: Path, offsets: dict[Path, int]) -> Iterator[list[bytes]]:
+    """Yield the complete lines that a file has now and that haven't been read, in non-empty blocks.
 
     A line longer than `MAX_EVENT_BYTES` is truncated, but remains too long for `parse_event`.
 
-    Yields:
-        At least one line, without line endings, and the offset from which to continue.
+    Args:
+        path: An event file.
+        offsets: How many bytes of each file have been read. It is updated with each block.
     """
     size = path.stat().st_size
     block_bytes = _FIRST_BLOCK_BYTES  # a merge holds the first block of every file at once
-    while offset < size:
+    while (offset := offsets.get(path, 0)) < size:
         with path.open("rb") as f:
             f.seek(offset)
-            lines, offset = _read_lines(f, block_bytes)
+            lines, offsets[path] = _read_lines(f, block_bytes)
         if not lines:
             return
-        yield lines, offset
+        yield lines
         block_bytes = BLOCK_BYTES
 
 
@@ -267,7 +275,7 @@ def is_progress_lost(run_dir: str | Path, checkpointing: bool) -> bool:
 def _current_files(run_dir: str | Path) -> Iterator[Path]:
     """Yield the non-empty event files that were started after the last rollback."""
     rolled_back_at = last_rollback_time(run_dir)
-    for path in (Path(run_dir) / "events").glob("*.jsonl"):
+    for path in event_files(run_dir):
         if path.stat().st_size and (not rolled_back_at or _start_time(path) >= rolled_back_at):
             yield path
 
@@ -275,6 +283,11 @@ def _current_files(run_dir: str | Path) -> Iterator[Path]:
 def first_event(path: Path, kind: str) -> dict[str, Any] | None:
     """Return the first event of a kind in one process's file, if there is one."""
     return next(_of_kind(kind, iter_lines(path)), None)
+
+
+def newest_event(files: Iterable[Path], kind: str) -> dict[str, Any]:
+    """Return the newest event of a kind that each process writes once, such as `start`, or {} if there is none."""
+    return max(filter(None, (first_event(file, kind) for file in files)), key=lambda event: event["t"], default={})
 
 
 def _of_kind(kind: str, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
@@ -310,6 +323,11 @@ def _reversed_lines(path: Path) -> Iterator[bytes]:
                 yield from (tail or b"", *reversed(earlier[1:]))
                 tail = earlier[0]
         yield tail or b""
+
+
+def to_line(event: Mapping[str, Any]) -> str:
+    """Return an event's line. It has no spaces, because readers search lines without parsing them."""
+    return json.dumps(event, separators=(",", ":")) + "\n"
 
 
 def parse_event(line: bytes) -> dict[str, Any]:
@@ -367,15 +385,17 @@ def seconds_since(started: float) -> float:
     return round(time.perf_counter() - started, 6)
 
 
+def to_spans(numbers: Iterable[int]) -> list[tuple[int, int]]:
+    """Merge consecutive integers, in their given order, into half-open ranges `(first, end)`."""
+    spans: list[tuple[int, int]] = []
+    for n in numbers:
+        spans.append((spans.pop()[0] if spans and spans[-1][1] == n else n, n + 1))
+    return spans
+
+
 def to_ranges(numbers: Iterable[int]) -> str:
     """Format integers in any order as sorted ranges: `{0, 1, 2, 7}` becomes `"0-2,7"`."""
-    spans: list[list[int]] = []
-    for n in sorted(numbers):
-        if spans and n == spans[-1][1] + 1:
-            spans[-1][1] = n
-        else:
-            spans.append([n, n])
-    return ",".join(f"{first}-{last}" if last != first else f"{first}" for first, last in spans)
+    return ",".join(f"{first}-{end - 1}" if end > first + 1 else f"{first}" for first, end in to_spans(sorted(numbers)))
 
 
 def from_ranges(text: str, limit: int | None = None, max_count: int | None = None) -> set[int]:

@@ -4,14 +4,14 @@ import math
 import sys
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Protocol
 
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from outlast.events import OPEN_ENDED_STEPS
+from outlast.events import OPEN_ENDED_STEPS, SCRIPT_TRAINER
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
@@ -99,7 +99,7 @@ class Progress:
             if kind == "start":
                 self.incarnations[group] = incarnation
                 self.steps = event["steps"] if event["steps"] < OPEN_ENDED_STEPS else 0
-                self._counts_tokens = event.get("trainer") != "a script"
+                self._counts_tokens = event.get("trainer") != SCRIPT_TRAINER
                 self.step = max(self.step, event["step"])
             if kind == "commit":
                 self.committed[incarnation] += 1
@@ -177,12 +177,9 @@ class Progress:
             self._rounds.popleft()
         if not self._rounds:
             return ""
-        last = max(self._rounds, key=lambda c: c["t"])
-        sent = sum(c.get("sent_bytes", 0) for c in self._rounds) / len(self._rounds)
-        total_s = max(sum(c["seconds"] for c in self._rounds), 1e-3)
-        computing = sum(c.get("steps_seconds", 0) for c in self._rounds) / total_s
-        position = f"round {last['round']} (fragment {last['fragment']})"
-        return f"{position}  sent {sent / 1e6:.2f} MB per group  computing {min(computing, 1.0):.0%}"
+        status = round_status(self._rounds)
+        position = f"round {status['round']} (fragment {status['fragment']})"
+        return f"{position}  sent {status['sent_bytes'] / 1e6:.2f} MB per group  computing {status['computing']:.0%}"
 
     def line(self, now: float) -> str:
         """Return the status line at Unix time `now`."""
@@ -212,6 +209,17 @@ class Progress:
         if self.members <= self._local_groups:
             return f"groups {len((self.training & self.groups) - self._late_starters().keys())}/{len(self.groups)}"
         return f"groups {len(self.members)}"
+
+
+def round_status(commits: Collection[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the latest of some rounds, the mean bytes sent per group and round, and the compute utilization."""
+    last, seconds = max(commits, key=lambda c: c["t"]), max(sum(c["seconds"] for c in commits), 1e-3)
+    return {
+        "round": last["round"],
+        "fragment": last["fragment"],
+        "sent_bytes": sum(c.get("sent_bytes", 0) for c in commits) / len(commits),
+        "computing": min(sum(c.get("steps_seconds", 0) for c in commits) / seconds, 1.0),
+    }
 
 
 def _describe_incident(event: dict[str, Any]) -> str:

@@ -10,16 +10,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from outlast.audit.event_source import event_files, open_run
+from outlast.audit.event_source import open_run
 from outlast.config import Config, kept_toml
 from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
 from outlast.errors import EXIT_OK, StorageError, UserError
-from outlast.events import VERSION, rollback_log
+from outlast.events import VERSION, event_files, rollback_log, to_line
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.state.storage.new_run import check_new_run_dir
 from outlast.state.storage.run_config import CONFIG
 from outlast.state.storage.run_identity import differences
-from outlast.tools.branch_events import Cut, copy_events, to_line
+from outlast.tools.branch_events import Cut, copy_events
 from outlast.tools.branch_plan import BranchPlan, branch_config, plan_branch
 from outlast.tools.replay.command import add_sandbox_arguments, save_checkpoint
 from outlast.tools.replay.record import RunRecord
@@ -149,7 +149,7 @@ def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
     directory.mkdir()
     if plan.last_commit:
         cut = Cut(plan.step, plan.last_commit.t, f"branched from {parent} after step {plan.step}")
-        copy_events(event_files(str(run_dir)), directory, cut, plan.suspect)
+        copy_events(event_files(run_dir), directory, cut, plan.suspect)
     fields = {"step": plan.step, "parent": parent, "skip": format_spans(plan.skip), "changes": plan.changes}
     event = {"v": VERSION, "t": round(time.time(), 6), "kind": "branch", **fields}
     write_atomic(directory / f"branch.{unique_suffix()[:8]}.jsonl", to_line(event))

@@ -4,14 +4,13 @@ The copy reads like the log of a run that was stopped after the last shared step
 stay in it, together with the commits that they superseded, so every reader sees the same history as in the parent.
 """
 
-import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from outlast.errors import EXIT_STOPPED
-from outlast.events import VERSION, iter_events
+from outlast.events import VERSION, iter_events, to_line
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.utils.atomic_fs import sync
 
@@ -62,11 +61,6 @@ def copy_events(files: Iterable[Path], directory: Path, cut: Cut, suspect: Itera
             out.write(to_line(_event_after(ends[copy], "suspect", machine=s.machine, steps=[s.first, s.last])))
     for copy in directory.iterdir():
         sync(copy)
-
-
-def to_line(event: Event) -> str:
-    """Serialize an event as `EventLog` does."""
-    return json.dumps(event, separators=(",", ":")) + "\n"
 
 
 def _shared_events(events: Iterable[Event], cut: Cut) -> Iterator[Event]:

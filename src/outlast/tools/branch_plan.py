@@ -9,12 +9,11 @@ from typing import Any
 from outlast.audit.records import Commit, Start
 from outlast.audit.run_model import RecordedRun, run_changes, split_at_changes
 from outlast.audit.suspects import find_suspect_steps
-from outlast.audit.trainer_kind import trainer_kind
 from outlast.config import DEFAULT_TRAINER, UNSAID, Config, FaultTolerance, asked_trainer, load_config
 from outlast.config.sections import with_values
 from outlast.config.skipped_batches import SKIP_BATCHES, SkippedBatches, format_spans
 from outlast.errors import UserError
-from outlast.events import first_event
+from outlast.events import event_files, newest_event
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_config import CONFIG, trained_config_file, with_moved_inputs
@@ -105,7 +104,7 @@ def plan_branch(name: str, run: RecordedRun, skip: Sequence[range], step: int) -
         changes=differences(shared.trajectory, fingerprint),
         later_changes=tuple(key for key in differences(fingerprint, latest.trajectory) if key != SKIP_BATCHES),
         ranks=start.ranks,
-        is_script=_is_script(start),
+        is_script=start.is_script,
         is_replicated=following.by is not None,
         suspect=tuple(dataclasses.replace(s, last=min(s.last, step)) for s in suspect if s.first <= step),
     )
@@ -121,12 +120,8 @@ def _current_skips(run: RecordedRun, latest: Start) -> SkippedBatches:
     return SkippedBatches.parse(str(newer[-1])) if newer else SkippedBatches.of_run(latest.trajectory)
 
 
-def _is_script(start: Start) -> bool:
-    return trainer_kind(start.trainer, start.trajectory) == "program"
-
-
 def _check_kind(name: str, start: Start | None, skips: bool) -> None:
-    if start and skips and _is_script(start):
+    if start and skips and start.is_script:
         raise UserError(
             f"{name} was trained by a script, which chooses its own data, so --skip can't apply: branch with --step, "
             "and leave the data out in the script"
@@ -183,6 +178,5 @@ def _config_with_same_data(run_dir: Path, plan: BranchPlan) -> Path:
 
 def _num_groups(run_dir: Path, config: Config) -> int:
     """Return the parent's number of groups. With several hosts, its config has only the minimum."""
-    launches = filter(None, (first_event(file, "launch") for file in (run_dir / "events").glob("launch*.jsonl")))
-    groups = max(launches, key=lambda event: event["t"], default={}).get("groups")
+    groups = newest_event(event_files(run_dir, "launch"), "launch").get("groups")
     return max(config.fault_tolerance.group_size, groups if type(groups) is int else 1)

@@ -14,9 +14,9 @@ from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.records import Branch, Commit, Round, Validation
 from outlast.audit.run_model import RecordedRun
 from outlast.audit.semisync_history import round_history
-from outlast.audit.trainer_kind import loss_unit, trainer_kind
 from outlast.config import MAX_LEASED, is_folder
 from outlast.errors import DataError, StorageError, UserError
+from outlast.events import to_spans
 from outlast.utils.cli_args import Parser
 from outlast.utils.plain_text import single_line
 
@@ -99,7 +99,7 @@ def plot_data(name: str, run: RecordedRun) -> PlotData:
         validation={v.step: v.loss for v in validations if _is_drawable(v.loss)},
         members=dict(sorted(members.items())),
         incidents=find_incidents(run, find_disruptions(run), history),
-        loss_unit=loss_unit(trainer_kind(start.trainer, start.trajectory)) if start else "",
+        loss_unit=start.labels.loss_unit if start else "",
         branch_steps=tuple(r.step for r in run.launcher if isinstance(r, Branch)),
     )
 
@@ -217,7 +217,8 @@ def _draw_members(axes: "Axes", run: PlotData) -> None:
         return
     rows = {group: row for row, group in enumerate(run.members)}
     for group, steps in run.members.items():
-        axes.broken_barh(_bars(steps), (rows[group] - 0.3, 0.6), color="#9DB8C9", linewidth=0)
+        bars = [(first - 0.5, end - first) for first, end in to_spans(steps)]
+        axes.broken_barh(bars, (rows[group] - 0.3, 0.6), color="#9DB8C9", linewidth=0)
     legend_entries = {MARKS[incident.kind] for incident in run.incidents}
     for marker, label in sorted(legend_entries, key=list(MARKS.values()).index):
         marked = [i for i in run.incidents if MARKS[i.kind] == (marker, label)]
@@ -228,17 +229,6 @@ def _draw_members(axes: "Axes", run: PlotData) -> None:
     axes.tick_params(axis="y", length=0)
     if legend_entries:
         axes.legend(frameon=False, loc="lower right", bbox_to_anchor=(1, 0.95), ncols=len(legend_entries), fontsize=8)
-
-
-def _bars(steps: Sequence[int]) -> list[tuple[float, float]]:
-    """Merge consecutive steps into bars of (start, length)."""
-    out: list[tuple[float, float]] = []
-    for step in steps:
-        if out and out[-1][0] + out[-1][1] == step - 0.5:
-            out[-1] = (out[-1][0], out[-1][1] + 1)
-        else:
-            out.append((step - 0.5, 1))
-    return out
 
 
 def _read_plot_data(run: str) -> PlotData:

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from outlast.api.unseeded_resume import UnseededResume
 from outlast.config.launch_context import launch_context
 from outlast.data.open_source import stored_metadata
-from outlast.events import first_event
+from outlast.events import event_files, first_event, newest_event
 from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
 from outlast.state.fingerprint.random_init import RandomInit
 from outlast.state.front_end import INTEGRATION
@@ -66,6 +66,5 @@ def stored_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:
     """Return the fingerprint of a directory's newest checkpoint, else of the process that last started there."""
     if metadata := stored_metadata(run_dir):
         return metadata["trajectory"]
-    files = [file for file in (run_dir / "events").glob("*.jsonl") if not first_event(file, "refused")]
-    starts = filter(None, (first_event(file, "start") for file in files))
-    return max(starts, key=lambda event: event["t"], default={}).get("trajectory")
+    files = [file for file in event_files(run_dir) if not first_event(file, "refused")]
+    return newest_event(files, "start").get("trajectory")

@@ -16,7 +16,7 @@ from typing import Any
 
 from outlast.config import Config, host_and_port, with_run_dir
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
-from outlast.events import iter_line_blocks
+from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.ray.outputs import OutputCopier
 from outlast.utils.atomic_fs import refresh
@@ -160,9 +160,8 @@ class GroupActor:
 
     def _read_events(self) -> list[Message]:
         messages: list[Message] = []
-        for file in self._run_dir.glob("events/*.jsonl"):
-            for lines, offset in iter_line_blocks(file, self._offsets.get(file, 0)):
-                self._offsets[file] = offset
+        for file in event_files(self._run_dir):
+            for lines in iter_line_blocks(file, self._offsets):
                 messages.append({"is": "events", "name": file.name, "data": b"\n".join([*lines, b""])})
         return messages
 

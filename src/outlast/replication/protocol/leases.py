@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from typing import Any
 
+from outlast.events import to_spans
+
 
 @dataclass(frozen=True)
 class LeaseTable:
@@ -117,7 +119,8 @@ class LeaseTable:
         done = set(self.units(positions))
         fresh = max(self.fresh, max(done) + 1)
         before = itertools.chain(*(range(*part) for part in self.returned), range(self.fresh, fresh))
-        return replace(self, fresh=fresh, returned=_ranges(unit for unit in before if unit not in done), closed=0)
+        returned = to_spans(unit for unit in before if unit not in done)
+        return replace(self, fresh=fresh, returned=tuple(returned), closed=0)
 
     def ended(self, after_step: int) -> "LeaseTable":
         """Return the table of a run that ends with the microbatches committed so far, at a step above `after_step`."""
@@ -157,14 +160,3 @@ def steps_by_pace(max_steps: int, paces: Mapping[str, int]) -> dict[str, int]:
         name: max(max_steps * fastest // pace, int(2 * pace <= 3 * max_steps * fastest)) if pace else 1
         for name, pace in paces.items()
     }
-
-
-def _ranges(numbers: Iterable[int]) -> tuple[tuple[int, int], ...]:
-    """Convert ascending numbers to ranges [first, end)."""
-    out: list[tuple[int, int]] = []
-    for n in numbers:
-        if out and out[-1][1] == n:
-            out[-1] = (out[-1][0], n + 1)
-        else:
-            out.append((n, n + 1))
-    return tuple(out)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from outlast.events import event_files
 from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
 
 PART = 1 << 20
@@ -26,8 +27,7 @@ def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0) -> N
         address: The URL of the store.
         min_interval_s: Skip the upload if any process uploaded from this directory within this many seconds.
     """
-    directory, remote = run_dir / "events", RemoteFS(address)
-    files, marker = sorted(directory.glob("*.jsonl")), directory / ".sent"
+    files, marker, remote = event_files(run_dir), run_dir / "events" / ".sent", RemoteFS(address)
     if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
         return
     stored = remote.files("events")

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from outlast.events import EventTail
+from outlast.events import EventTail, event_files
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox
@@ -43,7 +43,7 @@ def main() -> None:
     rules = AlertRules(settings["no_step_s"], settings["save_every"], began, str(run_dir))
     on_damaged = DamageReporter(lambda line: logger.warning(line, extra=STDERR))  # the launcher tells the console
     tail, markers = EventTail(run_dir, on_damaged=on_damaged, check=EventChecker().check), AlertMarkers(run_dir)
-    for file in (run_dir / "events").glob("*.jsonl"):
+    for file in event_files(run_dir):
         if file.stat().st_mtime < began - MAX_CLOCK_SKEW_S:  # written by an earlier launch
             tail.mark_finished(file.stem)
     shutdown_message, ended = b"", False

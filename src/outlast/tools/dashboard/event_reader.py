@@ -8,13 +8,13 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
-from outlast.events import MAX_TIME, iter_line_blocks
+from outlast.events import MAX_TIME, event_files, iter_line_blocks
 from outlast.tools.dashboard import other_sites
 
 
-def event_files(run_dir: Path) -> list[Path]:
+def all_event_files(run_dir: Path) -> list[Path]:
     """Return the event files of this site, and the copies of those of other sites."""
-    return sorted(file for name in ("events", other_sites.DIRECTORY) for file in (run_dir / name).glob("*.jsonl"))
+    return [*event_files(run_dir), *event_files(run_dir, directory=other_sites.DIRECTORY)]
 
 
 class EventChunkReader:
@@ -32,16 +32,15 @@ class EventChunkReader:
         """
         sizes: dict[Path, int] = {}
         with contextlib.suppress(OSError):  # the run is being deleted
-            sizes = {file: file.stat().st_size for file in event_files(self._run_dir)}
+            sizes = {file: file.stat().st_size for file in all_event_files(self._run_dir)}
         total = max(sum(sizes.values()), 1)
         done = sum(min(self._offsets.get(file, 0), size) for file, size in sizes.items())
         for file, size in sizes.items():
             if self._offsets.get(file, 0) >= size:
                 continue
             with contextlib.suppress(OSError):  # the next call tries again
-                for lines, offset in iter_line_blocks(file, self._offsets.get(file, 0)):
-                    done += offset - self._offsets.get(file, 0)
-                    self._offsets[file] = offset
+                for lines in iter_line_blocks(file, self._offsets):
+                    done += sum(map(len, lines)) + len(lines)
                     yield file.stem, lines, min(done / total, 1.0)
 
 

@@ -15,7 +15,7 @@ from outlast.audit.run_model import read_run
 from outlast.audit.semisync_history import round_history
 from outlast.events import iter_lines, parse_events
 from outlast.events.checks import EventChecker
-from outlast.tools.dashboard.event_reader import event_files, peek_kind, peek_time
+from outlast.tools.dashboard.event_reader import all_event_files, peek_kind, peek_time
 
 SETTLED_S = 30.0
 """The time from the commit that follows an incident until its cost is considered final."""
@@ -40,7 +40,7 @@ def incidents_between(run_dir: Path, begin: float, end: float) -> list[TimedInci
         begin: A time a few steps before the first incident.
         end: The time at which the last incident is over, or the current time.
     """
-    files = event_files(run_dir)
+    files = all_event_files(run_dir)
     events = sorted((event for file in files for event in _events(file, begin, end)), key=lambda e: e["t"])
     run = read_run(events)
     began, incidents = run.first_t, find_incidents(run, find_disruptions(run), round_history(run))

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 from outlast.config.store_urls import check_store
-from outlast.events import first_event
+from outlast.events import event_files, newest_event
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 
 DIRECTORY = "other_sites"
@@ -16,10 +16,9 @@ _CHUNK = re.compile(r"events/(\w+\.\w+)\.([0-9]{8,})\.jsonl")
 def download_new_events(run_dir: Path) -> str:
     """Update the copies, if this site's latest launch shares its events. Return a notice if that fails, else ""."""
     try:
-        launches = filter(None, (first_event(file, "launch") for file in run_dir.glob("events/launch.*.jsonl")))
-        if (launch := max(launches, key=lambda event: event["t"], default=None)) and launch.get("store"):
-            check_store("checkpoint.store", launch["store"])
-            _extend_copies(RemoteFS(launch["store"]), run_dir)
+        if store := newest_event(event_files(run_dir, "launch"), "launch").get("store"):
+            check_store("checkpoint.store", store)
+            _extend_copies(RemoteFS(store), run_dir)
     except Exception as e:  # each driver has its own types
         return f"can't copy the other sites' events: {describe_error(e)}"
     return ""

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from outlast.audit.trainer_kind import TrainerKind, trainer_kind
+from outlast.audit.labels import Labels
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events import parse_event
 from outlast.events.checks import EventChecker, count_microbatches, describe_damage, group_number
@@ -41,8 +41,8 @@ class RunState:
         self.timeline = GroupTimeline()
         self.total_steps = 0
         """The run's total number of steps."""
-        self.trainer_kind: TrainerKind = "program"
-        """Decides the labels of loss and throughput. Nothing is assumed before the first `start` event."""
+        self.labels = Labels()
+        """The labels of loss and throughput. Nothing is assumed before the first `start` event."""
         self.last_event_at = 0.0
         """The Unix time of the latest event."""
         self.validation: dict[int, float] = {}
@@ -143,7 +143,7 @@ class RunState:
         match event["kind"]:
             case "start":
                 self.total_steps = event["steps"]
-                self.trainer_kind = trainer_kind(event.get("trainer", ""), event.get("trajectory", {}))
+                self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
                 if incarnation := self._incarnation(source, line):
                     incarnation.pid = event.get("pid", 0)
             case "exit" if incarnation := self.timeline.incarnations.get(source):

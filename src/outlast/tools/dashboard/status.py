@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from outlast.audit.trainer_kind import loss_unit, target_name
 from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_outage
+from outlast.launch.console import round_status
 from outlast.state.storage.store_outage import SILENT_S
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
@@ -51,19 +51,19 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     left_s = (run.total_steps - run.steps.last) / rate if running and run.total_steps and rate > 0 else math.nan
     losses = run.steps.column("loss", steps)
     finite_losses = losses[np.isfinite(losses)]
+    rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
     return {
         "state": state,
         "why": reason,
         "step": run.steps.last,
         "steps": run.total_steps,
         "loss": _number(finite_losses[-1]) if len(finite_losses) else None,
-        "loss_unit": loss_unit(run.trainer_kind),
-        "target_name": target_name(run.trainer_kind),
+        **run.labels._asdict(),
         "tokens_s": _number(float(np.nansum(tokens)) / seconds) if len(recent) > 1 else None,
         "left_s": _number(left_s),
         "groups": group_states(run.timeline, now) if running else {},
         "save": _checkpoint_status(run.checkpoint_events),
-        "rounds": _round_status(run.rounds, run.last_event_at),
+        "rounds": round_status(rounds) if rounds else None,
         "damaged": run.download_error
         or run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
         "suspect": [suspect.describe(run_dir) for suspect in run.suspect_steps.suspects()],
@@ -150,18 +150,3 @@ def _failure(events: Mapping[str, Event], action: str, successes: tuple[str, ...
     failed = events.get(action)
     worked_at = max((events[success]["t"] for success in successes if success in events), default=0.0)
     return str(failed["why"]) if failed and failed["t"] > worked_at else ""
-
-
-def _round_status(rounds: list[Event], last_event_at: float) -> dict[str, Any] | None:
-    """Return a semi-synchronous run's latest round, mean bytes sent per group and round, and compute utilization."""
-    recent = [e for e in rounds if e["t"] > last_event_at - 10 * WINDOW_S]
-    if not recent:
-        return None
-    seconds = max(sum(e["seconds"] for e in recent), 1e-3)
-    last = max(recent, key=lambda e: e["t"])
-    return {
-        "round": last["round"],
-        "fragment": last["fragment"],
-        "sent_bytes": sum(e.get("sent_bytes", 0) for e in recent) / len(recent),
-        "computing": min(sum(e.get("steps_seconds", 0) for e in recent) / seconds, 1.0),
-    }

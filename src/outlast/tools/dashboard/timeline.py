@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 
 import numpy as np
 
@@ -137,10 +138,5 @@ def mark_stragglers(states: Mapping[int, list[int]], shares: Mapping[int, Column
 
 def run_length_encode(states: Sequence[int]) -> list[tuple[int, int, int]]:
     """Merge consecutive time bins with the same group state into (state, first bin, end bin), omitting empty bins."""
-    out: list[tuple[int, int, int]] = []
-    for i, state in enumerate(states):
-        if out and out[-1][0] == state:
-            out[-1] = (state, out[-1][1], i + 1)
-        else:
-            out.append((state, i, i + 1))
-    return [row for row in out if row[0]]
+    runs = [[*run] for _, run in groupby(range(len(states)), states.__getitem__)]
+    return [(states[run[0]], run[0], run[-1] + 1) for run in runs if states[run[0]]]

@@ -95,14 +95,14 @@ class SegmentChecker:
             outcome.verified_step = step
         elif recorded:
             # A script's state may include times and paths. Later steps show whether the weights differ too.
-            self._only_digests_differ = self._segment.process.is_script
+            self._only_digests_differ = self._segment.process.start.is_script
             self._explain(Difference(step, "digest", recorded, replayed))
 
     def _explain(self, difference: Difference, is_harmless: bool = False) -> None:
         """Record a difference, with the groups that computed its step and all innocent explanations."""
         outcome, commit = self._outcome, self._record.commit(difference.step)
         processes = self._record.committers(difference.step) or [self._segment.process]
-        start, has_user_code = processes[0].start, processes[0].is_script or processes[0].program is not None
+        start, has_user_code = processes[0].start, processes[0].start.is_script or processes[0].program is not None
         recorded = {"trajectory": start.trajectory, "ranks": start.ranks, "several_groups": self._request.groups > 1}
         recorded["nondeterminism"] = self._record.nondeterminism
         rounding = rounding_causes(recorded, self._replayed, [process.platform for process in processes])
@@ -116,7 +116,7 @@ class SegmentChecker:
         causes += rounding
         if commit and not causes:
             causes = pattern_causes(difference, commit, self._is_first, has_user_code)
-        if processes[0].is_script and difference.microbatches:
+        if processes[0].start.is_script and difference.microbatches:
             notes.append("a sample that has changed in the script's data would look the same")
         if difference.step == outcome.checkpoint:
             notes.append("it is the checkpoint of this step that differs from the state that the run logged")

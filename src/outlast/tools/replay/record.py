@@ -33,11 +33,6 @@ class Process:
     program: ProgramRecord | None = None
 
     @property
-    def is_script(self) -> bool:
-        """Whether it ran `outlast.run`, directly or through an integration."""
-        return self.start.trainer == "a script"
-
-    @property
     def setup(self) -> tuple[object, ...]:
         """The values for which a replay needs a new process if they change."""
         command = self.program and (self.program.program, self.program.directory)
@@ -140,7 +135,7 @@ class RunRecord:
         if name not in self._processes and incarnation and (start := incarnation.start):
             event = self._starts[name]
             program = read_program(self.run_dir, record_id) if (record_id := _typed(event, "program", str)) else None
-            if not program and start.trainer == "a script":
+            if not program and start.is_script:
                 program = launched_program(self.run_dir)
             values = _typed(event, "host", str), _typed(event, "groups", int), _typed(event, "platform", dict)
             self._processes[name] = Process(start, *values, program)

@@ -66,7 +66,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
                 f"--{name} affects the weights, so a replay uses the recorded {trajectory[name]!r}: omit it"
             )
     directory = process.program.directory if process.program and not options.program else ""
-    program = _script(run_dir, segment, options) if process.is_script else None
+    program = _script(run_dir, segment, options) if process.start.is_script else None
     threads = process.platform.get("threads") or trajectory.get("threads")
     has_own_threads = any(arg.startswith("--training.threads") for arg in options.overrides)
     is_built_in = not program and trajectory.get("job.trainer") == DEFAULT_TRAINER  # it only downloads into caches

@@ -8,7 +8,7 @@ import torch
 
 from outlast.config import Config, is_folder
 from outlast.errors import ConfigError, UserError
-from outlast.events import first_event
+from outlast.events import SCRIPT_TRAINER, event_files, first_event
 from outlast.state.checkpoint import state_dict
 from outlast.state.checkpoint.download import SCRIPT_RUN_MESSAGE, download_checkpoint
 from outlast.state.storage import checkpoint_files
@@ -159,9 +159,9 @@ def _is_store(directory: Path) -> bool:
 
 def _is_custom_loop_run(run_dir: Path) -> bool:
     """Return whether a run used `outlast.run`, according to the first start event found."""
-    for file in sorted((run_dir / "events").glob("g*.jsonl")):
+    for file in event_files(run_dir, "g"):
         if start := first_event(file, "start"):
-            return start.get("trainer") == "a script"
+            return start.get("trainer") == SCRIPT_TRAINER
     return False
 
 
