@@ -11,6 +11,8 @@ import torch
 import xxhash
 from torch import Tensor
 
+from outlast.gradients.numerics.tensor_hash import tensor_bytes
+
 _SCALARS = (bool, int, float, complex, str, bytes, type(None))
 _CODE = (type, types.ModuleType, types.FunctionType, types.MethodType)
 
@@ -42,13 +44,10 @@ def hash_batch(batch: Any) -> int:
     return h.intdigest() >> 1
 
 
-def _tensor_bytes(t: Tensor) -> Any:
+def _tensor_bytes(t: Tensor) -> memoryview:
     if t.layout != torch.strided:
         t = t.to_sparse_coo().coalesce().values()
-    t = t.detach().cpu().resolve_conj().resolve_neg()
-    is_viewable = t.is_contiguous() and t.numel() > 1
-    flat = t.reshape(-1) if is_viewable else torch.empty(t.numel(), dtype=t.dtype, device="cpu").copy_(t.flatten())
-    return flat.view(torch.uint8).numpy() if flat.numel() else b""
+    return tensor_bytes(t.detach().cpu().resolve_conj().resolve_neg())
 
 
 def _leaves(value: Any, parents: set[int]) -> Iterator[Any]:

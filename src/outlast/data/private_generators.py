@@ -20,8 +20,8 @@ import xxhash
 from torch import nn
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.streams.hidden_state import GENERATORS, MAX_ITEMS, MAX_OBJECTS, children_of, find_generators
-from outlast.gradients.numerics.rng import generator_states, load_generator_states
+from outlast.data.streams.hidden_state import MAX_ITEMS, MAX_OBJECTS, children_of, find_generators
+from outlast.gradients.numerics.rng import GENERATORS, generator_states, load_generator_states
 from outlast.utils.user_sources import is_user_module
 
 T = TypeVar("T")

@@ -6,11 +6,10 @@ from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from outlast.errors import UserError
-from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.serialization import dtype_named, flatten, unflatten
 
@@ -43,9 +42,8 @@ def decode(encoded: bytes) -> dict[str, Any]:
     for name, dtype_name, shape, *device in layout:
         dtype = dtype_named(dtype_name)
         end = start + math.prod(shape) * dtype.itemsize
-        data = bytearray(encoded[start:end])
-        flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
-        tensors[name], start = flat.view(shape).to(decode_device(*device) if device else "cpu"), end
+        t = tensor_from_bytes(encoded[start:end], dtype, shape)
+        tensors[name], start = t.to(decode_device(*device) if device else "cpu"), end
     return unflatten(plain, tensors)
 
 

@@ -5,8 +5,8 @@ process of its own: its batches are microbatches, which any rank of any group ma
 Lightning's loop as device 0, and evaluates on the entire validation set.
 """
 
-import base64
 import functools
+import math
 import os
 import threading
 from abc import ABC
@@ -178,10 +178,14 @@ class DeviceStrategy(ABC, Mixin):
         self._check_between_batches("strategy.broadcast")
         if self.rank_env.size == 1:
             return obj
-        sent = self._ranks.all(_to_json(obj) if self.rank_env.rank == src else None)[src]
+        try:
+            own = encode(obj, max_inline_elements=math.inf) if self.rank_env.rank == src else None
+        except UnsupportedValue as e:  # all ranks raise the error
+            own = str(e)
+        sent: Any = self._ranks.all(own)[src]
         if isinstance(sent, str):
             raise UserError(f"strategy.broadcast was given a {sent}: expected plain values, arrays or tensors")
-        return obj if self.rank_env.rank == src else _from_json(sent)
+        return obj if self.rank_env.rank == src else decode(sent)
 
     def all_gather(self, tensor: Tensor, *_: Any, **__: Any) -> Tensor:
         """Add the dimension of the ranks, with size 1: this process has evaluated all samples."""
@@ -241,22 +245,3 @@ def _rejecting(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
         return collective(*args, **kwargs)
 
     return call
-
-
-def _to_json(value: Any) -> list[Any] | str:
-    """Return a value as JSON, or the name of a type in it that can't be sent."""
-    try:
-        text, tensors = encode(value)
-    except UnsupportedValue as e:
-        return str(e)
-    data = [base64.b64encode(t.cpu().contiguous().view(torch.uint8).numpy().tobytes()).decode() for t in tensors]
-    return [text, [[str(t.dtype).removeprefix("torch."), t.shape, part] for t, part in zip(tensors, data, strict=True)]]
-
-
-def _from_json(sent: Any) -> Any:
-    text, parts = sent
-    tensors = [
-        torch.frombuffer(bytearray(base64.b64decode(data)), dtype=getattr(torch, dtype)).view(shape)
-        for dtype, shape, data in parts
-    ]
-    return decode((text, tensors))

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from outlast.data.streams.hidden_state import GENERATORS
+from outlast.gradients.numerics.rng import GENERATORS
 from outlast.state.object_keys import named_objects
 from outlast.state.tracking.objects import MISSING, assign, fill, resolve
 

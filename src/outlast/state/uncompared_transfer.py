@@ -3,11 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.serialization import dtype_named, unflatten
 from outlast.state.export_restore import load_object
@@ -44,8 +43,7 @@ def load_uncompared(objects: StatefulObjects, capture: CapturedState, exported: 
         return False
     tensors: dict[str, Tensor] = dict(capture.tensors)
     for name, (dtype, shape, device, digits) in exported["tensors"].items():
-        t = torch.frombuffer(bytearray.fromhex(digits), dtype=dtype_named(dtype)).view(shape)
-        tensors[name] = t.to(decode_device(device))
+        tensors[name] = tensor_from_bytes(bytes.fromhex(digits), dtype_named(dtype), shape).to(decode_device(device))
     for key, node in exported["plain"].items():
         try:
             state = unflatten(node, tensors, objects.references)

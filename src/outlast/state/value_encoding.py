@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import dtype_named, find_class
@@ -40,13 +41,16 @@ class Encoded(NamedTuple):
     tensors: Sequence[Tensor] = ()
 
 
-def encode(value: Any) -> Encoded:
+def encode(value: Any, max_inline_elements: float = MAX_INLINE_ELEMENTS) -> Encoded:
     """Serialize a copy of a plain value, a tensor or an array, or a collection or dataclass of them.
+
+    Tensors with at most `max_inline_elements` are part of the text.
 
     Raises:
         UnsupportedValue: The value is or contains something else.
     """
     encoder = Encoder()
+    encoder.max_inline_elements = max_inline_elements
     try:
         return Encoded(json.dumps(encoder.encode(value), separators=(",", ":")), [t.clone() for t in encoder.tensors])
     except RecursionError:
@@ -67,6 +71,8 @@ def join(items: Sequence[Encoded]) -> Encoded:
 class Encoder:
     """Converts values to JSON, and collects their large tensors in `tensors`, without copying them."""
 
+    max_inline_elements: float = MAX_INLINE_ELEMENTS
+
     def __init__(self) -> None:
         self.tensors: list[Tensor] = []
 
@@ -84,11 +90,10 @@ class Encoder:
         return [*head, [*map(self.encode, parts)]]
 
     def _tensor(self, tensor: Tensor) -> list[Any]:
-        if tensor.numel() > MAX_INLINE_ELEMENTS:
+        if tensor.numel() > self.max_inline_elements:
             self.tensors.append(tensor)
             return ["large tensor", encode_device(tensor.device)]
-        flat = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu").copy_(tensor.reshape(-1))
-        data = base64.b64encode(flat.view(torch.uint8).numpy().tobytes()).decode()
+        data = base64.b64encode(tensor_bytes(tensor.resolve_neg())).decode()
         return ["tensor", encode_device(tensor.device), str(tensor.dtype).removeprefix("torch."), tensor.shape, data]
 
 
@@ -136,9 +141,8 @@ class Decoder:
             case ["large tensor", device]:
                 return next(self._tensors).to(decode_device(device), copy=True)
             case ["tensor", device, dtype_name, shape, text]:
-                data, dtype = bytearray(base64.b64decode(text)), dtype_named(dtype_name)
-                flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
-                return flat.view(shape).to(decode_device(device), copy=True)
+                t = tensor_from_bytes(base64.b64decode(text), dtype_named(dtype_name), shape)
+                return t.to(decode_device(device), copy=True)
             case ["numpy", dtype, shape, is_scalar, text]:
                 array = np.frombuffer(base64.b64decode(text), dtype).reshape(shape).copy()
                 return array[()] if is_scalar else array

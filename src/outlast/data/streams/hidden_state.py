@@ -1,4 +1,7 @@
-"""The state that a stream keeps outside any `state_dict`: random number generators, and attributes such as counters."""
+"""The state that a stream keeps outside any `state_dict`: random number generators, and attributes such as counters.
+
+The paths that `reachable` yields are a format: they name the generators in stored positions, and seed unseeded ones.
+"""
 
 import functools
 import itertools
@@ -6,7 +9,7 @@ import logging
 import random
 import types
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -14,15 +17,14 @@ import torch
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_contents import hash_batch
-from outlast.gradients.numerics.rng import global_generators
+from outlast.gradients.numerics.rng import GENERATORS, global_generators
 
 MAX_OBJECTS = 5000
 """How many objects a search visits."""
 MAX_ITEMS = 64
 """How many items of a container a search visits. A longer one holds data, not state."""
 
-Children = Callable[[Any], list[tuple[Any, Any]]]
-GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+Children = Callable[[Any], Iterable[tuple[Any, Any]]]
 _SCALARS = (bool, int, float, str, bytes, type(None))
 _OPAQUE = (type, types.ModuleType, logging.Logger, torch.nn.Module, torch.Tensor, np.ndarray, *_SCALARS, *GENERATORS)
 
@@ -43,21 +45,20 @@ def hash_attributes(dataset: Any) -> int | None:
     Returns:
         None if the dataset reads from an iterator that outlives an epoch, whose position can't be seen.
     """
-    values, pending, seen = list[Any](), [dataset], {id(dataset)}
-    while pending and len(seen) < MAX_OBJECTS:
-        if isinstance(owner := pending.pop(), Iterator):
-            return None
+    values = list[Any]()
+
+    def sample(owner: Any) -> Iterator[tuple[Any, Any]]:
         for name, value in children_of(owner):
-            is_data = hasattr(type(value), "__iter__") or (name == "dataset" and isinstance(owner, DataLoader))
             if isinstance(value, torch.Tensor | np.ndarray):
                 values.append(value[:MAX_ITEMS] if value.ndim == 1 else value if value.ndim == 0 else value.shape)
             elif isinstance(value, _SCALARS):
                 values.append(value[:1000] if isinstance(value, str | bytes) else value)
-            elif is_data and id(value) not in seen:
-                seen.add(id(value))
-                pending.append(value)
+            elif hasattr(type(value), "__iter__") or (name == "dataset" and isinstance(owner, DataLoader)):
                 values.append(len(value) if isinstance(value, list | dict | set | deque) else None)
-    return hash_batch(values)
+                yield name, value
+
+    has_iterator = any(isinstance(owner, Iterator) for _, owner in reachable(dataset, children=sample))
+    return None if has_iterator else hash_batch(values)
 
 
 def reachable(*roots: Any, children: Children | None = None) -> Iterator[tuple[str, Any]]:

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-import torch
 import xxhash
 from torch import Tensor
 
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.data.streams.worker import WorkerState
+from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 
 
 class Snapshot(NamedTuple):
@@ -22,8 +22,7 @@ class Snapshot(NamedTuple):
 
     def encode(self) -> Tensor:
         """Return the snapshot as bytes in a tensor, which costs nothing to capture after each step."""
-        encoded = encode_state([*self[:3], [list(worker) for worker in self.workers]])
-        return torch.frombuffer(bytearray(encoded), dtype=torch.uint8)
+        return tensor_from_bytes(encode_state([*self[:3], [list(worker) for worker in self.workers]]))
 
     @classmethod
     def decode(cls, encoded: Tensor) -> "Snapshot":

@@ -11,6 +11,8 @@ import torch
 
 from outlast.parallel.devices import count_visible_gpus, gpu_offset
 
+GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+
 
 def seed_torch(seed: int) -> None:
     """Seed PyTorch's global generators for the CPU and for all GPUs.

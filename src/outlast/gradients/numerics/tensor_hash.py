@@ -1,6 +1,6 @@
 """Tensor hashing on the tensor's device: a GPU reads its memory about 100 times faster than it copies to the host."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import torch
@@ -33,6 +33,12 @@ def tensor_bytes(t: Tensor) -> memoryview:
     if part.is_cuda and part.nbytes <= _PINNED_BYTES:  # copying to pinned memory is about ten times faster
         part = torch.empty_like(part, device="cpu", pin_memory=True).copy_(part)
     return flat_bytes(part.cpu()).numpy().data
+
+
+def tensor_from_bytes(data: bytes, dtype: torch.dtype = torch.uint8, shape: Sequence[int] = (-1,)) -> Tensor:
+    """Return a CPU tensor with a copy of some bytes. This reverses `tensor_bytes`."""
+    flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
+    return flat.view(shape)
 
 
 def byte_chunks(t: Tensor) -> Iterator[memoryview]:

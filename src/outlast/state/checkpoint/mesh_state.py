@@ -20,6 +20,7 @@ from torch import Tensor
 
 from outlast.errors import DataError
 from outlast.gradients.numerics.replica_check import unequal_replicas
+from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import local
 from outlast.state.checkpoint.state_dict import Layout, StoredState
@@ -45,7 +46,7 @@ def pack(
     hashes = ranks.all({key: xxhash.xxh3_64_hexdigest(data) for key, data in parts.items()})
     for key, digest in hashes[ranks.rank].items():
         if digest != hashes[0].get(key):
-            stored[f"metadata/{digest}"] = torch.frombuffer(bytearray(parts[key]), dtype=torch.uint8)
+            stored[f"metadata/{digest}"] = tensor_from_bytes(parts[key])
     is_uniform = all(each == hashes[0] for each in hashes) and not ranks.any(bool(unequal)) and len(stages) == 1
     return stored, {**metadata, "mesh": str(ranks.layout), **({} if is_uniform else {"rank_metadata": hashes})}
 

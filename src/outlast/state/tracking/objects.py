@@ -27,8 +27,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.data.indexed_loader import Batches
-from outlast.data.streams.hidden_state import GENERATORS
-from outlast.gradients.numerics.rng import load_generator_states
+from outlast.gradients.numerics.rng import GENERATORS, load_generator_states
 from outlast.utils.module_wrappers import unwrap
 from outlast.utils.user_sources import is_user_module
 

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, describe
@@ -45,7 +46,7 @@ class TrackedState:
 
         starts = {epoch: rows(records, f"epoch {epoch}.") for epoch, records in self.epoch_starts.items()}
         text = json.dumps(vars(self) | {"records": rows(self.records, ""), "epoch_starts": starts})
-        tensors[KEY] = torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8)
+        tensors[KEY] = tensor_from_bytes(text.encode())
         specs = [{key: v for key, v in spec.items() if key != "view"} for spec in describe(tensors, {})]
         return {spec["name"]: tensors[spec["name"]] for spec in specs}, {"tensors": specs}
 
