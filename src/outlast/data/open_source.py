@@ -5,21 +5,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, IterDataPipe
+from torch.utils.data import DataLoader, IterableDataset
 
 from outlast.data.batch_contents import copy_batch
 from outlast.data.batch_source import BatchSource
 from outlast.data.custom_iteration import needs_own_iterator, overrides
 from outlast.data.indexed_loader import Batches
 from outlast.data.indexed_source import IndexedSource
-from outlast.data.loader_workers import pin_batch
-from outlast.data.prepared_loader import PreparedLoader, worker_options
-from outlast.data.sample_orders import derive_seed
-from outlast.data.streams.fixed_shards import Shards
-from outlast.data.streams.reader import StreamReader
-from outlast.data.streams.sharded_source import ShardedSource
-from outlast.data.streams.source import StreamedSource
-from outlast.data.streams.worker import Stream, is_hf_stream
+from outlast.data.prepared_loader import PreparedLoader
+from outlast.data.streams import is_hf_stream
 from outlast.errors import DataError
 from outlast.parallel import Ranks
 from outlast.state.storage.checkpoint_files import checkpoint_steps, read_metadata
@@ -61,18 +55,9 @@ def open_source(
     if _is_sequence(data):
         loader = as_loader(data)
         return IndexedSource(loader, prepared, Batches(loader, seed))
-    loaders = [data, *(dataset.parts if isinstance(dataset, Shards) else ())]
-    pins = any(getattr(loader, "pin_memory", False) is True for loader in loaders)
+    from outlast.data.streams.open_stream import open_stream  # deferred, because most runs have no stream
 
-    def deliver(batch: Any) -> Any:
-        return prepared.to_device(pin_batch(batch) if pins else batch)
-
-    if isinstance(dataset, Shards) and (not is_loader or _has_standard_iteration(data)):
-        outer = data if is_loader else None
-        readers = [_shard_reader(part, outer, derive_seed(seed, i)) for i, part in enumerate(dataset.parts)]
-        return ShardedSource(readers, deliver, prepared.enter)
-    _check_unsplit(dataset)
-    return StreamedSource(_reader(data, seed), lambda: _length(data), deliver, prepared.enter)
+    return open_stream(prepared, seed, lambda: _length(data))
 
 
 def as_loader(data: Any) -> Any:
@@ -95,40 +80,6 @@ def was_read_by_index(run_dir: str | Path, store: str = "") -> bool:
     return metadata is not None and not any(
         key.endswith((".StreamedSource", ".Stream")) for key in metadata.get("plain", ())
     )
-
-
-def _reader(data: Any, seed: int) -> StreamReader:
-    if not _has_standard_iteration(data):
-        return StreamReader(Stream(data), seed, {})
-    stream = Stream(data.dataset, data.batch_size, data.drop_last, data.collate_fn)
-    return StreamReader(stream, seed, worker_options(data))
-
-
-def _shard_reader(part: Any, loader: "DataLoader[Any] | None", seed: int) -> StreamReader:
-    if loader is None:
-        return _reader(part, seed)
-    options = worker_options(loader) | {"num_workers": min(1, loader.num_workers)}
-    return StreamReader(Stream(part, loader.batch_size, loader.drop_last, loader.collate_fn), seed, options)
-
-
-def _has_standard_iteration(data: Any) -> bool:
-    """Return whether a loader only batches an iterable dataset, so that reading the dataset gives the same batches."""
-    return (
-        isinstance(data, DataLoader)
-        and isinstance(data.dataset, IterableDataset)
-        and not isinstance(data.dataset, IterDataPipe)  # the loader configures its sharding and shuffling
-        and not overrides(data)
-        and getattr(data, "next_iter_state", None) is None  # a state that was loaded into a StatefulDataLoader
-    )
-
-
-def _check_unsplit(dataset: Any) -> None:
-    split = getattr(dataset, "_distributed", None) if is_hf_stream(dataset) else None
-    if split and split.world_size > 1:
-        raise DataError(
-            f"the dataset is split among {split.world_size} ranks: expected the entire dataset, because outlast "
-            "divides the batches among groups and ranks itself; remove split_dataset_by_node, or use outlast.shards"
-        )
 
 
 def _is_sequence(data: Any) -> bool:

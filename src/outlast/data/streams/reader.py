@@ -10,13 +10,13 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from outlast.data.loader_workers import CPU, identity, isolated_rng, process_options, start_workers
 from outlast.data.sample_orders import derive_seed
+from outlast.data.streams import is_hf_stream
 from outlast.data.streams.hidden_state import reachable
 from outlast.data.streams.worker import (
     Stream,
     WorkerOutput,
     WorkerState,
     forget_loaded_states,
-    is_hf_stream,
     is_stateful,
     read_pass,
 )

@@ -3,7 +3,6 @@
 A loader without worker processes counts as one worker.
 """
 
-import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from torch.utils.data import _DatasetKind
 
 from outlast.data.batch_contents import hash_batch
 from outlast.data.loader_workers import identity
+from outlast.data.streams import is_hf_stream
 from outlast.data.streams.hidden_state import find_generators, hash_attributes, reachable
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states
@@ -70,12 +70,6 @@ class WorkerOutput:
     state: WorkerState | None = None
     has_changed: bool = False
     problem: str = ""
-
-
-def is_hf_stream(dataset: Any) -> bool:
-    """Return whether an object is an `IterableDataset` of the `datasets` library."""
-    module = sys.modules.get("datasets.iterable_dataset")
-    return module is not None and isinstance(dataset, module.IterableDataset)
 
 
 def is_stateful(value: Any) -> bool:
