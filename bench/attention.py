@@ -14,7 +14,7 @@ import time
 import torch
 from torch import Tensor
 
-from outlast.config import Model
+from outlast.trainer.config import Model
 from outlast.trainer.models import Llama, build, token_loss
 from outlast.utils.memory import retain_freed_memory
 

@@ -25,10 +25,10 @@ def train(flavor: str, dtype: str, threads: int, num_bytes: int) -> str:
     """Train with exact accumulation, and return a hash of every step's gradient and of the final state."""
     import torch
 
-    from outlast.config import Model, Optimizer
     from outlast.gradients.accumulator import make_accumulator
     from outlast.gradients.optimizer import sum_of_squares
     from outlast.state.checkpoint.state_dict import digest, named_state
+    from outlast.trainer.config import Model, Optimizer
     from outlast.trainer.models import build, token_loss
     from outlast.trainer.optimizer import build_optimizer, clip_, init_optimizer_state
 

@@ -17,9 +17,9 @@ from functools import partial
 import torch
 from step import BackgroundLoadMeter
 
-from outlast.config import FaultTolerance
 from outlast.semisync.codec import CODECS as DENSE_CODECS
 from outlast.semisync.sparse_codec import TopKCodec
+from outlast.trainer.config import FaultTolerance
 
 CODECS = DENSE_CODECS | {"top-k": TopKCodec(FaultTolerance.density)}
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from outlast.config import Config, Data, Training
+from outlast.trainer.config import Config, Data, Training
 from outlast.trainer.corpus import prepare
 from outlast.trainer.corpus.build import open_data
 from outlast.trainer.corpus.prefetch import Prefetcher

@@ -20,12 +20,12 @@ from timeit import timeit
 import torch
 from step import make_corpus
 
-from outlast.config import load_config
 from outlast.config.bundled_files import config_name, resolve_config_file
 from outlast.errors import UserError
 from outlast.events import NullEventLog
 from outlast.trainer import Trainer
 from outlast.trainer.commands import demo
+from outlast.trainer.config import load_config
 from outlast.utils.memory import retain_freed_memory
 
 CONFIGS = (None, demo.CONFIG, Path("llama3_debug"))

@@ -20,9 +20,9 @@ from pathlib import Path
 import torch
 from step import BackgroundLoadMeter, Workload, make_corpus, settings
 
-from outlast.config import load_config
 from outlast.events import NullEventLog
 from outlast.trainer import Trainer
+from outlast.trainer.config import load_config
 from outlast.trainer.models import Llama, flops_per_token
 
 WARMUP = 3

@@ -24,8 +24,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from outlast.config import Config, load_config
 from outlast.events import read_events
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus.build import open_data
 from outlast.trainer.corpus.sampler import stack_samples
 from outlast.trainer.models import model_args

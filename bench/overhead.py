@@ -33,7 +33,7 @@ from torch import Tensor, nn
 
 import outlast
 from outlast.launch.forkserver import preload_modules
-from outlast.launch.forkserver_client import PRELOAD
+from outlast.trainer.commands.launch import PRELOAD
 
 WARM_UP_STEPS = 5
 WIDTH, LAYERS = 32, 4

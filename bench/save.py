@@ -16,9 +16,9 @@ from pathlib import Path
 import torch
 from step import BackgroundLoadMeter, Workload, make_corpus, settings
 
-from outlast.config import load_config
 from outlast.events import EventLog, read_events
 from outlast.trainer import Trainer
+from outlast.trainer.config import load_config
 
 INTERVAL = 4
 

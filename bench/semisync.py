@@ -32,10 +32,10 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from outlast.config import Config, load_config
 from outlast.events import EventLog, read_events
 from outlast.semisync.outer_schedule import automatic_schedule
 from outlast.trainer import Trainer, muon
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.testing import InProcessGroups
 
 SETTINGS = {

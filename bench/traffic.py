@@ -35,13 +35,13 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from outlast.config import load_config
 from outlast.events import NullEventLog
 from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait, make_accumulator
 from outlast.gradients.chunk_exchange import ChunkExchange
 from outlast.gradients.overlap import Background
 from outlast.parallel import Ranks
 from outlast.trainer import Trainer
+from outlast.trainer.config import load_config
 from outlast.trainer.optimizer import build_optimizer
 
 VOCAB = 128256

@@ -4,8 +4,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from outlast.config import Metrics
 from outlast.trainer.backends import Backend
+from outlast.trainer.config import Metrics
 
 
 class Prometheus(Backend):

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from outlast.config import Config
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from outlast.config import Config
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config
 
 from .pictures import PATCH, SIZE, picture, write_png
 

@@ -22,10 +22,11 @@ from typing import Any
 import torch
 
 from outlast.api.integrations.resume_check import stored_fingerprint
-from outlast.config import Config, load_config, with_long_names
+from outlast.config import Settings, with_long_names
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions, take_script_options
-from outlast.config.script_settings import ignored_settings_warning
+from outlast.config.script_settings import ignored_settings_warning, load_script_settings
+from outlast.config.settings import config_from_dict
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, check_outlast_options, is_torchtitan_train
 from outlast.errors import (
     EXIT_FAILED,
@@ -65,8 +66,9 @@ _stores: list[object] = []
 """The rendezvous store, which serves for as long as it is referenced."""
 
 
-def run_script(config: Config, incarnation: str) -> int:
-    """Run the program that `outlast launch` was given, and return the exit code. `SystemExit` propagates."""
+def run_script(values: dict[str, Any], incarnation: str) -> int:
+    """Run the launcher's program, given its settings as JSON, and return the exit code. `SystemExit` propagates."""
+    config = config_from_dict(Settings, values)
     launch_context.holds_run_lock = True
     try:
         return _run(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
@@ -76,14 +78,14 @@ def run_script(config: Config, incarnation: str) -> int:
         raise
 
 
-def _run(config: Config, incarnation: str, program: Program) -> int:
+def _run(config: Settings, incarnation: str, program: Program) -> int:
     """Run a program as one rank of a replica group, and return the exit code."""
     start_heartbeat(config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
     prepare = functools.partial(prepare_script, program, config, ScriptOptions.from_env())
     return run_program(config, incarnation, program, prepare)
 
 
-def run_program(config: Config, incarnation: str, program: Program, prepare: Callable[[], AfterTraining]) -> int:
+def run_program(config: Settings, incarnation: str, program: Program, prepare: Callable[[], AfterTraining]) -> int:
     """Set up this process as a rank, call `prepare`, run the program, and return the exit code."""
     rank_env = RankEnv.from_env()
     os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
@@ -209,7 +211,7 @@ def _wait_for_threads() -> None:
     getattr(threading, "_shutdown")()  # noqa: B009
 
 
-def _set_up_rendezvous(rank_env: RankEnv, config: Config) -> None:
+def _set_up_rendezvous(rank_env: RankEnv, config: Settings) -> None:
     """Give the program torchrun's environment, so that `init_process_group()` finds the ranks of this group."""
     if rank_env.rank == 0:
         store_fd = os.environ.pop(STORE_FD, "")
@@ -253,7 +255,7 @@ def _resolve_torchtitan(program: Program, options: list[str]) -> tuple[Program, 
     return program, [*reachable_host(settings), *settings]
 
 
-def _fix_options(options: ScriptOptions, config: Config) -> ScriptOptions:
+def _fix_options(options: ScriptOptions, config: Settings) -> ScriptOptions:
     """Return a group's options under torchrun. The default seed is 0, as groups may have separate run directories."""
     if not config.job.run_dir:
         return dataclasses.replace(options, default_seed=options.default_seed or 0)
@@ -279,7 +281,7 @@ def main(args: Sequence[str]) -> int:
             settings = ["--fault_tolerance.enable", f"--fault_tolerance.replica_id={number}", *settings]
         options, settings = take_script_options(settings)
         settings = with_long_names(settings)
-        config = load_config(None, settings, prog="outlast.script", check=False)
+        config = load_script_settings(None, settings, Settings, "outlast.script")
         if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
             logger.warning(warning)
         if config.fault_tolerance.enable:

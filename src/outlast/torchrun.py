@@ -24,7 +24,8 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous.api import RendezvousError
 
-from outlast.config import Checkpoint, last_value, take_config_file, value_in_file
+from outlast.config import last_value, take_config_file, value_in_file
+from outlast.config.settings import CheckpointSettings
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
 from outlast.utils import bounded_json
 from outlast.utils.rank_env import STORE
@@ -68,10 +69,10 @@ def _stop_grace_s(args: Sequence[str]) -> float:
     with contextlib.suppress(ValueError, TypeError, UserError):
         value = last_value(args, "checkpoint.stop_grace_s")
         file, _ = take_config_file(args)
-        grace_s = float(value or value_in_file(file, "checkpoint", "stop_grace_s") or Checkpoint.stop_grace_s)
+        grace_s = float(value or value_in_file(file, "checkpoint", "stop_grace_s") or CheckpointSettings.stop_grace_s)
         if math.isfinite(grace_s):
             return grace_s
-    return Checkpoint.stop_grace_s
+    return CheckpointSettings.stop_grace_s
 
 
 def _make_stop_handler() -> Handler:

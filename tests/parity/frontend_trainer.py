@@ -11,9 +11,9 @@ from parity.traces import Checker, Recorder
 from parity.workload import OUTPUTS, Workload, count_targets
 from torch import Tensor, nn
 
-from outlast.config import load_config
 from outlast.events import EventLog
 from outlast.trainer import Trainer
+from outlast.trainer.config import load_config
 from outlast.utils.signals import install_graceful_stop
 
 

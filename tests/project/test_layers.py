@@ -2,6 +2,7 @@
 
 import ast
 import graphlib
+import pkgutil
 import re
 from collections.abc import Iterable, Iterator
 from functools import cache
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import outlast
+from outlast.config import trainer_entry_points
 
 SOURCE = Path(outlast.__file__).parent
 LAYERS = (
@@ -31,13 +33,14 @@ LAYERS = (
     ("semisync",),
     ("replication",),
     ("engine.factory",),
-    ("trainer", "api"),
+    ("api",),
     ("api.integrations",),
     ("launch", "hf", "lightning", "titan"),
-    ("launch.worker", "launch.unmodified"),
-    ("script", "torchrun", "train", "sim", "audit"),
+    ("launch.unmodified",),
+    ("script", "torchrun", "sim", "audit"),
     ("tools",),
-    ("cli",),
+    ("trainer",),
+    ("cli", "train", "config.reference"),
     ("ft",),
 )
 """Packages and modules, lowest layer first. Each may import only itself and strictly lower layers.
@@ -144,6 +147,23 @@ def test_imports_only_point_to_lower_layers() -> None:
     ]
 
 
+def test_only_entry_points_import_or_name_the_built_in_trainer() -> None:
+    entry_points = {"cli", "train", "config.reference", "config.trainer_entry_points"}
+    outside = {module: file for module, file in module_files().items() if component(file) != "trainer"}
+    found = {
+        module.removeprefix("outlast.")
+        for module, file in outside.items()
+        if any(re.search(r"outlast\.trainer\b", line) for _, line in code_lines(file))
+        or import_graph()[module] - outside.keys()
+    }
+    assert found == entry_points
+
+
+def test_the_entry_points_of_the_built_in_trainer_exist() -> None:
+    names = [value for name, value in vars(trainer_entry_points).items() if name.isupper()]
+    assert len(names) > 5 and all(callable(pkgutil.resolve_name(name)) for name in names)
+
+
 def test_there_are_no_import_cycles() -> None:
     """This also covers modules within one package."""
     try:
@@ -167,9 +187,10 @@ def code_lines(file: Path) -> Iterator[tuple[int, str]]:
 
 def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     words = re.compile("torchft|fault_tolerance|(?<!num_)replica", re.IGNORECASE)  # num_replicas is torch's
-    others = ("gradients/accumulator", "gradients/optimizer", "gradients/muon", "state/checkpoint/state_dict")
-    others += ("trainer/__init__", "trainer/metrics")
-    files = [file for file in sources() if component(file) in ("models", "data", "data.corpus")]
+    others = ("gradients/accumulator", "gradients/optimizer", "state/checkpoint/state_dict")
+    others += ("trainer/base", "trainer/metrics", "trainer/optimizer", "trainer/muon")
+    packages = [SOURCE / name for name in ("trainer/models", "trainer/corpus", "data")]
+    files = [file for file in sources() if any(map(file.is_relative_to, packages))]
     files += [SOURCE / f"{name}.py" for name in others]
     assert not [f"{file}:{number}: {line}" for file in files for number, line in code_lines(file) if words.search(line)]
     assert not [name for file in files for name in imported_names(sources()[file]) if words.search(name)]
@@ -186,7 +207,7 @@ def code_windows(length: int, files: Iterable[Path]) -> set[tuple[str, ...]]:
 
 def test_distributed_code_does_not_duplicate_single_group_code() -> None:
     """A copy misses every later fix to its original."""
-    core = {name for layer in LAYERS[: LAYERS.index(("trainer", "api")) + 1] for name in layer}
+    core = {name for layer in LAYERS[: LAYERS.index(("api",)) + 1] for name in layer} | {"trainer"}
     single_group = core - {*DISTRIBUTED, "replication.lighthouse"}
     distributed = code_windows(6, [file for file in sources() if component(file) in DISTRIBUTED])
     assert len(distributed) > 300

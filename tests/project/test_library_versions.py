@@ -13,7 +13,7 @@ from paths import ROOT
 
 import outlast
 from outlast.launch.forkserver import preload_modules
-from outlast.launch.forkserver_client import PRELOAD
+from outlast.trainer.commands.launch import PRELOAD
 
 SOURCES = sorted(Path(outlast.__file__).parent.rglob("*.py"))
 TORCH = version("torch").partition("+")[0]

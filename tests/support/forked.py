@@ -34,7 +34,7 @@ PRELOAD = (
     "outlast.trainer.corpus.grain_shuffle",
     "outlast.replication.coordinator",
     "outlast.trainer.commands.sample",
-    "outlast.train",
+    "outlast.trainer.commands.train",
     "outlast.launch.control",
     "outlast.launch.supervisor",
     "encodings.idna",

@@ -9,7 +9,7 @@ from typing import Any
 
 from tiny_runs import tiny_config, tiny_corpus
 
-from outlast.config import Config
+from outlast.trainer.config import Config
 from outlast.trainer.corpus import prepare
 
 SEQ_LEN = 32

@@ -18,7 +18,6 @@ from torch.distributed import distributed_c10d
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from outlast.config import Config
 from outlast.errors import StorageError
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
@@ -26,6 +25,7 @@ from outlast.parallel.parallelize import distribute_like
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config
 from outlast.utils.rank_env import RankEnv
 
 MODES = ("none", "selective", "full")

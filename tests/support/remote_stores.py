@@ -11,9 +11,9 @@ import pytest
 from runs import eventually
 from tiny_runs import tiny_config
 
-from outlast.config import Config
 from outlast.state.checkpoint.store_sync import StoreSync
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.config import Config
 from outlast.utils.atomic_fs import staging_dir
 
 SECRET = "nobody-may-read-this"

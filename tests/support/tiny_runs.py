@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from outlast.config import Config, check_config
 from outlast.events import EventLog, read_events
+from outlast.trainer.config import Config, check_config
 from outlast.trainer.corpus import prepare
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ from typing import Any
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
-from outlast.config import Config, FaultTolerance
+from outlast.config import FaultToleranceSettings
+from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
 from outlast.errors import ConfigError
 from outlast.parallel.mesh import SAMPLE_DIMS, MeshLayout
 from outlast.utils.log import logger
@@ -58,7 +59,7 @@ def check_sizes(steps: object, epochs: object, microbatches: object, has_data: b
         )
 
 
-def check_microbatches(microbatches: int, ft: FaultTolerance) -> None:
+def check_microbatches(microbatches: int, ft: FaultToleranceSettings) -> None:
     """Reject too many microbatches, or too few for semi-synchronous groups. Warn if those groups drop some."""
     if microbatches > MAX_MICROBATCHES:
         raise ConfigError(
@@ -74,27 +75,29 @@ def check_microbatches(microbatches: int, ft: FaultTolerance) -> None:
     logger.warning(f"warning: {problem}, so it trains on only {microbatches - microbatches % ft.groups}; {remedy}")
 
 
-def recheck_rate(argument: float | None, ft: FaultTolerance) -> float:
+def recheck_rate(argument: float | None, ft: FaultToleranceSettings) -> float:
     """Return the fraction of microbatches that a second group recomputes to detect silent data corruption.
 
     It is 0 unless the user sets it, because a script may count the microbatches that it computes.
     """
     if argument is None:
-        return 0.0 if ft.recheck == FaultTolerance.recheck else ft.recheck
+        return ft.recheck or 0.0
     if not 0 <= argument <= 1:
         raise ConfigError(f"outlast.run(recheck={argument!r}): expected a fraction from 0 to 1")
     return float(argument)
 
 
-def checkpoint_interval(checkpoint_every: int | None, save_every: int | None, flag: int) -> int:
+def checkpoint_interval(checkpoint_every: int | None, save_every: int | None, flag: int | None) -> int:
     """Return the steps between checkpoints, given both names of the argument and `--checkpoint.interval`."""
-    interval = either("checkpoint_every", checkpoint_every, "save_every", save_every, default=flag)
+    interval = either(
+        "checkpoint_every", checkpoint_every, "save_every", save_every, default=flag or DEFAULT_CHECKPOINT_INTERVAL
+    )
     if interval == 0:
         raise ConfigError(
             f"outlast.run(checkpoint_every={interval}): expected at least 1; to checkpoint only at the end, pass the "
             "number of steps"
         )
-    if flag not in (interval, Config().checkpoint.interval):
+    if flag not in (interval, None):
         logger.warning(f"warning: checkpoint_every={interval} overrides --checkpoint.interval={flag}")
     return interval
 

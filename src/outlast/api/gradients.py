@@ -54,8 +54,8 @@ class GradientManager:
         ConfigError: The model is parallelized in an unsupported way.
     """
 
-    def __init__(self, engine: Engine, objects: StatefulObjects, frees: bool = False) -> None:
-        self._kind, self._num_microbatches = engine.config.training.accumulation, engine.config.own_units()
+    def __init__(self, engine: Engine, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
+        self._kind, self._num_microbatches = engine.config.training.accumulation, microbatches
         self._objects, self._ranks, self._joined = objects, engine.ranks, engine.flush_microbatch_events
         self._log, self.frees = engine.log, frees
         has_peers = not (

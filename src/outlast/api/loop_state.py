@@ -63,18 +63,20 @@ class CustomLoopState:
         self,
         engine: Engine,
         objects: StatefulObjects,
+        microbatches: int,
+        seed: int,
         may_reopen: bool | Callable[[], bool] = False,
         frees: bool = False,
     ) -> None:
         self._engine, self._ranks, self._may_reopen = engine, engine.ranks, may_reopen
         self.objects, objects.ranks, objects.initial_device = objects, engine.ranks, engine.ranks.device
         config = engine.config
-        self._fingerprint = script_fingerprint(config, objects, engine.ranks)
+        self._fingerprint = script_fingerprint(config, microbatches, seed, objects, engine.ranks)
         omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
         self.notices = [f"{OMITTED_SETTINGS} {omitted}"] if omitted else []
         self._unseeded = UnseededResume(engine, objects, self._fingerprint)
         self._is_sharded = is_sharded(objects.model)
-        self.gradients = GradientManager(engine, objects, frees)
+        self.gradients = GradientManager(engine, objects, config.fault_tolerance.share_of(microbatches), frees)
         self.loss = math.nan
         self.is_ending = self.is_healed = False
         self.last_rates: dict[str, list[float]] = {}

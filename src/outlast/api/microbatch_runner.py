@@ -283,5 +283,5 @@ class MicrobatchRunner:
 
         The losses of its own accumulation are added, and those that the batch multiplier adds are averaged, as by DDP.
         """
-        count = self._feed.span_of(number).count if self._feed else self._engine.config.training.global_batch_size
+        count = self._feed.span_of(number).count if self._feed else self._loop.microbatches
         return -(-count // self._multiplier) / self.accelerate_steps

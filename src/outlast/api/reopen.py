@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.state.storage import checkpoint_files
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
@@ -25,7 +25,7 @@ REOPENED = "reopened.json"
 
 
 def reopen(
-    config: Config, metadata: Mapping[str, Any], explicit: bool | Callable[[], bool], log: Callable[[str], None]
+    config: Settings, metadata: Mapping[str, Any], explicit: bool | Callable[[], bool], log: Callable[[str], None]
 ) -> bool:
     """Decide whether to continue a run that `run.end()` stopped early, and if so, mark it as unfinished.
 
@@ -37,7 +37,7 @@ def reopen(
         explicit: The argument `resume` of `outlast.run`.
         log: Logs a line.
     """
-    run_dir, step, steps = Path(config.job.run_dir), metadata["step"], config.training.steps
+    run_dir, step, steps = Path(config.job.run_dir), metadata["step"], config.total_steps
     if step >= steps:
         return False
     end = {"step": step, "ended_at": metadata.get("ended_at", 0.0)}

@@ -101,7 +101,7 @@ class ResumeVerifier:
     @property
     def hashes_batch(self) -> bool:
         """Whether this group or a peer probably records or verifies the open step."""
-        is_scheduled = self._engine.reached_multiple(self._engine.config.checkpoint.interval)
+        is_scheduled = self._engine.reached_multiple(self._engine.checkpoints.interval)
         return self.is_enabled and (self._has_checkpoint or is_scheduled or bool(self.expected))
 
     def on_losses(self, losses: Sequence[float], batch: int | None) -> None:

@@ -34,16 +34,15 @@ from outlast.api.arguments import (
 from outlast.api.batch_feed import BatchFeed
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.diagnostics import unused_seed_notices
-from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.microbatch_runner import Check
 from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimizers, device_of
 from outlast.api.training_run import Run
 from outlast.api.workload import CustomLoop
-from outlast.config import Config, with_run_dir
+from outlast.config import Settings, with_run_dir
 from outlast.config.launch_context import launch_context
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
-from outlast.config.validation import check_load_step
+from outlast.config.validation import check_checkpoint
 from outlast.data.open_source import was_read_by_index
 from outlast.errors import ConfigError, UserError, exit_for_error
 from outlast.events import EventLog, NullEventLog
@@ -102,7 +101,7 @@ def run(
             reach all groups, and must be equal there.
         microbatches: The number of microbatches per step, which the groups share. Default: 1.
         seed: The seed for shuffling and each microbatch's RNG state, which ignore `torch.manual_seed`. Default: 0.
-        checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, which is 100.
+        checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, or 100.
         digest_every: Steps between the state digests that `outlast audit` compares. 0: only at the end.
         exact: Whether to sum gradients as integers, which makes the result independent of the groups. False sums
             floats, which is a few percent faster. Default: `training.accumulation`, which is exact.
@@ -111,7 +110,7 @@ def run(
             and a group that has healed recomputes one of a peer's. `"buffers"` only verifies that the first microbatch
             leaves the model unchanged.
         recheck: The fraction of microbatches that a second group computes too, to detect silent data corruption in
-            synchronous training. Default: 0, or `--fault_tolerance.recheck` if that differs from its default.
+            synchronous training. Default: `--fault_tolerance.recheck`, or 0.
         store: A bucket or directory to which checkpoints are uploaded in the background, and from which hosts resume.
         deterministic: Whether to restrict GPUs to deterministic kernels. By default they are preferred, and an
             operation that has none gets a warning. True makes it an error. False disables `check` and `recheck` there,
@@ -170,29 +169,21 @@ def run(
             feed = BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
         if feed and epochs:
             steps = min(total := feed.total_steps(epochs), steps or total)
-        training: dict[str, Any] = {
-            "global_batch_size": microbatches,
-            "local_batch_size": 1,
-            "seq_len": NOMINAL_TARGETS,
-            "deterministic": is_deterministic,
-            "require_deterministic": is_required,
-        }
+        training: dict[str, Any] = {"deterministic": is_deterministic, "require_deterministic": is_required}
         if exact is not None:
             training["accumulation"] = "exact" if exact else "float"
         config = replace(
             config,
-            training=replace(config.training, steps=steps, seed=seed, **training),
+            training=replace(config.training, steps=steps, **training),
             checkpoint=replace(
                 config.checkpoint,
-                interval=interval,
                 store=store or config.checkpoint.store,
                 allow_change=tuple(allow_change),
                 load_step=config.checkpoint.load_step if load_step is None else load_step,
             ),
-            metrics=replace(config.metrics, digest_every=digest_every),
         )
         check_store("store", store)
-        check_load_step(config.checkpoint)
+        check_checkpoint(config.checkpoint)
         recheck = recheck_rate(recheck, config.fault_tolerance)
         if device.type != "cpu" and not is_deterministic:
             check, recheck = False, 0.0
@@ -205,6 +196,10 @@ def run(
             events,
             objects,
             ranks,
+            microbatches=microbatches,
+            seed=seed,
+            checkpoint_interval=interval,
+            digest_every=digest_every,
             may_reopen=resume,
             frees=accumulate_in_backward,
             recheck_rate=recheck,
@@ -222,7 +217,7 @@ def run(
         settings.close()
 
 
-def _process_config(run_dir: str, settings: ExitStack) -> tuple[Config, str]:
+def _process_config(run_dir: str, settings: ExitStack) -> tuple[Settings, str]:
     """Return the launcher's config and incarnation id, or set up a process that runs on its own for `settings`."""
     if launch_context.before_run:
         launch_context.before_run()
@@ -242,7 +237,7 @@ def _process_config(run_dir: str, settings: ExitStack) -> tuple[Config, str]:
     return config if config.job.run_dir else with_run_dir(config, run_dir), incarnation
 
 
-def _open_events(config: Config, incarnation: str, ranks: Ranks) -> EventLog:
+def _open_events(config: Settings, incarnation: str, ranks: Ranks) -> EventLog:
     """Create the run directory and return this process's event log. Only rank 0 writes one."""
     group = config.fault_tolerance.replica_id if config.fault_tolerance.enable else 0
     common = {"group": group, "life": incarnation, "rank": ranks.rank}

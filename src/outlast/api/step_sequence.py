@@ -167,7 +167,7 @@ class StepSequence:
         state.capture_update()
         engine.advance(state.describe_values)
         state.hash_update(plan)
-        self._commit_tracked(engine.step, engine.reached_multiple(engine.config.checkpoint.interval))
+        self._commit_tracked(engine.step, engine.reached_multiple(engine.checkpoints.interval))
         if state.is_ending:
             engine.end_run()
         if not plan.is_replay:

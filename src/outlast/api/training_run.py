@@ -70,7 +70,7 @@ class Run:
         changes, feed = built_in.changes, built_in.feed
         self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
         self.group: int = loop.engine.events.common["group"]
-        self.microbatches: int = loop.engine.config.training.global_batch_size
+        self.microbatches: int = loop.microbatches
         self.state: dict[str, Any] = built_in.user_values
         self._unapplied, self._feed = built_in.unapplied, feed
         self._runner = runner = MicrobatchRunner(loop, built_in, check)
@@ -259,7 +259,7 @@ class Run:
                 raise self._reject(e) from None
             self._close(EXIT_FAILED, f"{type(e).__name__}: {e}")
             raise
-        engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.training.steps)
+        engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.total_steps)
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:

@@ -8,7 +8,7 @@ import torch
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.api.shared_weights import SharedWeights
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.data.sample_orders import derive_seed
 from outlast.engine.core import Engine
 from outlast.engine.factory import make_coordinator, make_strategy
@@ -40,10 +40,14 @@ class CustomLoop(Workload):
     A microbatch is just a number here: the script loads its data, and runs its own evaluations.
 
     Args:
-        config: With the run's directory, steps, microbatches (`training.global_batch_size`) and seed.
+        config: The run's settings, with its directory and number of steps.
         events: This process's event log.
         objects: The model, the optimizers and the other stateful objects.
         ranks: The ranks of this group.
+        microbatches: The number of microbatches per step, over all groups.
+        seed: The seed of the microbatches' RNG states.
+        checkpoint_interval: Steps between checkpoints.
+        digest_every: Steps between digests of the state.
         may_reopen: Whether to continue a run that ended early.
         frees: Whether gradients are accumulated and freed during the backward pass.
         recheck_rate: The fraction of microbatches that a second group computes too.
@@ -52,18 +56,29 @@ class CustomLoop(Workload):
 
     def __init__(
         self,
-        config: Config,
+        config: Settings,
         events: EventLog,
         objects: StatefulObjects,
         ranks: Ranks,
         *,
+        microbatches: int,
+        seed: int,
+        checkpoint_interval: int,
+        digest_every: int,
         may_reopen: bool | Callable[[], bool] = False,
         frees: bool = False,
         recheck_rate: float = 0.0,
         recheck_after_heal: bool = False,
     ) -> None:
-        self.spec = WorkSpec(config.own_units(), 1, is_user_program=True, recheck_after_heal=recheck_after_heal)
-        self._recheck_rate = recheck_rate
+        self.spec = WorkSpec(
+            config.fault_tolerance.share_of(microbatches),
+            1,
+            is_user_program=True,
+            checkpoint_interval=checkpoint_interval,
+            digest_every=digest_every,
+            recheck_after_heal=recheck_after_heal,
+        )
+        self.microbatches, self._seed, self._recheck_rate = microbatches, seed, recheck_rate
         self.objects = objects
         self.is_inspected = False
         """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
@@ -73,7 +88,7 @@ class CustomLoop(Workload):
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
         self.log_once = functools.cache(self.engine.log)
-        self.state = CustomLoopState(self.engine, objects, may_reopen, frees)
+        self.state = CustomLoopState(self.engine, objects, microbatches, seed, may_reopen, frees)
         self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
         self.side_effects = SideEffects(self.tracker)
         self.engine.attach(
@@ -96,7 +111,7 @@ class CustomLoop(Workload):
 
     def seed(self, *section: int) -> None:
         """Seed the global RNGs for a section of the run, identically on every group."""
-        seed_all(derive_seed(self.engine.config.training.seed, *section))
+        seed_all(derive_seed(self._seed, *section))
 
     def learning_rate(self, step: int) -> float | None:
         """Return the first optimizer's current learning rate. Semi-synchronous groups each have their own."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from outlast.config.sections import DEFAULT_TRAINER
+from outlast.config import DEFAULT_TRAINER
 from outlast.events import SCRIPT_TRAINER
 
 

@@ -25,9 +25,8 @@ from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
-from outlast.config import UNSAID
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage.run_identity import NUMERICS_KEY, differences, display_name, numerics_version
+from outlast.state.storage.run_identity import NUMERICS_KEY, UNSAID, differences, display_name, numerics_version
 
 COMPARED_FIELDS = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skipped")
 """The fields of a committed step that must be bitwise identical for two runs to count as the same."""

@@ -1,44 +1,18 @@
-"""Run configuration: its sections, parsing and validation. Imports no torch."""
+"""The settings of a run: their definition in `settings.py`, parsing and validation. Imports no torch.
+
+`__all__` also lists the built-in trainer's `Config` and its sections, which `aliases.txt` redirects on demand.
+"""
+# pyright: reportUnsupportedDunderAll=false
 
 from outlast.config.alerts import Alerts, is_address
-from outlast.config.fault_tolerance import METHODS, FaultTolerance, OuterOptimizer
+from outlast.config.fault_tolerance import MAX_LEASED, MAX_UNITS, METHODS, FaultToleranceSettings, OuterOptimizer
 from outlast.config.field_metadata import TRAJECTORY, trajectory
 from outlast.config.lighthouse_endpoint import host_and_port, host_port, job_token, lighthouse_address, lighthouse_ca
-from outlast.config.parser import (
-    asked_trainer,
-    last_value,
-    load_config,
-    new_run_dir,
-    take_config_file,
-    value_in_file,
-    with_long_names,
-    with_run_dir,
-)
-from outlast.config.sections import (
-    DEFAULT_TRAINER,
-    UNSAID,
-    ActivationCheckpoint,
-    Checkpoint,
-    Compile,
-    Config,
-    Data,
-    Job,
-    LoRA,
-    LRScheduler,
-    Metrics,
-    Model,
-    Optimizer,
-    Parallelism,
-    Profiling,
-    Training,
-    Validation,
-    is_fixed,
-    leaf_values,
-    trajectory_fields,
-)
+from outlast.config.parser import last_value, new_run_dir, take_config_file, value_in_file, with_long_names
+from outlast.config.settings import Settings, leaf_values, with_run_dir
 from outlast.config.store_urls import is_folder
 from outlast.config.toml_writer import kept_toml, to_toml
-from outlast.config.validation import MAX_LEASED, MAX_UNITS, check_config, check_section
+from outlast.config.trainer_entry_points import DEFAULT_TRAINER, asked_trainer
 
 __all__ = [
     "DEFAULT_TRAINER",
@@ -54,6 +28,7 @@ __all__ = [
     "Config",
     "Data",
     "FaultTolerance",
+    "FaultToleranceSettings",
     "Job",
     "LRScheduler",
     "LoRA",
@@ -63,6 +38,7 @@ __all__ = [
     "OuterOptimizer",
     "Parallelism",
     "Profiling",
+    "Settings",
     "Training",
     "Validation",
     "asked_trainer",

@@ -11,12 +11,16 @@ METHODS = {
     "sparseloco": "outlast.semisync.sparseloco:SparseLoCo",
 }
 """Maps `fault_tolerance.semi_sync_method` to the class that implements the outer update; see docs/semi-sync.md."""
+MAX_UNITS = 10_000
+"""Maximum microbatches per step. The lighthouse's 4 MiB messages and the accumulator's headroom are sized for it."""
+MAX_LEASED = 1_000_000
+"""Maximum microbatches per semi-synchronous round, over all groups. Each quorum assigns them to the groups."""
 REPLICA_IDS_PER_LAUNCHER = 100
 """Size of the range of replica ids that each launcher gets when several launchers share a run."""
 
 
 @dataclass(frozen=True)
-class FaultTolerance:
+class FaultToleranceSettings:
     """Fault-tolerant training with several replica groups. Timeouts default to multiples of `detection`."""
 
     enable: bool = False
@@ -64,11 +68,11 @@ class FaultTolerance:
     may be turned on when a run resumes. See `outlast docs gpus`.
     """
 
-    recheck: float = 0.005
+    recheck: float | None = None
     """Fraction of microbatches that a second group recomputes to detect silent data corruption, in synchronous
     training. All groups recheck in the same step, so this is also about the fraction of time that it adds. A faulty
     host is identified and quarantined, and the affected steps are recomputed. 1 rechecks every microbatch, so that no
-    corrupted step is ever committed; 0 disables rechecks. User programs opt in with `outlast.run(recheck=...)`.
+    corrupted step is ever committed; 0 disables rechecks. A script's default is 0.
     """
     max_rollback_s: float = 3600.0
     """Seconds of training that may be repeated to remove all unchecked work of a host that proves faulty. If that would
@@ -151,6 +155,10 @@ class FaultTolerance:
     def discards_delayed_steps(self) -> bool:
         """Whether a synchronized fragment overwrites the updates that it received while it was being exchanged."""
         return self.fragment_sync_delay > 0 and not self.fragment_update_alpha
+
+    def share_of(self, microbatches: int) -> int:
+        """Return how many of a step's microbatches an optimizer step has: all, or one semi-synchronous group's."""
+        return microbatches // (self.groups if self.semi_sync_method else 1)
 
     def busy(self, present: int, units: int) -> int:
         """Return how many of `present` groups would receive work, given `units` microbatches per step."""

@@ -1,5 +1,7 @@
-"""Dataclass field helpers that mark a setting as affecting the trained weights, so that resumes compare it."""
+"""Helpers for the dataclass fields of settings. Most mark a setting as affecting the trained weights."""
 
+import types
+import typing
 from dataclasses import field
 from typing import Any
 
@@ -17,11 +19,6 @@ def if_changed(default: Any) -> Any:
     return field(default=default, metadata={**TRAJECTORY, "if_changed": True})
 
 
-def lora(default: Any) -> Any:
-    """Return a dataclass field that must match on resume, but only in runs that train a LoRA adapter."""
-    return field(default=default, metadata={**TRAJECTORY, "lora": True})
-
-
 def semi_sync(default: Any) -> Any:
     """Return a dataclass field that must match on resume, but only in semi-synchronous runs."""
     return field(default=default, metadata={**TRAJECTORY, "semi_sync": True})
@@ -30,3 +27,8 @@ def semi_sync(default: Any) -> Any:
 def sparseloco(default: Any) -> Any:
     """Return a dataclass field that must match on resume, but only in SparseLoCo runs."""
     return field(default=default, metadata={**TRAJECTORY, "semi_sync": True, "sparseloco": True})
+
+
+def union_members(kind: Any) -> tuple[Any, ...]:
+    """Return the members of a union type, or a 1-tuple of any other type."""
+    return typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, types.UnionType) else (kind,)

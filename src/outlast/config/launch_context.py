@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from outlast.config.sections import Config
+from outlast.config.settings import Settings
 
 
 @dataclass
@@ -16,7 +16,7 @@ class LaunchContext:
     Nothing can be passed through that program, so `outlast.run` and the integrations read them from `launch_context`.
     """
 
-    config: Config = field(default_factory=Config)
+    config: Settings = field(default_factory=Settings)
     """The settings that the launcher was given for a user's program."""
     incarnation: str = ""
     """The id that the launcher has given this process, if it runs a user's program."""

@@ -4,12 +4,12 @@ import os
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from outlast.config.fault_tolerance import FaultTolerance
+from outlast.config.fault_tolerance import FaultToleranceSettings
 from outlast.errors import ConfigError
 from outlast.utils.bounded_json import read_user_text
 
 
-def lighthouse_address(f: FaultTolerance) -> str:
+def lighthouse_address(f: FaultToleranceSettings) -> str:
     """Return the lighthouse URL: from the config, else from `TORCHFT_LIGHTHOUSE`, else the default.
 
     Raises:

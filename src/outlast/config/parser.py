@@ -1,4 +1,4 @@
-"""Parsing of a config from a TOML file and `--section.key=value` flags.
+"""Parsing of settings from a TOML file and `--section.key=value` flags.
 
 The TOML file is converted to flags that precede the user's, and `tyro` parses them all into the dataclasses. A TOML key
 and its flag therefore share one name, type and check, and the user's flags take precedence.
@@ -13,21 +13,20 @@ import re
 import time
 import tomllib
 import typing
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from outlast.config import bounded_toml
 from outlast.config.bundled_files import config_name, missing_config_hint, resolve_config_file
-from outlast.config.sections import DEFAULT_TRAINER, Config
-from outlast.config.validation import check_config
+from outlast.config.field_metadata import union_members
+from outlast.config.settings import S
 from outlast.errors import ConfigError
-from outlast.trainer.config.custom_sections import union_members
-from outlast.trainer.config.default_lr import with_default_lr
 from outlast.utils.bounded_json import LimitError
 from outlast.utils.text_io import NotTextError
 
-C = TypeVar("C", bound=Config)
+_IGNORED = object()
+"""Stands for the type of a setting that is accepted, but not read."""
 
 
 class UnknownArgumentError(ConfigError):
@@ -43,39 +42,35 @@ class UnknownArgumentError(ConfigError):
         self.argument, self.closest = argument, closest
 
 
-def load_config(
-    file: str | Path | None, args: Sequence[str] = (), cls: type[C] = Config, prog: str = "outlast", check: bool = True
-) -> C:
-    """Parse a TOML file and `--section.key=value` arguments into a validated config.
+def parse_settings(
+    file: str | Path | None,
+    args: Sequence[str],
+    cls: type[S],
+    prog: str = "outlast",
+    ignored: Collection[str] = (),
+    omitted: Collection[str] = (),
+) -> S:
+    """Parse a TOML file and `--section.key=value` arguments. Only names and types are checked.
 
     Args:
         file: A TOML file with one table per section, or None for the defaults.
         args: Command-line arguments, which override the file. `--help` prints every field and exits.
-        cls: `Config`, or a subclass with custom sections.
+        cls: `Settings`, or a subclass.
         prog: The command name shown in `--help`.
-        check: Whether to run `check_config`. A caller that completes the config first runs it afterwards.
+        ignored: Settings that are accepted, but not read.
+        omitted: Further settings that are not read from the file.
 
     Raises:
-        ConfigError: A setting is unknown or invalid. The message names the key, the value found, the value expected and
-            the closest valid name.
+        ConfigError: A setting is unknown or has the wrong type.
     """
-    fields = _flat_fields(cls)
-    flags = _normalize_args(args, fields)
+    known = _flat_fields(cls) | dict.fromkeys(ignored, _IGNORED)
+    flags = _normalize_args(args, known)
     # The same setting in a file may be a stored default.
     implied = ["--training.require_deterministic"] * ("--training.deterministic" in flags)
-    config = _parse([*_toml_args(file, cls), *implied, *flags], cls, prog)
-    if last_value(args, "optimizer.lr") is None and value_in_file(file, "optimizer", "lr") is None:
-        run_dir = getattr(config, "run_dir", "") or config.job.run_dir
-        # Without a checkpoint, the directory's config is left over from an aborted start.
-        trained = run_dir and any(Path(run_dir).glob("checkpoints/step-*"))
-        earlier = value_in_file(Path(run_dir) / "config.toml", "optimizer", "lr") if trained else None
-        config = with_default_lr(config, earlier)
-    if check:
-        check_config(config)
-    return config
+    return _parse([*_toml_args(file, known | dict.fromkeys(omitted, _IGNORED)), *implied, *flags], cls, prog)
 
 
-def _parse(args: list[str], cls: type[C], prog: str) -> C:
+def _parse(args: list[str], cls: type[S], prog: str) -> S:
     import tyro
 
     stderr = io.StringIO()
@@ -184,7 +179,7 @@ def _describe_type(kind: Any) -> str:
     return " or ".join(names)
 
 
-def _toml_args(file: str | Path | None, cls: type) -> list[str]:
+def _toml_args(file: str | Path | None, known: dict[str, Any]) -> list[str]:
     if file is None:
         return []
     try:
@@ -197,12 +192,13 @@ def _toml_args(file: str | Path | None, cls: type) -> list[str]:
         raise ConfigError(f"config file {file}: {e}; check that this is the intended file") from None
     except tomllib.TOMLDecodeError as e:
         raise ConfigError(f"config file {file}: not valid TOML: {e}") from None
-    known = _flat_fields(cls)
     sections = {k.split(".")[0] for k in known if "." in k}
     out: list[str] = []
     for key, value in _leaves(tables, sections, file):
         if key not in known:
             raise ConfigError(f"config file {file}: unknown key {key}{_suggestion(key, list(known))}")
+        if known[key] is _IGNORED:
+            continue
         shown = "" if key == "alerts.to" else f" = {value!r:.200}"  # alerts.to may hold secrets
         found = f"config file {file}: {key}{shown}"
         if not _matches_type(value, known[key]):
@@ -249,6 +245,10 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
         name, eq, value = arg[2:].partition("=")
         name = name.replace("-", "_")
         positive = re.sub(r"(^|\.)no_(?=[^.]+$)", r"\1", name)
+        if known.get(positive) is _IGNORED:
+            if not eq and rest and not rest[0].startswith("--"):
+                rest.pop(0)
+            continue
         if known.get(positive) is bool:
             if not eq and rest and rest[0].lower() in ("true", "false"):
                 value = rest.pop(0)
@@ -341,25 +341,14 @@ def last_value(args: Sequence[str], name: str) -> str | None:
 
 
 def value_in_file(file: str | Path | None, section: str, key: str) -> Any:
-    """Return a setting's value in a TOML file, or None. Errors are ignored here; `load_config` reports them."""
+    """Return a setting's value in a TOML file, or None. Errors are ignored here; `parse_settings` reports them."""
     try:
         return bounded_toml.load(Path(file))[section][key] if file is not None else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
-def asked_trainer(file: str | Path | None, args: Sequence[str]) -> str:
-    """Return `job.trainer` before the config is parsed, because the trainer determines which settings exist."""
-    value = last_value(args, "job.trainer") or value_in_file(file, "job", "trainer")
-    return value if isinstance(value, str) else DEFAULT_TRAINER
-
-
 def new_run_dir(file: str | Path | None, shared: bool = False) -> str:
     """Return the default run directory: `runs/NAME-TIME`, or `runs/NAME` if separately started groups share it."""
     name = config_name(file) if file else "run"
     return str(Path("runs") / (name if shared else f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
-
-
-def with_run_dir(config: C, run_dir: str) -> C:
-    """Return a copy of the config with `job.run_dir` set to `run_dir`."""
-    return dataclasses.replace(config, job=dataclasses.replace(config.job, run_dir=run_dir))

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from outlast.config.sections import Config
+from outlast.config.field_metadata import union_members
 from outlast.config.toml_writer import field_descriptions, toml_value
-from outlast.trainer.config.custom_sections import union_members
+from outlast.trainer.config.sections import Config
 
 _HEAD = """# Settings
 
@@ -24,7 +24,7 @@ Every setting is a TOML key in its section, and a flag of the same name: `steps`
 The **fingerprint** column marks the settings that affect the trained weights. All replica groups of a run must agree
 on them, and resuming with a different value is rejected unless `checkpoint.allow_change` lists the setting.
 
-This page is generated from the docstrings in `src/outlast/config/` by
+This page is generated from the docstrings of the settings by
 `python -m outlast.config.reference docs/config.md`.
 """
 

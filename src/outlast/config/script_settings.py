@@ -1,28 +1,41 @@
-"""Which settings apply to a user's script, as opposed to only the built-in trainer. Imports no torch."""
+"""Parsing of the launcher's settings for a user's script. Imports no torch."""
 
 from collections.abc import Sequence
 
-from outlast.config.parser import last_value, value_in_file
-from outlast.config.sections import Config, leaf_values
+from outlast.config.parser import last_value, parse_settings, value_in_file
+from outlast.config.settings import S
 
-_SCRIPT_SECTIONS = ("checkpoint", "fault_tolerance", "outer_optimizer", "alerts")
-_SCRIPT_KEYS = (
-    "job.run_dir",
-    "training.accumulation",
-    "training.deterministic",
-    "training.require_deterministic",
-    "training.max_skipped_steps",
-    "training.device",
-    "training.threads",
-    "parallelism.data_parallel_shard_degree",
-)
+_IGNORED = {
+    "job": "trainer callbacks",
+    "model": "name path flavor vocab_size dim n_layers n_heads n_kv_heads ffn_dim tie_embeddings rope_theta "
+    "rope_factor norm_eps weights block_attention",
+    "lora": "rank alpha dropout modules",
+    "data": "path tokenizer document_mask whole_documents mix skip_batches",
+    "training": "steps seq_len local_batch_size global_batch_size mixed_precision_param max_norm seed tf32 min_unit_ms",
+    "optimizer": "name lr beta1 beta2 eps weight_decay decay_embeddings momentum muon_lr_factor",
+    "lr_scheduler": "warmup_steps decay_type decay_ratio min_lr_factor",
+    "parallelism": "reshard_after_forward keep_gathered_mb",
+    "activation_checkpoint": "mode",
+    "compile": "enable",
+    "checkpoint": "keep_best",
+    "validation": "enable interval samples path prompts prompt_tokens",
+    "metrics": "log_freq digest_every evaluate_every enable_tensorboard enable_wandb wandb_project "
+    "backends peak_tflops",
+    "profiling": "enable first_step steps group rank",
+}
+IGNORED_SETTINGS = tuple(f"{section}.{key}" for section, keys in _IGNORED.items() for key in keys.split())
+"""The built-in trainer's settings, which a script's launch accepts and ignores. Older script runs store them."""
+_TRAINER_DEFAULTS = {"checkpoint.interval": 100, "fault_tolerance.recheck": 0.005}
+"""What a file with the built-in trainer's settings has for those that are unset."""
 MAX_NAMED = 5
 """The warning about ignored settings names at most this many of them."""
 
 
-def applies_to_scripts(key: str) -> bool:
-    """Return whether the setting `section.key` affects a script that calls `outlast.run`."""
-    return key.partition(".")[0] in _SCRIPT_SECTIONS or key in _SCRIPT_KEYS
+def load_script_settings(file: str | None, args: Sequence[str], cls: type[S], prog: str = "outlast") -> S:
+    """Parse a script's settings from a TOML file and flags, as `parse_settings` does."""
+    defaults = _TRAINER_DEFAULTS if value_in_file(file, "job", "trainer") else {}
+    unset = [key for key, default in defaults.items() if value_in_file(file, *key.split(".")) == default]
+    return parse_settings(file, args, cls, prog, IGNORED_SETTINGS, unset)
 
 
 def ignored_settings_warning(file: str | None, args: Sequence[str]) -> str:
@@ -34,9 +47,8 @@ def ignored_settings_warning(file: str | None, args: Sequence[str]) -> str:
     """
     ignored = [
         key
-        for key, _ in leaf_values(Config())
-        if not applies_to_scripts(key)
-        and (last_value(args, key) is not None or value_in_file(file, *key.split(".")) is not None)
+        for key in IGNORED_SETTINGS
+        if last_value(args, key) is not None or value_in_file(file, *key.split(".")) is not None
     ]
     if not ignored:
         return ""

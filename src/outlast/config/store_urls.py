@@ -2,6 +2,7 @@
 
 import importlib.util
 import re
+from pathlib import Path
 
 from outlast.errors import ConfigError
 
@@ -12,6 +13,11 @@ _PUBLIC_NAME = re.compile(r"^(?:(?:abfss?|az)://[a-z0-9$-]{3,63}|(?:sftp|ssh|hdf
 def is_folder(address: str) -> bool:
     """Return whether a location is a local path rather than a URL."""
     return "://" not in address
+
+
+def absolute_location(address: str) -> str:
+    """Return a local path as an absolute one, and a URL or an empty string unchanged."""
+    return str(Path(address).expanduser().absolute()) if address and is_folder(address) else address
 
 
 def check_store(name: str, address: str) -> None:

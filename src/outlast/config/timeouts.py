@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from outlast.config import FaultTolerance
+from outlast.config.fault_tolerance import FaultToleranceSettings
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Timeouts:
     early_kill: bool  # whether a peer's progress may shorten the microbatch timeout
 
     @classmethod
-    def from_config(cls, config: FaultTolerance) -> "Timeouts":
+    def from_config(cls, config: FaultToleranceSettings) -> "Timeouts":
         """Derive all fault-tolerance timeouts from the `[fault_tolerance]` config section."""
         beat = config.detection_s
 

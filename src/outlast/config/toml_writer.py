@@ -1,4 +1,4 @@
-"""Serialization of a config to TOML, optionally with field descriptions. Imports no torch."""
+"""Serialization of settings to TOML, optionally with field descriptions. Imports no torch."""
 
 import ast
 import dataclasses
@@ -6,19 +6,16 @@ import inspect
 import itertools
 import textwrap
 import typing
-from pathlib import Path
 from typing import Any
 
-from outlast.config.hub_ids import is_hub_id
-from outlast.config.sections import Config
-from outlast.config.store_urls import is_folder
+from outlast.config.settings import Settings
 
 
-def to_toml(c: Config, meanings: bool = False) -> str:
-    """Serialize a config to TOML that `load_config` parses back to an equal config.
+def to_toml(c: Settings, meanings: bool = False) -> str:
+    """Serialize settings to TOML that is parsed back to equal ones.
 
     Args:
-        c: The config.
+        c: The settings.
         meanings: Include section and field descriptions as comments, and unset fields as commented-out keys.
     """
     lines: list[str] = []
@@ -39,34 +36,9 @@ def to_toml(c: Config, meanings: bool = False) -> str:
     return "\n".join(lines)
 
 
-def kept_toml(c: Config) -> str:
-    """Serialize the config as it is stored with checkpoints.
-
-    The run directory is omitted because it may move, and so are one-time settings and secrets. Input paths are made
-    absolute, so that the run can be resumed from any working directory.
-    """
-    d, m, store = c.data, c.model, c.checkpoint.store
-    mix = tuple(f"{_absolute(path)}={weight}" for path, _, weight in (part.rpartition("=") for part in d.mix))
-    stored = dataclasses.replace(
-        c,
-        job=dataclasses.replace(c.job, run_dir=""),
-        model=dataclasses.replace(m, path=_absolute_or_hub_id(m.path), weights=_absolute_or_hub_id(m.weights)),
-        data=dataclasses.replace(d, path=_absolute(d.path), mix=mix, tokenizer=_absolute_or_hub_id(d.tokenizer)),
-        validation=dataclasses.replace(c.validation, path=_absolute(c.validation.path)),
-        checkpoint=dataclasses.replace(c.checkpoint, allow_change=(), load_step=-1, store=_absolute(store)),
-        fault_tolerance=dataclasses.replace(c.fault_tolerance, bucket=_absolute(c.fault_tolerance.bucket)),
-        alerts=c.alerts.without_secrets(),
-    )
-    return to_toml(stored)
-
-
-def _absolute(path: str) -> str:
-    return str(Path(path).expanduser().absolute()) if path and is_folder(path) else path
-
-
-def _absolute_or_hub_id(given: str) -> str:
-    """Make a path absolute, but keep a Hub id that is pinned to a revision (see `outlast.trainer.hf_hub`)."""
-    return given if "@" in given and is_hub_id(given) else _absolute(given)
+def kept_toml(c: Settings) -> str:
+    """Serialize settings as they are stored with checkpoints; see `Settings.for_storage`."""
+    return to_toml(c.for_storage())
 
 
 def _comment(text: str) -> list[str]:

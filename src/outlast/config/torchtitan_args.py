@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from outlast.config.parser import take_config_file
-from outlast.config.script_settings import applies_to_scripts
-from outlast.config.sections import Config, leaf_values
+from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.errors import ConfigError
 from outlast.utils.log import logger
 from outlast.utils.user_program import Program
@@ -100,10 +99,10 @@ def check_outlast_options(options: Sequence[str]) -> None:
     Raises:
         ConfigError: An option is torchtitan's, or a setting that only the built-in trainer would use.
     """
-    settings, ambiguous = {key for key, _ in leaf_values(Config())}, list[str]()
+    ambiguous = list[str]()
     for flag in (option.partition("=")[0] for option in options if option.startswith("--")):
         name = flag[2:].replace("-", "_").replace(".no_", ".")
-        if name in ("module", _SHARD_DEGREE) or (name in settings and not applies_to_scripts(name)):
+        if name in ("module", _SHARD_DEGREE, *IGNORED_SETTINGS):
             raise _misplaced(flag)
         ambiguous += [flag] * (name in _SHARED_SETTINGS)
     if (file := take_config_file(options)[0]) and not file.endswith(".toml"):

@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.config import DEFAULT_TRAINER, Config
+from outlast.config import Settings
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
@@ -57,7 +57,7 @@ class Engine:
     then call `attach`.
 
     Args:
-        config: The validated config, with `job.run_dir` set.
+        config: The validated settings, with `training.steps` and `job.run_dir` set.
         events: This process's event log.
         ranks: The ranks of this group.
         make_coordinator: Creates the coordinator.
@@ -82,7 +82,7 @@ class Engine:
     checkpoints: CheckpointManager
 
     def __init__(
-        self, config: Config, events: EventLog, ranks: Ranks, make_coordinator: Callable[["Engine"], Coordinator]
+        self, config: Settings, events: EventLog, ranks: Ranks, make_coordinator: Callable[["Engine"], Coordinator]
     ) -> None:
         self.config, self.events, self.ranks = config, events, ranks
         self.run_dir = Path(config.job.run_dir)
@@ -103,7 +103,10 @@ class Engine:
         self.state, self.workload = state, workload
         self.sync = make_strategy(self)
         uses_flags = not workload.spec.is_user_program
-        self.checkpoints = CheckpointManager(self.config, self.events, self.ranks, self.log, uses_flags=uses_flags)
+        interval, on_saved = workload.spec.checkpoint_interval, workload.on_checkpoint_saved
+        self.checkpoints = CheckpointManager(
+            self.config, interval, self.events, self.ranks, self.log, uses_flags, on_saved
+        )
 
     def log(self, text: str) -> None:
         """Log a line, on rank 0 only."""
@@ -126,8 +129,10 @@ class Engine:
         self.sync.on_resume()
         return saved
 
-    def emit_start(self, trainer_name: str, seq_len: int, num_parameters: int, total_steps: int) -> None:
-        """Emit the `start` event, and start timing the first step."""
+    def emit_start(
+        self, trainer_name: str, seq_len: int, num_parameters: int, total_steps: int, has_user_code: bool = True
+    ) -> None:
+        """Emit the `start` event, and start timing the first step. User code is recorded for `outlast replay`."""
         warn_if_untested("torch", torch.__version__)
         if self.ranks.device.type != "cpu" and not self.config.training.deterministic:
             self.note_nondeterminism(ALL_KERNELS_ALLOWED)
@@ -136,7 +141,6 @@ class Engine:
             self.log(MIXED_HARDWARE_NOTICE)
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
-        has_user_code = self.workload.spec.is_user_program or self.config.job.trainer != DEFAULT_TRAINER
         self.events.emit(
             "start",
             steps=total_steps,
@@ -169,7 +173,7 @@ class Engine:
     @property
     def total_steps(self) -> int:
         """The number of steps in the run."""
-        return self.config.training.steps
+        return self.config.total_steps
 
     def has_next_step(self) -> bool:
         """Return whether training continues. It stops on all ranks if any rank received a stop request.
@@ -184,7 +188,7 @@ class Engine:
     def validates(self, step: int) -> bool:
         """Return whether the weights after `step` are due for validation, which runs as part of the next step."""
         has_data = self.workload.spec.validation_microbatches > 0
-        return has_data and self.sync.is_synchronous and step % self.config.validation.interval == 0
+        return has_data and self.sync.is_synchronous and step % self.workload.spec.validation_interval == 0
 
     def is_validation(self, index: int) -> bool:
         """Return whether a microbatch index is for validation. These follow the step's training indices."""
@@ -367,11 +371,11 @@ class Engine:
         if not (self.workload.spec.is_user_program and self.sync.is_synchronous):  # its `hash_update` does that
             self.share_nondeterminism()
         is_last = self.step == self.total_steps
-        if (is_last or self.reached_multiple(self.config.metrics.digest_every)) and not self._must_heal:
+        if (is_last or self.reached_multiple(self.workload.spec.digest_every)) and not self._must_heal:
             self.digests = {self.step: self.digest()}
             self.events.emit("digest", step=self.step, sha256=self.digests[self.step], **digest_fields)
         with self.workload.around_checkpoint(is_last):
-            if self.workload.spec.checkpoints:
+            if self.config.checkpoint.enable:
                 self.checkpoints.maybe_save(self.step, self.is_leader(), self.checkpoint_state)
         if self.consecutive_skips >= self.config.training.max_skipped_steps:
             raise UserError(
@@ -399,7 +403,7 @@ class Engine:
     def finish(self, *, mark_done: bool = True, **marker_fields: Any) -> bool:
         """Wait for the final checkpoint. Return whether this group then marked the run as finished."""
         writes = self.is_leader() or self.coordinator.is_directory_leader
-        if self.workload.spec.checkpoints:
+        if self.config.checkpoint.enable:
             self.checkpoints.finish(self.step, writes, self.stop.is_expired, self.checkpoint_state)
         if self.step < self.total_steps or not writes or not mark_done:
             return False

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 
-from outlast.config.skipped_batches import SkippedBatches
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
@@ -21,7 +20,7 @@ class Synchronous(SyncStrategy):
         self.shares_steps = engine.config.fault_tolerance.groups > 1
         self.step_shape = spec.microbatches, spec.microbatch_samples
         self.last_commit_samples = spec.microbatches * spec.microbatch_samples
-        self._skipped = SkippedBatches.parse("" if spec.is_user_program else engine.config.data.skip_batches)
+        self._skipped = spec.skipped_batches
 
     def local_steps(self) -> Iterator[StepPlan]:
         yield StepPlan(self._local_tasks, self._engine.step + 1)

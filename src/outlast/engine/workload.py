@@ -3,11 +3,12 @@
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from torch import Tensor
 
+from outlast.config.skipped_batches import SkippedBatches
 from outlast.gradients.accumulator import GradientAccumulator, Totals
 from outlast.gradients.rank_accumulator import PerRankAccumulator
 from outlast.state.checkpoint.manager import StateSnapshot
@@ -23,16 +24,26 @@ class WorkSpec:
         microbatch_samples: Samples per microbatch, over all ranks that share it.
         is_user_program: User code owns the loop and the update. Groups then compare the result of every update, and
             unless there is a mesh, each rank computes microbatches of its own.
-        checkpoints: Whether checkpoints are loaded and written.
+        checkpoint_interval: Steps between checkpoints.
+        digest_every: Steps between digests of the state. 0: only at the end.
+        sample_shares: The number of ranks that divide a microbatch's samples, each with a pass of its own.
+        skipped_batches: The global batches that the run leaves out.
+        uses_bfloat16: Whether the groups' numerics must also match in bfloat16.
         validation_microbatches: Forward-only microbatches that groups share in the steps that validate.
+        validation_interval: Steps between those.
         recheck_after_heal: Whether a group that has loaded its state must reproduce a peer's microbatch.
     """
 
     microbatches: int
     microbatch_samples: int
     is_user_program: bool
-    checkpoints: bool = True
+    checkpoint_interval: int
+    digest_every: int
+    sample_shares: int = 1
+    skipped_batches: SkippedBatches = field(default_factory=SkippedBatches)
+    uses_bfloat16: bool = False
     validation_microbatches: int = 0
+    validation_interval: int = 1
     recheck_after_heal: bool = False
 
 
@@ -139,6 +150,9 @@ class Workload:
     def around_checkpoint(self, is_last: bool) -> AbstractContextManager[Any]:
         """Return a context manager that the engine enters after each commit, around starting any checkpoint."""
         return nullcontext()
+
+    def on_checkpoint_saved(self) -> None:
+        """Handle a checkpoint that this group has written. It is called on rank 0."""
 
     def timed(self, phase: str) -> AbstractContextManager[Any]:
         """Return a context manager that attributes the enclosed time to a phase in the metrics."""

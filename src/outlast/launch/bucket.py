@@ -11,21 +11,21 @@ from typing import Any
 
 from outlast.config import (
     DEFAULT_TRAINER,
-    Config,
-    asked_trainer,
+    Settings,
     host_and_port,
     is_folder,
     job_token,
     last_value,
     value_in_file,
 )
-from outlast.config.hub_ids import is_hub_id
 from outlast.config.store_urls import check_store
 from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
 from outlast.events import last_commit
+from outlast.launch.front_end import LauncherFrontEnd
 from outlast.state.storage.event_sync import upload_events
 from outlast.state.storage.shared_settings import (
+    NAME,
     SCRIPT,
     SharedSettings,
     read_settings,
@@ -35,8 +35,6 @@ from outlast.state.storage.shared_settings import (
 from outlast.utils.log import logger
 from outlast.utils.sockets import is_loopback
 
-_INPUTS = ("data.path", "data.tokenizer", "validation.path", "model.path", "model.weights")
-"""The settings that may name a file of the first site."""
 _MAX_NAME = 200
 _LAST_UPLOAD_S = 5.0
 
@@ -57,14 +55,16 @@ def default_run_dir(file: str | None, args: Sequence[str]) -> str:
     return str(Path("runs", (name[-_MAX_NAME:] or "run") + suffix))
 
 
-def with_bucket_settings(file: str | None, args: Sequence[str], *, resumes: bool, for_script: bool) -> list[str]:
+def with_bucket_settings(
+    file: str | None, args: Sequence[str], *, resumes: bool, front_end: LauncherFrontEnd
+) -> list[str]:
     """Return a launch's arguments, preceded by the settings that follow from its bucket, if it has one.
 
     Args:
         file: The site's config file. Without one, the settings of the run in the bucket apply.
         args: The command-line arguments, which take precedence.
         resumes: Whether `file` is the config that is stored in the run directory.
-        for_script: Whether a user's program is launched.
+        front_end: The kind of program that is launched.
 
     Raises:
         UserError: The options don't suit a bucket, or the bucket has another run or can't be read.
@@ -81,10 +81,15 @@ def with_bucket_settings(file: str | None, args: Sequence[str], *, resumes: bool
     _check_lighthouse(lighthouse if "://" in lighthouse else f"http://{lighthouse}")
     values: dict[str, Any] = {}
     if shared := read_settings(bucket):
-        _check_program(bucket, shared, SCRIPT if for_script else asked_trainer(file, args))
+        _check_program(bucket, shared, front_end.name)
+        if unknown := sorted(shared.values.keys() - front_end.shared_defaults.keys()):
+            raise ConfigError(
+                f"{bucket}/{NAME} sets {unknown[0]}, which this version of outlast doesn't take from a bucket: install "
+                "the same version at all sites"
+            )
         if file is None:
             values = dict(shared.values)
-            _check_inputs(bucket, shared, args)
+            front_end.check_shared(bucket, shared, args)
             logger.info(f"outlast launch: joining the run in {bucket}, with its settings")
     method = "fault_tolerance.semi_sync_method"
     if not (values.get(method) or _given(file, args, method)):
@@ -157,19 +162,7 @@ def _check_program(bucket: str, shared: SharedSettings, program: str) -> None:
         )
 
 
-def _check_inputs(bucket: str, shared: SharedSettings, args: Sequence[str]) -> None:
-    """Reject a path of the first site that doesn't exist here."""
-    for key in _INPUTS:
-        path = shared.values.get(key)
-        is_local = path and is_folder(path) and not is_hub_id(path) and last_value(args, key) is None
-        if is_local and not Path(str(path)).exists():
-            raise ConfigError(
-                f"the run in {bucket} has {key} = {path}, which doesn't exist here: copy it from "
-                f"{shared.origin.partition(':')[0]}, and pass its path as --{key}"
-            )
-
-
-def share_settings(config: Config, run_dir: Path, *, is_script: bool) -> None:
+def share_settings(config: Settings, run_dir: Path, front_end: LauncherFrontEnd) -> None:
     """Leave the run's settings in its bucket for other sites, unless an earlier site has.
 
     A site replaces them if it resumes with `--allow-change`, or corrects its own start that trained nothing.
@@ -180,12 +173,12 @@ def share_settings(config: Config, run_dir: Path, *, is_script: bool) -> None:
     origin = f"{socket.gethostname()}:{run_dir}"
     write_settings(
         config.fault_tolerance.bucket,
-        settings_to_share(config, SCRIPT if is_script else config.job.trainer, origin),
+        settings_to_share(config, front_end.shared_defaults, front_end.name, origin),
         lambda stored: bool(config.checkpoint.allow_change) or (stored.origin == origin and not last_commit(run_dir)),
     )
 
 
-def shared_event_store(config: Config, uses_store: bool = False) -> str:
+def shared_event_store(config: Settings, uses_store: bool = False) -> str:
     """Return the absolute address of the bucket in which the run's hosts meet, if it has their events, else ""."""
     bucket = config.checkpoint.store if uses_store else config.fault_tolerance.bucket
     if not bucket or bucket != config.checkpoint.store:
@@ -193,7 +186,7 @@ def shared_event_store(config: Config, uses_store: bool = False) -> str:
     return str(Path(bucket).expanduser().absolute()) if is_folder(bucket) else bucket
 
 
-def upload_last_events(config: Config, run_dir: Path, uses_store: bool = False) -> None:
+def upload_last_events(config: Settings, run_dir: Path, uses_store: bool = False) -> None:
     """Try briefly to upload the events that tell other sites how this site's groups and launcher have ended."""
 
     def upload() -> None:

@@ -207,13 +207,15 @@ def _parse_target(word: str) -> Target | None:
     return Target("random", int(word)) if re.fullmatch(_COUNT, word) else None
 
 
-def find_problems(schedule: Schedule, size: tuple[int, int], steps: int, has_lighthouse: bool = True) -> list[str]:
+def find_problems(
+    schedule: Schedule, size: tuple[int, int], steps: int | None, has_lighthouse: bool = True
+) -> list[str]:
     """Return a warning for each `--chaos` statement that can't be executed on the job as it starts.
 
     Args:
         schedule: The schedule to check.
         size: The number of groups, and of ranks per group.
-        steps: The last step of the run.
+        steps: The last step of the run, if it is known.
         has_lighthouse: Whether this launcher manages the lighthouse.
     """
     groups, ranks = size
@@ -229,7 +231,7 @@ def find_problems(schedule: Schedule, size: tuple[int, int], steps: int, has_lig
             messages.append(f"'{s}' waits for {s.target.number} live groups: there are only {groups}")
         if s.target.kind == "lighthouse" and not has_lighthouse:
             messages.append(f"'{s}' will never fire: this launcher does not manage the lighthouse")
-        if isinstance(s.when, AtStep) and s.when.step >= steps:
+        if isinstance(s.when, AtStep) and steps is not None and s.when.step >= steps:
             messages.append(f"'{s}' comes too late: the run ends with step {steps}")
     return messages
 

@@ -123,7 +123,8 @@ class ControlServer:
         self._loop.emit("join", groups=numbers)
         self._pool.add(numbers)
         config, total = self._options.config, present + len(numbers)
-        spare = total - config.fault_tolerance.busy(total, config.units(self._options.ranks))
+        microbatches = self._options.front_end.microbatches(config, self._options.ranks)
+        spare = total - config.fault_tolerance.busy(total, microbatches or total)
         spares = f"; groups outnumber microbatches by {spare}: spares stay idle until a group is lost" if spare else ""
         self._loop.log("joined: " + ", ".join(f"g{n}" for n in numbers) + spares)
         return {"groups": numbers, "spare": spare}

@@ -39,13 +39,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from outlast.config import DEFAULT_TRAINER, Config
+from outlast.config.trainer_entry_points import RANK_ENTRY
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
-from outlast.launch.forkserver_client import ENTRY
 from outlast.launch.helper_process import module_command
-from outlast.trainer.config import custom_sections
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_parent
@@ -54,16 +52,6 @@ from outlast.utils.rank_env import STORE_FD
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import reset_stop_signals
-
-
-def config_from_dict(values: dict[str, Any]) -> Config:
-    """Rebuild a config from `dataclasses.asdict` output, using the config class of its trainer."""
-    cls, trainer = Config, values["job"]["trainer"]
-    if trainer != DEFAULT_TRAINER:
-        from outlast.trainer.loader import config_class, load_trainer  # a script's ranks don't import the trainer
-
-        cls = config_class(load_trainer(trainer))
-    return custom_sections.config_from_dict(cls, values)
 
 
 class _Result(ctypes.Structure):
@@ -186,7 +174,7 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     """Call a rank's entry point, and then let the interpreter shut down."""
     code, why, pid = EXIT_FAILED, "", os.getpid()
     try:
-        code = pkgutil.resolve_name(message["entry"])(config_from_dict(message["config"]), message["life"])
+        code = pkgutil.resolve_name(message["entry"])(message["config"], message["life"])
     except UserError as e:
         print(error_line(str(e)), flush=True)
         code, why = e.exit_code, str(e)
@@ -206,7 +194,7 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
         shut_down(code, message["config"]["checkpoint"]["stop_grace_s"])
         result.is_final = True
         gc.unfreeze()  # otherwise the preloaded modules are never freed, which Triton reports as leaks
-    if message["entry"] == ENTRY:
+    if message["entry"] == RANK_ENTRY:
         fast_exit(code)
     sys.exit(code)
 

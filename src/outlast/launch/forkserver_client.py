@@ -7,14 +7,12 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.launch import ipc
 from outlast.launch.helper_process import start_helper
 
-ENTRY = "outlast.trainer.worker:run_rank"
-SCRIPT_ENTRY = "outlast.script:run_script"
-_PRELOAD_COMMON = (
+PRELOAD = (
     "outlast.replication.coordinator",
     # torch imports this at the first step, with sympy and 900 modules in total: 1.1 s per restart.
     "torch._dynamo",
@@ -28,14 +26,6 @@ _PRELOAD_COMMON = (
     "numpy.ctypeslib",  # imported lazily when training starts
 )
 """Modules that the fork server preloads for every rank. outlast's are required; the others only speed up restarts."""
-PRELOAD: tuple[str, ...] = ("outlast.trainer.worker", "outlast.trainer.corpus.grain_shuffle", *_PRELOAD_COMMON)
-"""Modules that the fork server preloads for the built-in trainer."""
-PRELOAD_SCRIPT: tuple[str, ...] = ("outlast.script", *_PRELOAD_COMMON)
-"""Modules that the fork server preloads for a user's program."""
-PRELOAD_HF = ("transformers.modeling_utils", "transformers.models.auto.modeling_auto")
-"""Additional modules that the fork server preloads for transformers models, which saves seconds per restart."""
-PRELOAD_LORA = ("peft",)
-"""Additional modules that the fork server preloads when a LoRA adapter is trained."""
 
 
 class ForkServerClient:
@@ -46,11 +36,12 @@ class ForkServerClient:
     Args:
         token: The job's token, passed to the ranks in their environment.
         preload: Modules to import before the first fork.
-        entry: The ranks' entry point as `module:function`, with signature `(config, incarnation id) -> exit code`.
+        entry: The ranks' entry point as `module:function`, which takes the settings as JSON and the incarnation id,
+            and returns the exit code.
         env: Environment variables that the interpreter needs when it starts.
     """
 
-    def __init__(self, token: str, preload: Sequence[str] = PRELOAD, entry: str = ENTRY, **env: str) -> None:
+    def __init__(self, token: str, preload: Sequence[str], entry: str, **env: str) -> None:
         self.preload = tuple(preload)
         self.entry = launch_context.rank_entry or entry
         self._env = {**env, "OUTLAST_TOKEN": token}
@@ -74,7 +65,7 @@ class ForkServerClient:
         return read_end
 
     def fork(
-        self, group: int, rank: int, life: str, config: Config, env: Mapping[str, str], output: int, *store: int
+        self, group: int, rank: int, life: str, config: Settings, env: Mapping[str, str], output: int, *store: int
     ) -> None:
         """Ask the fork server to start the process of one rank.
 

@@ -1,31 +1,41 @@
-"""Formats `outlast launch --help` from the docstrings of the launcher's options and of the settings."""
+"""The help of `outlast launch`: a summary, and a full list from the docstrings of the options and settings."""
 
 import dataclasses
 import shutil
 import textwrap
 import typing
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
-from outlast.config import Config
+from outlast.config import Settings
+from outlast.config.field_metadata import union_members
 from outlast.config.script_options import ScriptOptions, flag_of
-from outlast.config.script_settings import applies_to_scripts
+from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.config.toml_writer import field_descriptions, toml_value
-from outlast.trainer.config.custom_sections import union_members
+from outlast.errors import EXIT_OK
+from outlast.launch.options import LaunchConfig
 
-_TRAINER_USAGE = """usage: outlast launch [OPTIONS] [--section.key=value ...]
+_USAGE = """\
+usage: outlast launch SCRIPT.py [OPTIONS] [-- SCRIPT_ARGS]
+       outlast launch -m MODULE [OPTIONS] [-- SCRIPT_ARGS]
 
-Run the built-in trainer on several replica groups on this host, and restart groups that fail.
-To run your own script or module instead, see `outlast launch SCRIPT.py --help`."""
-_SCRIPT_USAGE = """usage: outlast launch SCRIPT.py [OPTIONS] [--section.key=value ...] [-- SCRIPT_ARGS]
-       outlast launch -m MODULE [OPTIONS] [--section.key=value ...] [-- SCRIPT_ARGS]
+Run a training script on several replica groups, and restart groups that fail.
+A transformers or Lightning script needs no changes; others call `outlast.run`.
+Without a script, run the built-in trainer."""
+_SUMMARY = """\
+  --groups N               replica groups on this host (default: 3)
+  --batch-multiplier N     multiply the global batch, as DDP on N ranks does
+  --ranks-per-group N      processes in each group, one per GPU (default: 1)
+  --run-dir DIR            run directory; a run that it holds is resumed
+  --checkpoint.store URL   bucket to upload checkpoints to, and to resume from
+  --checkpoint.interval N  steps between checkpoints
+  --with-others            join other hosts with the same store or --run-dir
+  --allow-change NAME      resume although this has changed, such as steps
+  --alerts.to URL          where to send alerts when the run needs attention
+  --chaos SCHEDULE         faults to inject, such as "kill every 10s"
 
-Run your training script on several replica groups on this host, and restart groups that fail.
-A transformers, TRL, sentence-transformers or Lightning script needs no changes; any other calls `outlast.run`.
-Arguments after `--` go to the script, as in `outlast launch train.py --groups 2 -- --lr 1e-3`."""
-_SCRIPT_FOOTER = """`outlast docs semi-sync` describes the other settings of semi-synchronous training.
-`outlast docs config` lists all settings. Those of the model, data, optimizer and number of steps
-apply only to the built-in trainer: a script sets these itself."""
+`outlast launch SCRIPT.py --help-all` lists all options of a script, and
+`outlast launch --help-all` adds the settings of the built-in trainer."""
 _METAVARS = {
     "config": "FILE",
     "run_dir": "DIR",
@@ -45,44 +55,35 @@ _SET_BY_LAUNCHER = (
     "fault_tolerance.group_size",
     "fault_tolerance.bucket",
 )
-_SCRIPT_DESCRIPTIONS = {
-    "training.threads": "CPU threads per rank. 0: OUTLAST_THREADS, or 1. The number affects how sums are rounded.",
-}
-_BASIC_SEMI_SYNC = ("fault_tolerance.semi_sync_method", "fault_tolerance.sync_steps")
 
 
-def format_help(options: type[Config], *, for_script: bool) -> str:
-    """Return the help of `outlast launch`.
+def exit_if_help(args: Sequence[str], settings: type[Settings]) -> None:
+    """Print the summary for `--help`, or all options and these settings for `--help-all`, and exit."""
+    if "--help-all" in args:
+        print(_format_all(settings))
+    elif {"-h", "--help"} & set(args):
+        print(_USAGE, "", _SUMMARY, sep="\n")
+    else:
+        return
+    raise SystemExit(EXIT_OK)
 
-    Args:
-        options: A subclass of `Config` whose additional fields are the launcher's options.
-        for_script: Show only the settings that apply to a user's script.
-    """
-    defaults = Config()
-    sections = [f.name for f in dataclasses.fields(Config)]
-    lines = [_SCRIPT_USAGE if for_script else _TRAINER_USAGE, "", "options:"]
-    for f, kind, description in _described_fields(options):
-        if f.name not in sections:
-            value = "" if kind is bool else f" {_METAVARS.get(f.name) or _placeholder(kind)}"
-            default = f.default if kind is not bool else None
-            lines += _entry(f"--{f.name.replace('_', '-')}{value}", default, description)
-    for f, _, description in _described_fields(ScriptOptions) if for_script else ():
+
+def _format_all(settings: type[Settings]) -> str:
+    lines, defaults = [_USAGE, "", "options:"], settings()
+    for f, kind, description in _described_fields(LaunchConfig):
+        value = "" if kind is bool else f" {_METAVARS.get(f.name) or _placeholder(kind)}"
+        lines += _entry(f"{flag_of(f.name)}{value}", f.default if kind is not bool else None, description)
+    lines += ["", "options of a script:"]
+    for f, _, description in _described_fields(ScriptOptions):
         lines += _entry(f"{flag_of(f.name)} {_METAVARS.get(f.name, 'N')}", None, description)
-    for section in sections:
-        entries: list[str] = []
-        for f, kind, description in _described_fields(type(getattr(defaults, section))):
-            key = f"{section}.{f.name}"
-            if not for_script or _is_listed_for_scripts(key, f):
-                text = _SCRIPT_DESCRIPTIONS.get(key, description) if for_script else description
-                entries += _entry(f"--{key}={_placeholder(kind)}", f.default, text)
-        if entries:
-            lines += ["", f"{section} settings:", *entries]
-    return "\n".join([*lines, "", _SCRIPT_FOOTER] if for_script else lines)
-
-
-def _is_listed_for_scripts(key: str, field: dataclasses.Field[Any]) -> bool:
-    is_advanced = bool(field.metadata.get("semi_sync")) or key == "fault_tolerance.outer_device"
-    return applies_to_scripts(key) and key not in _SET_BY_LAUNCHER and (key in _BASIC_SEMI_SYNC or not is_advanced)
+    hidden = (*IGNORED_SETTINGS, *_SET_BY_LAUNCHER) if settings is Settings else ()
+    for section in dataclasses.fields(settings):
+        values, entries = getattr(defaults, section.name), list[str]()
+        for f, kind, description in _described_fields(type(values)):
+            if (key := f"{section.name}.{f.name}") not in hidden:
+                entries += _entry(f"--{key}={_placeholder(kind)}", getattr(values, f.name), description)
+        lines += ["", f"{section.name} settings:", *entries] if entries else []
+    return "\n".join(lines)
 
 
 def _described_fields(cls: type) -> Iterator[tuple[dataclasses.Field[Any], Any, str]]:
@@ -96,7 +97,9 @@ def _placeholder(kind: Any) -> str:
     """Return what stands for a flag's value in the help, such as `N` or `lan|wan|NUMBER`."""
     names = {bool: "true|false", int: "N", float: "NUMBER", str: "TEXT"}
     return "|".join(
-        "|".join(filter(None, typing.get_args(k))) if typing.get_origin(k) is Literal else names.get(k, "A,B,...")
+        "|".join(filter(None, map(str, typing.get_args(k))))
+        if typing.get_origin(k) is Literal
+        else names.get(k, "A,B,...")
         for k in union_members(kind)
         if k is not type(None)
     )

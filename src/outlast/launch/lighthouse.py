@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from outlast.config import FaultTolerance, host_and_port, host_port
+from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
 from outlast.launch.helper_process import start_helper
@@ -126,7 +126,9 @@ class LighthouseProcess:
         log: File for the process's output.
     """
 
-    def __init__(self, address: LighthouseAddress, settings: FaultTolerance, state_dir: Path, log: Path) -> None:
+    def __init__(
+        self, address: LighthouseAddress, settings: FaultToleranceSettings, state_dir: Path, log: Path
+    ) -> None:
         self.address = address
         self.log = log
         self.process: subprocess.Popen[bytes] | None = None

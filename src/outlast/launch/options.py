@@ -3,43 +3,36 @@
 import dataclasses
 import re
 import shlex
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from outlast.config import (
-    DEFAULT_TRAINER,
     Alerts,
-    Config,
-    FaultTolerance,
-    asked_trainer,
-    check_config,
+    FaultToleranceSettings,
+    Settings,
     host_and_port,
     last_value,
-    load_config,
     take_config_file,
     value_in_file,
     with_long_names,
     with_run_dir,
 )
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.config.script_settings import ignored_settings_warning
-from outlast.config.validation import MAX_UNITS
-from outlast.errors import EXIT_OK, ConfigError
+from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule as chaos
 from outlast.launch.alerts import resolve_destinations
 from outlast.launch.bucket import default_run_dir, with_bucket_settings
 from outlast.launch.dashboard import DEFAULT_ADDRESS, parse_address
-from outlast.launch.help_text import format_help
-from outlast.launch.inspect_trainer import TrainerInspector, show_help
+from outlast.launch.front_end import LauncherFrontEnd
 from outlast.launch.multinode.liveness import answers
 from outlast.launch.multinode.roster import Layout
 from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.ray.settings import RaySettings, parse_settings
-from outlast.state.storage.run_config import CONFIG, trained_config_file
-from outlast.trainer.config.custom_sections import with_options
+from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
+from outlast.state.storage.shared_settings import SCRIPT
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
@@ -52,7 +45,7 @@ MAX_RANKS = 1000
 
 
 @dataclass(frozen=True)
-class LaunchConfig(Config):
+class LaunchConfig:
     """Train with several replica groups on this host.
 
     `outlast launch [OPTIONS]` runs the built-in trainer. `outlast launch SCRIPT.py [OPTIONS] [-- ARGS]` runs your
@@ -102,46 +95,52 @@ class LaunchConfig(Config):
 
 
 @dataclass(frozen=True)
+class _Parsed(Settings, LaunchConfig):
+    """What the launcher reads of the class that `with_launch_options` returns."""
+
+
+@dataclass(frozen=True)
 class LaunchOptions:
     """The validated options of a launch.
 
     Attributes:
-        config: The run's config, with fault tolerance enabled and `group_size` set.
+        front_end: The kind of program that is launched.
+        config: The run's settings, with fault tolerance enabled and `group_size` set.
         groups: Number of groups to start.
         ranks: Number of ranks per group.
         run_dir: The run directory, or empty to create a new one.
         config_file: The file that the config was read from, if any.
         schedule: The faults to inject.
-        reads_corpus: Whether the trainer is known to read the corpus at `data.path`.
         with_others: Whether other hosts take part through the shared run directory or the checkpoint store.
         lighthouse: URL of a standalone lighthouse through which other hosts take part, or empty.
         page: The dashboard's address, or empty to disable it.
         alerts: Alert settings, including the secret destinations that `config` omits.
-        code_hash: The hash of a custom trainer's source.
         nodes: Number of hosts per group. Above 1, `groups` counts the groups of all hosts.
-        is_script: Whether a user's program is launched.
         uses_store: Whether the hosts share the checkpoint store, and no run directory.
         has_host: Whether the command line sets `fault_tolerance.host`, even to its default.
         ray: The Ray cluster on which the groups run, if any.
     """
 
-    config: Config
+    front_end: LauncherFrontEnd
+    config: Settings
     groups: int
     ranks: int
     run_dir: str
     config_file: str | None
     schedule: chaos.Schedule
-    reads_corpus: bool = True
     with_others: bool = False
     lighthouse: str = ""
     page: str = ""
     alerts: Alerts = field(default_factory=Alerts)
-    code_hash: str = ""
     nodes: int = 1
-    is_script: bool = False
     uses_store: bool = False
     has_host: bool = False
     ray: RaySettings | None = None
+
+    @property
+    def is_script(self) -> bool:
+        """Whether a user's program is launched."""
+        return self.front_end.name == SCRIPT
 
     @property
     def has_own_run_dir(self) -> bool:
@@ -182,62 +181,57 @@ class LaunchOptions:
         return shlex.join(command)
 
 
-def read_options(args: Sequence[str], *, for_script: bool = False) -> LaunchOptions:
-    """Parse the arguments of `outlast launch`. With `--help`, print the help and exit.
+@dataclass(frozen=True)
+class LaunchCommand:
+    """The arguments of `outlast launch`, and the config file that they imply.
 
-    Args:
-        args: The command-line arguments.
-        for_script: Whether a user's program is launched. It chooses the batch size and the number of steps itself, so
-            these aren't validated, and giving a setting of the built-in trainer logs a warning.
+    Attributes:
+        args: The flags, with short forms expanded and without `--config`.
+        file: The config file that is named, or else the one that is stored in the run directory.
+        resumes: Whether `file` is the stored one.
+        names_run_dir: Whether a flag or a named file gives the run directory.
+    """
+
+    args: list[str]
+    file: str | None
+    resumes: bool
+    names_run_dir: bool
+
+
+def read_command(args: Sequence[str]) -> LaunchCommand:
+    """Find the config file of a launch, which is needed to choose its front end.
 
     Raises:
-        ConfigError: The options are invalid.
+        ConfigError: A flag has no value.
     """
     file, args = take_config_file(with_long_names(args))
-    size_in_file = value_in_file(file, "fault_tolerance", "group_size")
     run_dir = last_value(args, "run_dir") or last_value(args, "job.run_dir") or ""
-    has_run_dir = bool(run_dir or value_in_file(file, "job", "run_dir"))
-    if not has_run_dir and (run_dir := default_run_dir(file, args)):
+    names_run_dir = bool(run_dir or value_in_file(file, "job", "run_dir"))
+    if not names_run_dir and (run_dir := default_run_dir(file, args)):
         args = [f"--run-dir={run_dir}", *args]
     candidates = (Path(run_dir) / CONFIG, trained_config_file(Path(run_dir))) if file is None and run_dir else ()
     if last_value(args, "bucket"):  # a checkpoint may have come from another site, with that site's ranks and devices
         candidates = candidates[:1]
     stored = next((str(path) for path in candidates if path.exists()), None)
-    file, resumes = file or stored, stored is not None
-    spec = asked_trainer(file, args)
-    if {"-h", "--help"} & set(args):
-        if spec != DEFAULT_TRAINER and not for_script:
-            raise SystemExit(show_help(spec))
-        print(format_help(LaunchConfig, for_script=for_script))
-        raise SystemExit(EXIT_OK)
-    args = with_bucket_settings(file, args, resumes=resumes, for_script=for_script)
+    return LaunchCommand(args, file or stored, stored is not None, names_run_dir)
+
+
+def with_launch_options(cls: type[Settings]) -> type[Any]:
+    """Return a dataclass that has the launcher's options besides the sections of a settings class."""
+    return dataclasses.make_dataclass("LaunchConfig", [], bases=(cls, LaunchConfig), frozen=True)
+
+
+def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> LaunchOptions:
+    """Parse and validate the arguments of `outlast launch`, and fill in the settings that the launcher controls.
+
+    Raises:
+        ConfigError: The options are invalid.
+    """
+    file, resumes = command.file, command.resumes
+    args = with_bucket_settings(file, command.args, resumes=resumes, front_end=front_end)
+    size_in_file = None if resumes else value_in_file(file, "fault_tolerance", "group_size")
     size_given = size_in_file is not None or last_value(args, "fault_tolerance.group_size") is not None
-    with TrainerInspector(spec) as trainer:
-        options = _build_options(args, file, trainer, resumes=resumes, size_given=size_given, for_script=for_script)
-    if for_script and (warning := ignored_settings_warning(None if resumes else file, args)):
-        logger.warning(f"outlast launch: {warning}")
-    uses_store = bool(options.with_others or (options.ray and options.config.checkpoint.store)) and not has_run_dir
-    if options.with_others and options.nodes == 1 and options.config.checkpoint.store and not uses_store:
-        logger.info(
-            f"outlast launch: notice: hosts find each other in {options.run_dir}, so each trains alone unless they "
-            "share that directory; to use checkpoint.store for that, give no run directory"
-        )
-    has_host = last_value(args, "fault_tolerance.host") is not None
-    return dataclasses.replace(options, is_script=for_script, uses_store=uses_store, has_host=has_host)
-
-
-def _build_options(
-    args: Sequence[str],
-    file: str | None,
-    trainer: TrainerInspector,
-    *,
-    resumes: bool,
-    size_given: bool,
-    for_script: bool,
-) -> LaunchOptions:
-    """Load the config with the trainer's config class, and fill in the settings that the launcher controls."""
-    cls = with_options(LaunchConfig, trainer.config_class)
-    parsed = load_config(file, args, cls=cls, prog="outlast launch", check=False)
+    parsed: _Parsed = front_end.parse(file, args, with_launch_options(front_end.settings_class))
     if parsed.run_dir and parsed.job.run_dir and Path(parsed.run_dir).absolute() != Path(parsed.job.run_dir).absolute():
         raise ConfigError(
             f"--run-dir {parsed.run_dir} contradicts job.run_dir = {parsed.job.run_dir}: give one of them"
@@ -269,7 +263,7 @@ def _build_options(
             f"--ranks-per-group {ranks} contradicts parallelism.data_parallel_shard_degree = {degree}: remove that "
             "setting, the launcher sets it"
         )
-    sections = {f.name: getattr(parsed, f.name) for f in dataclasses.fields(trainer.config_class)}
+    sections = {f.name: getattr(parsed, f.name) for f in dataclasses.fields(front_end.settings_class)}
     # there, group_size determines the batch size of inner steps
     is_semi_sync = bool(parsed.fault_tolerance.semi_sync_method)
     size_is_fixed = size_given or (resumes and is_semi_sync)
@@ -279,14 +273,8 @@ def _build_options(
     sections["fault_tolerance"] = dataclasses.replace(parsed.fault_tolerance, enable=True, group_size=expected)
     sections["parallelism"] = dataclasses.replace(parsed.parallelism, data_parallel_shard_degree=ranks)
     sections["alerts"] = parsed.alerts.without_secrets()
-    config = trainer.config_class(**sections)
-    if for_script:  # one microbatch per group suits every layout
-        config = _with_placeholders(config, microbatches=max(expected, 1), ranks=ranks, steps=2**31 - 1)
-    unnamed = dataclasses.replace(config.checkpoint, allow_change=())  # only a script knows the names of its settings
-    check_config(dataclasses.replace(config, checkpoint=unnamed) if for_script else config, ranks)
-    trainer.check(config)
-    if for_script:  # unknown: no group is reported as a spare, and no step as out of reach
-        config = _with_placeholders(config, microbatches=MAX_UNITS, ranks=ranks, steps=sys.maxsize)
+    config = front_end.settings_class(**sections)
+    front_end.check(config, ranks)
     schedule, run_dir = chaos.parse(parsed.chaos, parsed.chaos_seed), parsed.run_dir or parsed.job.run_dir
     if nodes > 1:
         _check_spanning_groups(parsed, run_dir, ranks)
@@ -294,15 +282,33 @@ def _build_options(
     url = "" if counts_all_groups else _check_multi_host(parsed, run_dir, groups)
     page = "" if parsed.page == "off" else parsed.page
     parse_address(page or DEFAULT_ADDRESS)
-    reads_corpus, code_hash, with_others = trainer.reads_corpus, trainer.code_hash, parsed.with_others or nodes > 1
-    alerts = resolve_destinations(parsed.alerts)
-    options = LaunchOptions(
-        config, groups, ranks, run_dir, file, schedule, reads_corpus, with_others, url, page, alerts, code_hash, nodes
+    with_others, alerts = parsed.with_others or nodes > 1, resolve_destinations(parsed.alerts)
+    uses_store = bool(with_others or (ray and config.checkpoint.store)) and not command.names_run_dir
+    if with_others and nodes == 1 and config.checkpoint.store and not uses_store:
+        logger.info(
+            f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "
+            "share that directory; to use checkpoint.store for that, give no run directory"
+        )
+    return LaunchOptions(
+        front_end,
+        config,
+        groups,
+        ranks,
+        run_dir,
+        file,
+        schedule,
+        with_others=with_others,
+        lighthouse=url,
+        page=page,
+        alerts=alerts,
+        nodes=nodes,
+        uses_store=uses_store,
+        has_host=last_value(args, "fault_tolerance.host") is not None,
+        ray=ray,
     )
-    return dataclasses.replace(options, ray=ray)
 
 
-def _placement_flags(parsed: LaunchConfig, args: Sequence[str]) -> dict[str, object]:
+def _placement_flags(parsed: _Parsed, args: Sequence[str]) -> dict[str, object]:
     """Return the values of the options that say where groups run and how they find each other, by name."""
     return {
         "--nodes-per-group": parsed.nodes_per_group > 1,
@@ -313,22 +319,16 @@ def _placement_flags(parsed: LaunchConfig, args: Sequence[str]) -> dict[str, obj
     }
 
 
-def _without_stored_addresses(settings: FaultTolerance, args: Sequence[str]) -> FaultTolerance:
+def _without_stored_addresses(settings: FaultToleranceSettings, args: Sequence[str]) -> FaultToleranceSettings:
     """Drop the addresses that a stored config has from the host that wrote it, and keep those on the command line."""
     is_own_host = last_value(args, "fault_tolerance.host") is not None or is_local_host(settings.host)
     lighthouse = last_value(args, "fault_tolerance.lighthouse") or ""
     return dataclasses.replace(
-        settings, host=settings.host if is_own_host else FaultTolerance.host, lighthouse=lighthouse
+        settings, host=settings.host if is_own_host else FaultToleranceSettings.host, lighthouse=lighthouse
     )
 
 
-def _with_placeholders(config: Config, *, microbatches: int, ranks: int, steps: int) -> Config:
-    """Return the config with placeholders for the batch size and step count, which a script sets in `outlast.run`."""
-    sizes = {"local_batch_size": 1, "global_batch_size": microbatches * ranks, "steps": steps}
-    return dataclasses.replace(config, training=dataclasses.replace(config.training, **sizes))
-
-
-def _check_spanning_groups(parsed: LaunchConfig, run_dir: str, ranks: int) -> None:
+def _check_spanning_groups(parsed: _Parsed, run_dir: str, ranks: int) -> None:
     """Validate the options of a launch whose groups span several hosts."""
     flag = f"--nodes-per-group {parsed.nodes_per_group}"
     if ranks % parsed.nodes_per_group:
@@ -360,7 +360,7 @@ def _check_other_hosts(run_dir: Path, layout: Layout) -> None:
         )
 
 
-def _check_multi_host(parsed: LaunchConfig, run_dir: str, groups: int) -> str:
+def _check_multi_host(parsed: _Parsed, run_dir: str, groups: int) -> str:
     """Validate the options of a multi-host launch. Return the URL of `--lighthouse`, or "" if it isn't set."""
     if parsed.with_others and parsed.lighthouse:
         raise ConfigError("--with-others starts a lighthouse, and --lighthouse names a running one: give one of them")
@@ -404,7 +404,7 @@ def check_gpus(options: LaunchOptions, shards: bool, gpus_per_rank: int = 1) -> 
         raise ConfigError(reason)
 
 
-def group_config(config: Config, number: int, *, run_dir: Path, lighthouse: str, threads: int) -> Config:
+def group_config(config: Settings, number: int, *, run_dir: Path, lighthouse: str, threads: int) -> Settings:
     """Return the config for the ranks of group `number`."""
     return dataclasses.replace(
         with_run_dir(config, str(run_dir)),
@@ -413,7 +413,7 @@ def group_config(config: Config, number: int, *, run_dir: Path, lighthouse: str,
     )
 
 
-def threads_per_rank(config: Config, ranks: int) -> int:
+def threads_per_rank(config: Settings, ranks: int) -> int:
     """Return `training.threads` if it is set, otherwise an equal share of the usable cores for each rank."""
     return config.training.threads or max(1, usable_cores() // ranks)
 

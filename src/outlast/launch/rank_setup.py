@@ -6,7 +6,7 @@ import uuid
 
 import torch.distributed as dist
 
-from outlast.config import Config, FaultTolerance, host_and_port, lighthouse_address
+from outlast.config import FaultToleranceSettings, Settings, host_and_port, lighthouse_address
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
 from outlast.utils.rank_env import RankEnv
@@ -25,7 +25,7 @@ def new_incarnation_id() -> str:
     return uuid.uuid4().hex[:8]
 
 
-def start_heartbeat(settings: FaultTolerance, rank_env: RankEnv) -> None:
+def start_heartbeat(settings: FaultToleranceSettings, rank_env: RankEnv) -> None:
     """Start the process that sends this group's heartbeats, independently of the training process."""
     from outlast.replication.lighthouse.heartbeat import Heartbeat  # gRPC is slow to import
 
@@ -34,12 +34,12 @@ def start_heartbeat(settings: FaultTolerance, rank_env: RankEnv) -> None:
     )
 
 
-def uses_nccl(settings: FaultTolerance) -> bool:
+def uses_nccl(settings: FaultToleranceSettings) -> bool:
     """Return whether gradients are reduced across groups with NCCL."""
     return settings.enable and settings.process_group == "nccl"
 
 
-def configure_network(config: Config, rank_env: RankEnv) -> Config:
+def configure_network(config: Settings, rank_env: RankEnv) -> Settings:
     """Resolve the configured network address, restrict connections to it, and return the updated config.
 
     A plain run on a single host is restricted to loopback. Of several interfaces, each rank takes one for Gloo.
@@ -52,7 +52,7 @@ def configure_network(config: Config, rank_env: RankEnv) -> Config:
     raise_open_file_limit(rank_env.size, ft.groups if ft.enable and not ft.bucket else 0)
     if ft.interface:
         address = address_of(ft.interface)
-        if ft.host not in (FaultTolerance.host, address):
+        if ft.host not in (FaultToleranceSettings.host, address):
             raise ConfigError(
                 f"fault_tolerance.host = {ft.host!r}, but fault_tolerance.interface = {ft.interface!r} has {address}: "
                 "expected one of the two settings"

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
 from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
@@ -47,7 +47,7 @@ class JobSpec:
         groups: Number of groups to start with.
     """
 
-    config: Config
+    config: Settings
     lighthouse: str
     ranks: int
     threads: int

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.launch.output_lines import LineSplitter
 from outlast.launch.restart_policy import FailureStreak, Outcome
 from outlast.launch.traceback_dedup import ExceptionInfo, TracebackDeduplicator
@@ -134,7 +134,7 @@ class ReplicaGroup:
     """One replica group. Its ranks are always restarted together."""
 
     number: int
-    config: Config
+    config: Settings
     members: list[RankProcess]
     state: Literal["waiting", "forking", "running", "out"] = "waiting"
     """In state "running", every rank's process has been created in this incarnation, though some may have exited."""

@@ -22,11 +22,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Config, asked_trainer, kept_toml, load_config, new_run_dir, trajectory_fields
+from outlast.config import Settings, kept_toml, new_run_dir
 from outlast.errors import StorageError
-from outlast.events import last_commit
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_config import CONFIG, trained_config_file
+from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.state.storage.run_lock import LockHolder, RunLock
 from outlast.utils.atomic_fs import sweep, write_atomic
 from outlast.utils.log import logger
@@ -144,21 +143,8 @@ class RunDirectory:
         """Return the log file of the process `name`."""
         return self.path / "logs" / f"{name}.log"
 
-    def write_config(self, config: Config) -> None:
-        """Write the run's config file, after checking that it is compatible with any run already in the directory.
-
-        Raises:
-            UserError: A setting that affects the weights differs from the existing run's.
-        """
-        file = trained_config_file(self.path, config.checkpoint.load_step)
-        # A run that hasn't trained yet may change any setting.
-        if file.exists() and (last_commit(self.path) or checkpoint_files.checkpoint_steps(self.path)):
-            # compared first, because it determines the other settings
-            trainer = {"job.trainer": asked_trainer(file, ())}
-            same = trainer["job.trainer"] == config.job.trainer
-            stored = trajectory_fields(load_config(file, cls=type(config), check=False)) if same else trainer
-            current = {name: value for name, value in trajectory_fields(config).items() if same or name in trainer}
-            checkpoint_files.check_changes(stored, current, config.checkpoint.allow_change, f"the run in {self.path}")
+    def write_config(self, config: Settings) -> None:
+        """Write the run's config file."""
         self._write(self.path / CONFIG, kept_toml(config), 0o644)
 
     def write_job_file(self, **fields: Any) -> None:

@@ -8,7 +8,7 @@ from itertools import takewhile
 
 import torch
 
-from outlast.config import Training
+from outlast.config.settings import TrainingSettings
 from outlast.errors import ConfigError
 from outlast.parallel.determinism import deterministic_kernels
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
@@ -38,7 +38,7 @@ def pick_device(requested: str, local_rank: int, nccl: bool = False, count: int 
     return device
 
 
-def set_numerics(training: Training) -> ExitStack:
+def set_numerics(training: TrainingSettings, tf32: bool = False) -> ExitStack:
     """Apply the TF32 and determinism settings, and return a context manager that undoes the latter on exit.
 
     Call before CUDA initializes: cuBLAS reads its environment only then.
@@ -46,8 +46,8 @@ def set_numerics(training: Training) -> ExitStack:
     stack = ExitStack()
     # Check for MIG first: is_available() would pin the MIG instance.
     if training.device != "cpu" and (_mig_names() or torch.cuda.is_available()):
-        torch.set_float32_matmul_precision("high" if training.tf32 else "highest")
-        torch.backends.cudnn.allow_tf32 = training.tf32
+        torch.set_float32_matmul_precision("high" if tf32 else "highest")
+        torch.backends.cudnn.allow_tf32 = tf32
         if training.deterministic:
             stack.enter_context(deterministic_kernels(training.require_deterministic))
     return stack

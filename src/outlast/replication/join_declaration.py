@@ -26,8 +26,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     """
     config, ft, ranks, workload = engine.config, engine.config.fault_tolerance, engine.ranks, engine.workload
     spec, work, device = workload.spec, engine.sync.work, engine.ranks.device
-    uses_bf16 = config.training.mixed_precision_param == "bfloat16" or config.optimizer.name == "Muon"
-    probes = ranks.all(f"{numerics_probe(device, uses_bf16)}{workload.probe()}")
+    probes = ranks.all(f"{numerics_probe(device, spec.uses_bfloat16)}{workload.probe()}")
     numerics = {"ranks per group": str(ranks.size), "numerics probe": " ".join(sorted(set(probes)))}
     local_size = RankEnv.from_env().local_size
     fingerprint = {
@@ -43,7 +42,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
         name=name,
         units=work.size if work else spec.microbatches,
         validation_units=spec.validation_microbatches,
-        validation_interval=config.validation.interval,
+        validation_interval=spec.validation_interval,
         steps=engine.total_steps,
         num_groups=ft.group_size,
         min_groups=ft.min_replica_size,

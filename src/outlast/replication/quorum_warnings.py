@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Sequence
 from statistics import median_low
 
-from outlast.config import FaultTolerance
+from outlast.config import FaultToleranceSettings
 from outlast.replication.protocol.quorum import Attempt
 from outlast.utils.sockets import interfaces, is_loopback
 
@@ -15,7 +15,9 @@ MISSING_S = 30.0
 """For how much training time groups must be missing before a notice. A restart takes less."""
 
 
-def slow_exchange_warning(exchange_us: int, step_us: int, ft: FaultTolerance, has_gpus: bool, links: int) -> str:
+def slow_exchange_warning(
+    exchange_us: int, step_us: int, ft: FaultToleranceSettings, has_gpus: bool, links: int
+) -> str:
     """Return a warning if exchanging gradients takes over a tenth of a step and a setting may help, or else "".
 
     `has_gpus` is whether each group has its own, and `links` counts this host's network interfaces, 0 on loopback.
@@ -82,7 +84,7 @@ class QuorumWarnings:
             if plan.active[0] == self._name:
                 self._log(text)
 
-    def inspect_exchange(self, plan: Attempt, ft: FaultTolerance, is_on_gpu: bool) -> None:
+    def inspect_exchange(self, plan: Attempt, ft: FaultToleranceSettings, is_on_gpu: bool) -> None:
         """Record the time of the last exchange, and warn on the first group if those of several steps were long."""
         if plan.connect:  # so that all members have the same times
             self._exchanges_us.clear()

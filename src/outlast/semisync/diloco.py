@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.semisync.average import CHUNK_NUMEL
 from outlast.semisync.method import Method
 from outlast.semisync.outer_schedule import FORMER_DEFAULT
@@ -23,7 +23,7 @@ class DiLoCo(Method):
 
     state = ("momentum",)
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Settings) -> None:
         outer = config.outer_optimizer
         self.lr = FORMER_DEFAULT.lr if outer.lr is None else outer.lr
         self.momentum, self.nesterov = outer.momentum, outer.nesterov

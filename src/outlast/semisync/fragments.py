@@ -2,11 +2,13 @@
 
 from collections.abc import Sequence
 
-from outlast.config import FaultTolerance
+from outlast.config import FaultToleranceSettings
 from outlast.errors import ConfigError
 
 
-def split_into_fragments(names: Sequence[str], blocks: Sequence[str], config: FaultTolerance) -> list[list[str]]:
+def split_into_fragments(
+    names: Sequence[str], blocks: Sequence[str], config: FaultToleranceSettings
+) -> list[list[str]]:
     """Split a model's weights into fragments: subsets that the groups synchronize in turn, one per round.
 
     Args:

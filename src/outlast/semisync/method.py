@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.semisync.codec import Codec
 
 
@@ -16,7 +16,7 @@ class Method:
     """Base class of outer optimizers, which update the shared weights from the groups' mean pseudo-gradient.
 
     Args:
-        config: The run's config.
+        config: The run's settings.
     """
 
     state: ClassVar[tuple[str, ...]] = ()
@@ -28,7 +28,7 @@ class Method:
     warmup_rounds = 0
     """The number of a fragment's initial rounds whose compression error is dropped instead of buffered."""
 
-    def __init__(self, config: Config) -> None: ...
+    def __init__(self, config: Settings) -> None: ...
 
     def move(self, outer: Tensor, gradient: Tensor, state: Mapping[str, Tensor]) -> None:
         """Update outer weights in place. The result must be bitwise identical on all groups, on any hardware.

@@ -11,7 +11,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
-from outlast.config import METHODS, Config, FaultTolerance
+from outlast.config import METHODS, FaultToleranceSettings, Settings
 from outlast.config.class_loader import load_class
 from outlast.errors import ConfigError, UserError
 from outlast.gradients.numerics.tensor_hash import byte_chunks
@@ -28,7 +28,7 @@ from outlast.semisync.sparseloco import FEW_ROUNDS, SparseLoCo
 from outlast.state.checkpoint.state_dict import group_digest
 
 
-def _fragments(model: nn.Module, names: list[str], settings: FaultTolerance, ranks: Ranks) -> list[list[str]]:
+def _fragments(model: nn.Module, names: list[str], settings: FaultToleranceSettings, ranks: Ranks) -> list[list[str]]:
     """Return this rank's weights in each fragment. With pipeline stages, the fragments divide the whole model."""
     keyed = [block for m in model.modules() if isinstance(m, nn.ModuleDict) for block in m.children()]
     block_ids = {id(block) for block in blocks(model) or keyed}
@@ -61,7 +61,7 @@ class OuterState:
 
     Args:
         model: The parallelized and initialized model.
-        config: The run's config.
+        config: The run's settings.
         ranks: This replica group's ranks.
         parameters: A script's trained parameters, by their names in the state. Those outside the model are added to
             the last fragment.
@@ -74,7 +74,7 @@ class OuterState:
     def __init__(
         self,
         model: nn.Module,
-        config: Config,
+        config: Settings,
         ranks: Ranks,
         parameters: Mapping[str, Tensor],
         statistics: Mapping[str, Tensor],
@@ -105,7 +105,7 @@ class OuterState:
         self.weights = {name: t.to(device, torch.float32, copy=True) for name, t in self.inner_weights.items()}
         """Θ, in float32."""
         self.method = load_class("fault_tolerance.semi_sync_method", METHODS[settings.semi_sync_method], Method)(config)
-        self._settings, self._rounds = settings, -(-config.training.steps // settings.sync_steps)
+        self._settings, self._rounds = settings, -(-config.total_steps // settings.sync_steps)
         is_automatic = type(self.method) is DiLoCo and config.outer_optimizer.lr is None
         self.schedule = automatic_schedule(self._rounds, settings.groups) if is_automatic else None
         """DiLoCo's setting if `outer_optimizer.lr` is unset. It is chosen once and stored with the run."""

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.semisync.method import Method
 from outlast.semisync.sparse_codec import TopKCodec
 
@@ -19,11 +19,11 @@ FEW_ROUNDS = 20
 class SparseLoCo(Method):
     """SparseLoCo's outer optimizer. It has no momentum: each group's decaying error buffer takes that role."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Settings) -> None:
         settings = config.fault_tolerance
         self.lr = config.outer_optimizer.lr or DEFAULT_LR
         self.matrix_codec, self.error_decay = TopKCodec(settings.density), settings.error_decay
-        rounds = config.training.steps / settings.sync_steps
+        rounds = config.total_steps / settings.sync_steps
         self.warmup_rounds = min(math.ceil(WARMUP_FRACTION * rounds), MAX_WARMUP_ROUNDS)
 
     def __str__(self) -> str:

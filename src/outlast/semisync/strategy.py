@@ -81,11 +81,12 @@ class SemiSync(SyncStrategy):
     work: LeaseTable
 
     def __init__(self, engine: Engine, outer: OuterState) -> None:
-        config, ft = engine.config, engine.config.fault_tolerance
+        spec, ft = engine.workload.spec, engine.config.fault_tolerance
         self._engine, self._ranks = engine, engine.ranks
-        self._inner_microbatches, self._microbatch_samples = config.own_units(), config.training.local_batch_size
+        self._inner_microbatches = spec.microbatches * spec.sample_shares
+        self._microbatch_samples = spec.microbatch_samples // spec.sample_shares
         self.step_shape = self._inner_microbatches, self._microbatch_samples
-        self._per_slot = engine.workload.spec.microbatch_samples // self._microbatch_samples
+        self._per_slot = spec.sample_shares
         """How many microbatches the ranks compute in one collective pass, one each."""
         self._global_microbatches = self._inner_microbatches * ft.groups
         """Per step of `training.steps`."""

@@ -15,7 +15,6 @@ from outlast.api.integrations.folding import OPTION, is_defined_in
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.integrations.subclasses import user_attributes
 from outlast.api.step import Step
-from outlast.config import Config
 from outlast.config.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError, UserError
@@ -142,7 +141,7 @@ class Session:
         config = self._trainer.config
         options = {"steps": config.training.steps - self._initial_step, "microbatches": self._microbatches}
         options |= {"seed": config.debug.seed or 0, "mesh": self._mesh(), OPTION: self._folding_option()}
-        if internals.checkpointer(self._trainer) and self._launched.checkpoint.interval == Config().checkpoint.interval:
+        if internals.checkpointer(self._trainer) and self._launched.checkpoint.interval is None:
             options["checkpoint_every"] = internals.checkpoint_config(config).interval
         if (step := self._start.rollback_step) is not None:
             if step < self._initial_step:

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from outlast.config import FaultTolerance, host_and_port, last_value, lighthouse_address
+from outlast.config import FaultToleranceSettings, host_and_port, last_value, lighthouse_address
 from outlast.config.timeouts import Timeouts
 from outlast.config.torchtitan_args import FRAGMENTS, format_fragments, split_arguments
 from outlast.errors import ConfigError
@@ -147,7 +147,7 @@ def _process_group(name: str, notices: list[str]) -> dict[str, str]:
 
 def _longer_timeouts(values: Mapping[str, str], method: str) -> dict[str, str]:
     """Return the timeouts that torchft's environment variables raise. They never lower one."""
-    defaults, raised = Timeouts.from_config(FaultTolerance(semi_sync_method=method)), dict[str, str]()
+    defaults, raised = Timeouts.from_config(FaultToleranceSettings(semi_sync_method=method)), dict[str, str]()
     for variable, key, default_s in (
         ("TORCHFT_TIMEOUT_SEC", "process_group_timeout_ms", defaults.exchange),
         ("TORCHFT_QUORUM_TIMEOUT_SEC", "join_timeout_ms", defaults.busy_member),
@@ -167,7 +167,7 @@ def reachable_host(settings: Sequence[str]) -> list[str]:
     """
     if any(last_value(settings, f"fault_tolerance.{key}") for key in ("host", "interface")):
         return []
-    given = FaultTolerance(lighthouse=last_value(settings, "fault_tolerance.lighthouse") or "")
+    given = FaultToleranceSettings(lighthouse=last_value(settings, "fault_tolerance.lighthouse") or "")
     host, _ = host_and_port(lighthouse_address(given))
     return [] if is_loopback(host) else [f"--fault_tolerance.host={address_towards(host)}"]
 

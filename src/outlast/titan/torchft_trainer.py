@@ -4,8 +4,9 @@ import functools
 import shlex
 from typing import Any
 
-from outlast.config import Config, load_config
-from outlast.config.sections import leaf_values
+from outlast.config import Settings
+from outlast.config.parser import parse_settings
+from outlast.config.settings import leaf_values
 from outlast.config.torchtitan_args import TORCHFT_TRAINER, is_running_torchtitan_train
 from outlast.errors import ConfigError
 from outlast.titan import torchft_config
@@ -17,7 +18,7 @@ _PROCESS_SETTINGS = ("enable", "replica_id", "process_group", "process_group_tim
 """The `fault_tolerance` settings that don't affect the result, so that the launcher's may replace a script's."""
 
 
-def build_plain_trainer(cls: type, config: Any, launched: Config) -> tuple[Any, dict[str, Any]]:
+def build_plain_trainer(cls: type, config: Any, launched: Settings) -> tuple[Any, dict[str, Any]]:
     """Return the plain trainer, and the arguments of `survive` with which it reads the samples that torchft's would.
 
     Args:
@@ -37,11 +38,11 @@ def build_plain_trainer(cls: type, config: Any, launched: Config) -> tuple[Any, 
     return trainer, {"data_shards": groups, "restore_shard": functools.partial(restore_shard, trainer)}
 
 
-def _check_settings(config: Any, launched: Config) -> None:
+def _check_settings(config: Any, launched: Settings) -> None:
     """Reject a script's `fault_tolerance` section that differs from the settings that this process started with."""
     wanted = {"fault_tolerance.semi_sync_method": ""} | translate(config, {}, (), [])
     flags = {key: f"--{key}={value}" for key, value in wanted.items() if key.partition(".")[2] not in _PROCESS_SETTINGS}
-    parsed = dict(leaf_values(load_config(None, [*flags.values()], check=False)))
+    parsed = dict(leaf_values(parse_settings(None, [*flags.values()], Settings)))
     if missing := [flags[key] for key, value in leaf_values(launched) if key in flags and value != parsed[key]]:
         raise ConfigError(
             "the script's torchtitan config has other fault-tolerance settings than outlast was started with: add "

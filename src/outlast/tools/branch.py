@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import pkgutil
 import shlex
 import shutil
 import signal
@@ -11,16 +12,17 @@ from pathlib import Path
 from typing import Any
 
 from outlast.audit.event_source import open_run
-from outlast.config import Config, kept_toml
+from outlast.config import Settings, kept_toml
 from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
+from outlast.config.trainer_entry_points import BRANCH_CONFIG
 from outlast.errors import EXIT_OK, StorageError, UserError
 from outlast.events import VERSION, event_files, rollback_log, to_line
 from outlast.state.storage import checkpoint_files, rollback
+from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.state.storage.new_run import check_new_run_dir
-from outlast.state.storage.run_config import CONFIG
 from outlast.state.storage.run_identity import differences
 from outlast.tools.branch_events import Cut, copy_events
-from outlast.tools.branch_plan import BranchPlan, branch_config, plan_branch
+from outlast.tools.branch_plan import BranchPlan, plan_branch
 from outlast.tools.replay.command import add_sandbox_arguments, save_checkpoint
 from outlast.tools.replay.record import RunRecord
 from outlast.tools.replay.segment_setup import STARTING_POINTS, ReplayOptions
@@ -44,7 +46,7 @@ def branch_command(args: Sequence[str]) -> int:
     rollbacks = rollback_log.read_all(run_dir)
     with open_run(str(run_dir)) as recorded:
         plan = plan_branch(str(run_dir), recorded, skip, step)
-    config = None if plan.is_script else branch_config(run_dir, plan)
+    config: Settings | None = None if plan.is_script else pkgutil.resolve_name(BRANCH_CONFIG)(run_dir, plan)
     hosts = rollback.host_metadata(run_dir, step)
     try:
         with staging_dir(new.resolve()) as staged:
@@ -102,7 +104,7 @@ def _write_checkpoint(
     run_dir: Path,
     staged: Path,
     plan: BranchPlan,
-    config: Config | None,
+    config: Settings | None,
     hosts: Mapping[str, Any],
     options: ReplayOptions,
 ) -> None:
@@ -169,7 +171,7 @@ def _report(run_dir: Path, new: Path, plan: BranchPlan, command: str) -> Iterato
     yield f"to train it: {command}"
 
 
-def _train_command(new: Path, plan: BranchPlan, config: Config) -> str:
+def _train_command(new: Path, plan: BranchPlan, config: Settings) -> str:
     new = new.absolute() if str(new).startswith("-") else new
     if config.fault_tolerance.enable:
         return shlex.join(["outlast", "launch", *_launch_options(new, config.fault_tolerance.group_size, plan.ranks)])

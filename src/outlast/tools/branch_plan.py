@@ -1,28 +1,17 @@
-"""Decides where a branch leaves its parent run, and with which settings. Imports torch only for a custom trainer."""
+"""Decides where a branch leaves its parent run, and with which settings."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from outlast.audit.records import Commit, Start
 from outlast.audit.run_model import RecordedRun, run_changes, split_at_changes
 from outlast.audit.suspects import find_suspect_steps
-from outlast.config import DEFAULT_TRAINER, UNSAID, Config, FaultTolerance, asked_trainer, load_config
-from outlast.config.sections import with_values
 from outlast.config.skipped_batches import SKIP_BATCHES, SkippedBatches, format_spans
 from outlast.errors import UserError
-from outlast.events import event_files, newest_event
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_config import CONFIG, trained_config_file, with_moved_inputs
 from outlast.state.storage.run_identity import differences
-from outlast.trainer.loader import load_run_config
-from outlast.utils.sockets import is_local_host
-
-_DATA_KEYS = ("corpus", "tokenizer", "samples held out")
-"""The fingerprint entries that follow from settings which are not in the fingerprint, such as `data.path`."""
 
 
 @dataclass(frozen=True)
@@ -131,52 +120,3 @@ def _check_kind(name: str, start: Start | None, skips: bool) -> None:
             f"{name} is semi-synchronous, so its steps have no fixed data: expected a synchronous run; to go back, use "
             "--checkpoint.load_step"
         )
-
-
-def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
-    """Return the branch's config: the parent's with the planned settings, and without its store and lighthouse.
-
-    Raises:
-        UserError: The parent's config or trainer can't be loaded.
-    """
-    config = _load(run_dir / CONFIG if (run_dir / CONFIG).exists() else trained_config_file(run_dir))
-    if any(key in _DATA_KEYS for key in plan.later_changes):
-        earlier = with_moved_inputs(_load(_config_with_same_data(run_dir, plan)), run_dir)
-        config = dataclasses.replace(config, data=earlier.data, validation=earlier.validation)
-    recorded, host = {**UNSAID, **plan.fingerprint}, config.fault_tolerance.host
-    is_launched = plan.is_replicated or plan.ranks > 1
-    groups = _num_groups(run_dir, config) if plan.is_replicated else 1
-    values = recorded | {
-        "checkpoint.enable": config.checkpoint.enable or plan.step > 0,
-        "checkpoint.store": "",
-        "fault_tolerance.enable": is_launched,
-        "fault_tolerance.group_size": groups if is_launched else FaultTolerance.group_size,
-        "fault_tolerance.min_replica_size": min(groups, config.fault_tolerance.min_replica_size),
-        "fault_tolerance.replica_id": 0,
-        "fault_tolerance.lighthouse": "",
-        "fault_tolerance.host": host if is_local_host(host) else FaultTolerance.host,
-        "parallelism.data_parallel_shard_degree": plan.ranks if is_launched else -1,
-    }
-    return with_values(config, values)
-
-
-def _load(file: Path) -> Config:
-    return load_config(file, check=False) if asked_trainer(file, ()) == DEFAULT_TRAINER else load_run_config(file)
-
-
-def _config_with_same_data(run_dir: Path, plan: BranchPlan) -> Path:
-    """Return the config file of a checkpoint that was trained on the branch's corpus."""
-    for step in checkpoint_files.checkpoint_steps(run_dir):
-        stored = (checkpoint_files.read_metadata(run_dir, step) or {}).get("trajectory", {})
-        if all(stored.get(key) == plan.fingerprint.get(key) for key in _DATA_KEYS):
-            return checkpoint_files.checkpoint_path(run_dir, step) / CONFIG
-    raise UserError(
-        f"{run_dir} switched to another corpus after step {plan.step}, and no checkpoint records the earlier one's "
-        "path: expected a --step at or after the switch"
-    )
-
-
-def _num_groups(run_dir: Path, config: Config) -> int:
-    """Return the parent's number of groups. With several hosts, its config has only the minimum."""
-    groups = newest_event(event_files(run_dir, "launch"), "launch").get("groups")
-    return max(config.fault_tolerance.group_size, groups if type(groups) is int else 1)

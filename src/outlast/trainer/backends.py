@@ -14,8 +14,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from outlast.config import Metrics
 from outlast.config.class_loader import load_class
+from outlast.trainer.config import Metrics
 from outlast.utils.log import STDERR, logger
 
 

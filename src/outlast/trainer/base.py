@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from outlast.config import Config
+from outlast.config import DEFAULT_TRAINER
 from outlast.engine.core import Engine
 from outlast.engine.factory import make_coordinator, make_strategy
 from outlast.engine.step_plan import MicrobatchResult
@@ -38,7 +38,7 @@ from outlast.trainer.backward_pass import may_fold
 from outlast.trainer.buffer_sync import BufferSync
 from outlast.trainer.callbacks import Callbacks, Step
 from outlast.trainer.code_check import CodeCheck
-from outlast.trainer.config import default_lr
+from outlast.trainer.config import Config, default_lr
 from outlast.trainer.corpus.build import describe_epochs, open_data
 from outlast.trainer.corpus.prefetch import Prefetcher
 from outlast.trainer.corpus.sampler import hash_samples, microbatch_seed, stack_samples
@@ -279,7 +279,10 @@ class Trainer(ReleasedTrainerApi):
             self.say(warning)
         self.metrics.restart_clock()
         num_parameters = sum(p.numel() for p in self.params)
-        engine.emit_start(type(self).__name__, config.training.seq_len, num_parameters, config.training.steps)
+        has_user_code = config.job.trainer != DEFAULT_TRAINER
+        engine.emit_start(
+            type(self).__name__, config.training.seq_len, num_parameters, config.training.steps, has_user_code
+        )
 
     def more(self) -> bool:
         """Return whether training continues: steps remain, and no stop has taken effect."""

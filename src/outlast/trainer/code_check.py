@@ -20,12 +20,11 @@ from outlast.gradients.numerics.flat_gradients import flat_dtype, flatten_gradie
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.optimizer import sum_of_squares
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_identity import CODE
 from outlast.trainer.code_hash import code_hash
 from outlast.trainer.trainer_type import AnyTrainer
 from outlast.trainer.trial_passes import discarded
 
-CODE = "code"
-"""The entry of `checkpoint.allow_change` that permits changed code."""
 _UPDATE_SETTINGS = ("training.steps", "training.max_norm", "optimizer.", "lr_scheduler.", "outer_optimizer.")
 """Prefixes of the fingerprint entries that don't affect the first microbatch."""
 _RECORDED_SEPARATELY = ("torch", SKIP_BATCHES)

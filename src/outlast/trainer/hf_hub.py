@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.config import Config
-from outlast.config.hub_ids import is_hub_id
 from outlast.errors import ConfigError
+from outlast.trainer.config import Config
+from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.utils import bounded_json
 from outlast.utils.log import STDERR, logger
 

@@ -5,11 +5,13 @@ Importing this module doesn't import torch, so commands can use it before they h
 
 import inspect
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from outlast.config import DEFAULT_TRAINER, Config, asked_trainer, load_config
+from outlast.config import DEFAULT_TRAINER, asked_trainer
 from outlast.config.class_loader import load_class
+from outlast.config.settings import config_from_dict
 from outlast.errors import ConfigError
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.config.custom_sections import check_class
 from outlast.trainer.reserved_names import reject_shadowed_methods
 
@@ -54,6 +56,11 @@ def load_run_config(file: str | Path) -> Config:
         ConfigError: The file is unreadable, or its trainer can no longer be imported.
     """
     return load_config(file, cls=config_class(load_trainer(asked_trainer(file, ()))), check=False)
+
+
+def config_from_json(values: dict[str, Any]) -> Config:
+    """Rebuild a config from `dataclasses.asdict` output, using the config class of its trainer."""
+    return config_from_dict(config_class(load_trainer(values["job"]["trainer"])), values)
 
 
 def replaces_hook(cls: "type[Trainer]", hook: str) -> bool:

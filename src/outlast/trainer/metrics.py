@@ -11,8 +11,8 @@ from pathlib import Path
 
 import torch
 
-from outlast.config import Config
 from outlast.trainer.backends import Backends
+from outlast.trainer.config import Config
 from outlast.utils.formatting import format_duration
 from outlast.utils.log import logger
 

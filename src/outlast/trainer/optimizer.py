@@ -6,9 +6,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from outlast.config import Config, LRScheduler, Optimizer
 from outlast.errors import ConfigError
 from outlast.parallel.parallelize import blocks
+from outlast.trainer.config import Config, LRScheduler, Optimizer
 from outlast.trainer.muon import MuonAdamW
 
 

@@ -14,10 +14,10 @@ from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from outlast.config import Config, Parallelism
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import DirectReduceScatter
 from outlast.parallel.parallelize import blocks, fsdp_modules, use_sum_reduction
+from outlast.trainer.config import Config, Parallelism
 
 
 def parallelize_model(model: nn.Module, config: Config, ranks: Ranks, sequential: bool = False) -> None:

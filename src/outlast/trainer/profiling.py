@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from torch.profiler import ProfilerActivity, profile, record_function
 
-from outlast.config import Profiling
+from outlast.trainer.config import Profiling
 from outlast.utils.log import logger
 
 

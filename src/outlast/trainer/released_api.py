@@ -11,7 +11,6 @@ from typing import Any, Generic, TypeVar
 
 from torch import Tensor
 
-from outlast.config import Config
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator
 from outlast.engine.local_coordinator import LocalCoordinator
@@ -21,11 +20,13 @@ from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.numerics.microbatch_check import combine_hashes
 from outlast.parallel import Ranks
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
-from outlast.state.storage.run_config import CONFIG, refresh_config
+from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.trainer import trial_passes
 from outlast.trainer.backward_pass import BackwardPass
 from outlast.trainer.buffer_sync import BufferSync
 from outlast.trainer.code_check import CodeCheck
+from outlast.trainer.config import Config
+from outlast.trainer.config.stored import refresh_config
 from outlast.trainer.trainer_type import AnyTrainer
 from outlast.trainer.workload import TrainerState
 
@@ -386,4 +387,4 @@ class ReleasedTrainerApi:
         engine = self._outlast_engine
         is_accepted = isinstance(engine.coordinator, LocalCoordinator)  # peers may still reject a group's config
         if engine.ranks.rank == 0 and (is_accepted or not (engine.run_dir / CONFIG).exists()):
-            refresh_config(engine.config)
+            refresh_config(self.config)

@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from outlast.config import Config
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.events import EventLog, to_ranges
 from outlast.gradients.accumulator import Exchange, Wait
 from outlast.semisync.strategy import SemiSync
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config
 
 T = TypeVar("T")
 

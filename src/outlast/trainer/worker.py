@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from outlast.config import Config, with_run_dir
+from outlast.config import with_run_dir
 from outlast.config.timeouts import Timeouts
 from outlast.errors import (
     EXIT_FAILED,
@@ -28,7 +28,8 @@ from outlast.parallel.determinism import nondeterminism_message
 from outlast.parallel.devices import pick_device, set_numerics
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.trainer import Trainer
-from outlast.trainer.loader import load_trainer
+from outlast.trainer.config import Config
+from outlast.trainer.loader import config_from_json, load_trainer
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
@@ -54,7 +55,7 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         may_have_threads()
         torch.set_num_threads(config.training.threads or max(1, usable_cores() // max(1, rank_env.local_size)))
         retain_freed_memory()
-        settings.push(set_numerics(config.training))
+        settings.push(set_numerics(config.training, config.training.tf32))
         config = configure_network(config, rank_env)
         nccl = rank_env.size > 1 or uses_nccl(config.fault_tolerance)
         device = pick_device(config.training.device, rank_env.local_rank, nccl)
@@ -110,6 +111,11 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         events.emit("exit", code=code, step=trainer.step if trainer else 0, reason=reason)
         events.close()
     return code
+
+
+def run_forked_rank(values: dict[str, Any], incarnation: str) -> int:
+    """Train in a rank that the launcher has started, given its config as JSON, and return the exit code."""
+    return run_rank(config_from_json(values), incarnation)
 
 
 def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:

@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from outlast.config import trajectory_fields
+from outlast.config.skipped_batches import SkippedBatches
 from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.errors import ConfigError
@@ -17,6 +17,8 @@ from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.numerics_version import NUMERICS
 from outlast.state.checkpoint.state_dict import StoredState, group_digest
 from outlast.trainer.code_check import CodeCheck
+from outlast.trainer.config import Config, trajectory_fields
+from outlast.trainer.config.stored import refresh_config
 from outlast.trainer.optimizer import init_optimizer_state
 from outlast.trainer.optimizer_wrapper import CustomOptimizer, TrainerOptimizer
 from outlast.trainer.trainer_type import AnyTrainer
@@ -93,12 +95,18 @@ class TrainerWorkload(Workload):
 
     def __init__(self, trainer: AnyTrainer, engine: Engine) -> None:
         self.trainer, self._engine = trainer, engine
+        config: Config = trainer.config
         self.spec = WorkSpec(
             microbatches=trainer.units,
             microbatch_samples=trainer.unit_size,
             is_user_program=False,
-            checkpoints=trainer.config.checkpoint.enable,
+            checkpoint_interval=config.checkpoint.interval,
+            digest_every=config.metrics.digest_every,
+            sample_shares=engine.ranks.size,
+            skipped_batches=SkippedBatches.parse(config.data.skip_batches),
+            uses_bfloat16=config.training.mixed_precision_param == "bfloat16" or config.optimizer.name == "Muon",
             validation_microbatches=trainer.validation_units,
+            validation_interval=config.validation.interval,
         )
 
     @property
@@ -134,11 +142,15 @@ class TrainerWorkload(Workload):
     def around_checkpoint(self, is_last: bool) -> Iterator[None]:
         """Run due evaluations on the leader before a checkpoint starts, because `keep_best` needs the loss."""
         engine = self._engine
-        is_final_writer = is_last and self.spec.checkpoints and engine.is_leader()
+        is_final_writer = is_last and engine.config.checkpoint.enable and engine.is_leader()
         with engine.checkpoints.final_save_pending(engine.step) if is_final_writer else nullcontext():
             if engine.is_leader():
                 self.trainer.evaluator.run_due(is_last)
             yield
+
+    def on_checkpoint_saved(self) -> None:
+        with suppress(OSError):  # the checkpoint has its own copy
+            refresh_config(self.trainer.config)
 
     def timed(self, phase: str) -> AbstractContextManager[Any]:
         return self.trainer.timed(phase)

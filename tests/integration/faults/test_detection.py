@@ -19,12 +19,12 @@ from runs import Launch, eventually, groups_of
 from torch import Tensor
 from torch._C._distributed_c10d import TCPStore
 
-from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.accumulator import Wait
 from outlast.replication.lighthouse.heartbeat import LATE, STOPPED, watchdog_action
 from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
 from outlast.replication.transport.process_groups import Nccl
+from outlast.trainer.config import FaultTolerance
 from outlast.utils.sockets import TrafficCounter, listen, serve_store
 
 

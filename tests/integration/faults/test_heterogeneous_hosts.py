@@ -15,13 +15,13 @@ from runs import Shell, eventually, settings
 from torch import Tensor
 
 from outlast.audit import audit
-from outlast.config import Config
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.events import read_events
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS, Codec
 from outlast.semisync.diloco import DiLoCo
 from outlast.semisync.sparse_codec import TopKCodec
+from outlast.trainer.config import Config
 from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 OLD_CPU_ENV = {"ATEN_CPU_CAPABILITY": "default", "OMP_NUM_THREADS": "3"}

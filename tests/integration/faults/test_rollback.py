@@ -12,7 +12,6 @@ from simgpu.device import DEVICE
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
-from outlast.config import Config
 from outlast.errors import UserError
 from outlast.events import last_commit, read_events, rollback_log
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
@@ -20,6 +19,7 @@ from outlast.replication.protocol.quorum import Attempt, Decision, Finish, Leave
 from outlast.state.checkpoint import state_dict
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.trainer.config import Config
 from outlast.trainer.worker import run_rank
 from tests.unit.replication.protocol.test_protocol import NAMES, make_member
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from remote_stores import address, bucket, server  # noqa: F401
 from tiny_runs import events_of, tiny_config, tiny_corpus, tiny_trainer, trained
 
-from outlast.config import Config, kept_toml
+from outlast.config import kept_toml
 from outlast.errors import UnsavedError, UserError
 from outlast.launch.run_directory import RunDirectory
 from outlast.state.storage import checkpoint_files
@@ -23,6 +23,8 @@ from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.run_identity import fork_between
 from outlast.state.storage.store_ownership import CLAIM, ForeignStoreError, StoreClaim
 from outlast.trainer.commands.sample import RunModel
+from outlast.trainer.config import Config
+from outlast.trainer.config.stored import check_stored_config
 from outlast.trainer.evaluation import Evaluator
 from tests.integration.faults.test_rollback import stop_at
 
@@ -40,10 +42,11 @@ def test_a_stale_config_file_is_ignored(tmp_path: Path):
     (tmp_path / "config.toml").write_text(kept_toml(stale))  # as earlier versions left it
     tokens = torch.tensor([list(b"the quick fox")])
     assert torch.equal(RunModel(tmp_path).model(tokens), trainer.model.cpu().eval()(tokens))
+    with pytest.raises(UserError, match=r"trained with model\.n_heads = 2"):
+        check_stored_config(stale, tmp_path)
+    check_stored_config(config, tmp_path)
     directory = RunDirectory(tmp_path)
     try:
-        with pytest.raises(UserError, match=r"trained with model\.n_heads = 2"):
-            directory.write_config(stale)
         directory.write_config(config)
     finally:
         directory.close()

@@ -19,8 +19,8 @@ from safetensors.torch import load_file
 from semisync_programs import END_STEP, EPOCH_BATCHES, MICROBATCHES, RATES, STEPS, SYNC_STEPS, Bigram, tokens
 
 from outlast.audit import audit
-from outlast.config import FaultTolerance
 from outlast.events import read_events
+from outlast.trainer.config import FaultTolerance
 
 FRONT_ENDS = ("built-in", "loop", "transformers", "lightning")
 OUTER = {"diloco": {"lr": 0.5, "momentum": 0.9, "nesterov": True}, "local_sgd": {"lr": 1.0}, "sparseloco": {"lr": 0.8}}

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from paths import SUPPORT
 from runs import Launch, Process, eventually, reference, same_bits, settings
 
-from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.launch.restart_policy import MAX_FAILURES, Failure, FailureStreak, after_exit
 from outlast.parallel import Ranks
@@ -30,6 +29,7 @@ from outlast.replication.lighthouse.hang_limits import (
     record_kill,
     record_path,
 )
+from outlast.trainer.config import FaultTolerance
 from outlast.utils.rank_env import RankEnv
 
 TIMEOUTS = Timeouts.from_config(FaultTolerance())

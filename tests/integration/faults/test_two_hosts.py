@@ -16,10 +16,10 @@ from paths import ROOT
 from runs import eventually
 
 from outlast.audit import audit
-from outlast.config import Config, FaultTolerance
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.config import Config, FaultTolerance
 from outlast.trainer.worker import configure_network
 from outlast.utils.rank_env import RankEnv
 

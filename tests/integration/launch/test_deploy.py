@@ -31,9 +31,9 @@ from runs import Process, Shell, end_all, eventually
 from s3_hosts import S3Hosts
 
 from outlast import __version__
-from outlast.config import Checkpoint
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.events import read_events
+from outlast.trainer.config import Checkpoint
 
 DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 TASK = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())

@@ -23,7 +23,6 @@ from typing import Any
 import pytest
 from paths import SUPPORT
 
-from outlast.config import Config
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.launch.console import Screen
@@ -33,14 +32,18 @@ from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.lighthouse import free_port
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
 from outlast.state.storage.checkpoint_files import checkpoint_path
+from outlast.trainer.config import Config
 from outlast.utils.process_handle import ProcessHandle
 
 STAND_IN = """
 import os, signal, socket, subprocess, sys, time
 from pathlib import Path
+from outlast.config.settings import config_from_dict
 from outlast.events import EventLog, last_commit
+from outlast.trainer.config import Config
 
-def run_rank(config, life):
+def run_rank(values, life):
+    config = config_from_dict(Config, values)
     group, run = config.fault_tolerance.replica_id, Path(config.job.run_dir)
     assert os.environ["OUTLAST_TOKEN"]
     print("voil\\xe0")
@@ -73,7 +76,8 @@ def run_rank(config, life):
     sys.stdout.write(f"last step {step}")
     return 143 if stopping else 0
 
-def echo(config, life):
+def echo(values, life):
+    config = config_from_dict(Config, values)
     child = subprocess.Popen(["sleep", "60"])
     print("life", life, os.environ["OUTLAST_TOKEN"], os.getppid(), child.pid, flush=True)
     print("to stderr", file=sys.stderr)
@@ -89,7 +93,7 @@ def echo(config, life):
 DRIVER = """
 import sys
 from outlast.errors import UserError
-from outlast.launch.supervisor import launch_command
+from outlast.trainer.commands.launch import launch_command
 sys.stdout.reconfigure(errors="replace")
 try:
     sys.exit(launch_command(sys.argv[1:], preload=["stand_in"], entry="stand_in:run_rank"))

@@ -13,8 +13,9 @@ from paths import SUPPORT
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, ConfigError
 from outlast.events import read_events
-from outlast.launch.options import read_options
+from outlast.launch.script import read_options as read_script_options
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.commands.launch import read_options
 from outlast.utils.user_program import Program, split_program
 
 TRAINING = """
@@ -158,9 +159,9 @@ def test_a_command_after_the_options_is_told_to_come_first(tmp_path: Path) -> No
 def test_built_in_batch_size_limits_only_the_built_in_trainer(args: list[str]) -> None:
     with pytest.raises(ConfigError, match="batch_size"):
         read_options(args)
-    assert read_options(args, for_script=True).groups == int(args[0].partition("=")[2])
+    assert read_script_options(args).groups == int(args[0].partition("=")[2])
     with pytest.raises(ConfigError, match="min_replica_size"):
-        read_options([*args, "--fault_tolerance.min_replica_size=51"], for_script=True)
+        read_script_options([*args, "--fault_tolerance.min_replica_size=51"])
 
 
 @pytest.mark.parametrize(("flag", "hint"), [("--lr", ""), ("--group", " (did you mean --groups?)")])

@@ -25,7 +25,7 @@ import torch
 from titan_jobs import write_assets
 
 from outlast.api.integrations.interface import IntegrationRun
-from outlast.config import Config
+from outlast.config import FaultToleranceSettings, Settings
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
@@ -324,10 +324,8 @@ def running_out():
     expected = plain(trainer_with(config), 10**4)
     assert run(trainer_with(config), "sync", 1000) == expected[: len(expected) // 4 * 4]
     assert run(trainer_with(config), "sync", 1000) == []
-    rounds = replace(Config().fault_tolerance, semi_sync_method="local_sgd", sync_steps=2)
-    with mock.patch.multiple(
-        launch_context, config=replace(Config(), fault_tolerance=rounds), incarnation="0", has_begun=False
-    ):
+    rounds = FaultToleranceSettings(semi_sync_method="local_sgd", sync_steps=2)
+    with mock.patch.multiple(launch_context, config=Settings(fault_tolerance=rounds), incarnation="0", has_begun=False):
         assert run(trainer_with(config), "rounds", 1000) == expected
 
 

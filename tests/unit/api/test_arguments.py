@@ -1,14 +1,13 @@
 """The conventional and the original names of `outlast.run`'s arguments and properties are equivalent."""
 
 import logging
-from dataclasses import replace
 
 import pytest
 import torch
 
 import outlast
-from outlast.config import Config
 from outlast.config.launch_context import launch_context
+from outlast.config.settings import CheckpointSettings, Settings
 from outlast.state.storage import checkpoint_files
 
 
@@ -54,7 +53,7 @@ def test_a_change_of_microbatches_can_be_allowed_by_that_name(tmp_path, capsys):
 
 
 def test_the_launchers_checkpoint_interval_is_the_default(tmp_path, capsys, monkeypatch):
-    config = Config(checkpoint=replace(Config().checkpoint, interval=2))
+    config = Settings(checkpoint=CheckpointSettings(interval=2))
     monkeypatch.setattr(launch_context, "config", config)
     monkeypatch.setattr(launch_context, "incarnation", "launched")
     for name, arguments in (("flag", {}), ("argument", {"checkpoint_every": 50})):

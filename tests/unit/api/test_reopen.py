@@ -12,8 +12,9 @@ from torch import nn
 
 import outlast
 from outlast.api.reopen import RESTART_S, reopen
-from outlast.config import Config, with_run_dir
+from outlast.config import with_run_dir
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.config import Config
 from outlast.utils.user_program import LAUNCHED_AT
 
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from outlast.config import bounded_toml, load_config
+from outlast.config import bounded_toml
 from outlast.config.parser import value_in_file
 from outlast.errors import ConfigError
+from outlast.trainer.config import load_config
 from outlast.utils.bounded_json import LimitError
 
 TOO_DEEP = "[" * 17 + "]" * 17

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from paths import ROOT
 
-from outlast.config import Config, check_config, load_config
 from outlast.gradients.accumulator import make_accumulator
 from outlast.parallel.parallelize import local
+from outlast.trainer.config import Config, check_config, load_config
 from outlast.trainer.models import build
 
 CONFIGS = sorted((ROOT / "configs").glob("*.toml"))

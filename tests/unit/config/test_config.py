@@ -21,6 +21,18 @@ from runs import corpus
 from outlast import cli
 from outlast.config import (
     MAX_UNITS,
+    host_and_port,
+    kept_toml,
+    lighthouse_address,
+    new_run_dir,
+    take_config_file,
+    to_toml,
+    with_long_names,
+    with_run_dir,
+)
+from outlast.config.reference import render_reference
+from outlast.errors import ConfigError
+from outlast.trainer.config import (
     Checkpoint,
     Config,
     Data,
@@ -33,19 +45,9 @@ from outlast.config import (
     Training,
     Validation,
     check_config,
-    host_and_port,
-    kept_toml,
-    lighthouse_address,
     load_config,
-    new_run_dir,
-    take_config_file,
-    to_toml,
     trajectory_fields,
-    with_long_names,
-    with_run_dir,
 )
-from outlast.config.reference import render_reference
-from outlast.errors import ConfigError
 from outlast.trainer.config.custom_sections import describe_config_class, rebuild_config_class
 
 
@@ -519,8 +521,8 @@ def test_help_shows_every_field_with_its_description(tmp_path: Path):
     done = outlast("train", "--help", cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
     shown = " ".join(re.sub(r"[│╭╮╰╯─]", " ", done.stdout).split())
-    folder = Path(cli.__file__).parent / "config"
-    source = "".join((folder / name).read_text() for name in ("sections.py", "fault_tolerance.py", "alerts.py"))
+    names = ("trainer/config/sections.py", "config/settings.py", "config/fault_tolerance.py", "config/alerts.py")
+    source = "".join((Path(cli.__file__).parent / name).read_text() for name in names)
     for section in dataclasses.fields(Config):
         for f in dataclasses.fields(type(getattr(Config(), section.name))):
             assert f"--{section.name}.{f.name}" in shown, f.name
@@ -562,7 +564,7 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
 
 
 TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "state.storage", "audit", "launch"]
-TORCH_FREE_MODULES += ["tools.demo", "tools.terminal_plot", "tools.plot"]
+TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
 
 
 def test_launcher_and_run_readers_do_not_import_torch():
@@ -572,7 +574,7 @@ import importlib, json, pkgutil, sys
 for name in {TORCH_FREE_MODULES}:
     module = importlib.import_module("outlast." + name)
     for sub in pkgutil.iter_modules(getattr(module, "__path__", [])):
-        if sub.name not in ("rank_setup", "worker"):  # only ranks import these
+        if sub.name != "rank_setup":  # only ranks import it
             importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
 print(json.dumps(sorted(sys.modules)))
 """

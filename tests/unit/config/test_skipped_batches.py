@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tiny_runs import tiny_config
 
-from outlast.config import trajectory_fields
 from outlast.config.skipped_batches import MAX_NUMBER, SKIP_BATCHES, SkippedBatches, check_skip_change, parse_spans
 from outlast.errors import ConfigError
+from outlast.trainer.config import trajectory_fields
 
 pairs = st.lists(st.tuples(st.integers(1, 30), st.integers(0, 5)).map(lambda p: (p[0], p[0] + p[1])), max_size=5)
 STEPS = range(1, 41)

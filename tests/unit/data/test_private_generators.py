@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import ConcatDataset, Subset, get_worker_info
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.data.indexed_loader import batches
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries
@@ -132,7 +132,7 @@ def test_an_older_run_resumes_with_another_first_batch_only_if_generators_explai
     model = nn.Linear(1, 1)
 
     def conflicts() -> list[str]:
-        new = experiment_fingerprint(Config(), model, [FingerprintEntries({"the first batch": 1})])
+        new = experiment_fingerprint(Settings(), 1, 0, model, [FingerprintEntries({"the first batch": 1})])
         return [*differences(new | {"outlast": "0.2.0", "the first batch": "#0"}, new)]
 
     assert conflicts() == ["the first batch"]

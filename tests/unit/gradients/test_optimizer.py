@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from outlast.config import Config, LRScheduler, Optimizer
 from outlast.errors import ConfigError
 from outlast.gradients.optimizer import folded_row_norms, sum_of_squares
 from outlast.state.checkpoint.state_dict import named_state
+from outlast.trainer.config import Config, LRScheduler, Optimizer
 from outlast.trainer.optimizer import build_optimizer, clip_, init_optimizer_state, learning_rate, lr_factor, set_lr
 
 DECAYS: tuple[Literal["linear", "cosine", "sqrt", "constant"], ...] = ("linear", "cosine", "sqrt", "constant")

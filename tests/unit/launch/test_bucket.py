@@ -5,11 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from outlast.config import Config, kept_toml, to_toml, trajectory_fields
+from outlast.config import kept_toml, to_toml
 from outlast.errors import ConfigError
 from outlast.launch.bucket import share_settings
-from outlast.launch.options import LaunchOptions, read_options
+from outlast.launch.options import LaunchOptions
+from outlast.launch.script import read_options as read_script_options
 from outlast.state.storage.signed_json import sign
+from outlast.trainer.commands.launch import read_options
+from outlast.trainer.config import Config, trajectory_fields
 
 METHOD = "--fault_tolerance.semi_sync_method=diloco"
 
@@ -22,14 +25,15 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def options(*args: str, for_script: bool = False) -> LaunchOptions:
-    return read_options(["--lighthouse=127.0.0.1:29510", "--bucket=store/mine", *args], for_script=for_script)
+    read = read_script_options if for_script else read_options
+    return read(["--lighthouse=127.0.0.1:29510", "--bucket=store/mine", *args])
 
 
 def start(*args: str, run_dir: str = "first", for_script: bool = False) -> Config:
     """Share the settings of a site that starts with these arguments, and return its config."""
-    config = options(METHOD, *args, for_script=for_script).config
-    share_settings(config, Path(run_dir), is_script=for_script)
-    return config
+    site = options(METHOD, *args, for_script=for_script)
+    share_settings(site.config, Path(run_dir), site.front_end)
+    return site.config
 
 
 def test_a_bucket_changes_the_defaults() -> None:

@@ -1,16 +1,21 @@
 """Parsing and validation of the launcher's options."""
 
 import dataclasses
+import re
 import shlex
 from pathlib import Path
 
 import pytest
 
-from outlast.config import Config, kept_toml, load_config
+from outlast.config import kept_toml
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule
 from outlast.launch.forkserver import config_from_dict
-from outlast.launch.options import group_config, read_join_options, read_options, threads_per_rank
+from outlast.launch.options import group_config, read_join_options, threads_per_rank
+from outlast.launch.script import launch_command
+from outlast.launch.script import read_options as read_script_options
+from outlast.trainer.commands.launch import read_options
+from outlast.trainer.config import Config, load_config
 
 
 def test_options_become_the_config_of_each_group(tmp_path: Path) -> None:
@@ -76,34 +81,47 @@ def test_invalid_options_are_rejected_before_anything_starts() -> None:
         read_join_options(["nowhere"])
 
 
-def test_help_lists_launcher_options_and_config_settings(capsys: pytest.CaptureFixture[str]) -> None:
+def help_of(capsys: pytest.CaptureFixture[str], *args: str) -> str:
     with pytest.raises(SystemExit) as end:
-        read_options(["--help"])
-    output = capsys.readouterr().out
+        launch_command(args)
     assert not end.value.code
+    return capsys.readouterr().out
+
+
+@pytest.mark.parametrize("program", [[], ["train.py"]])
+def test_help_fits_a_screen_and_has_ten_options_of_a_script(
+    program: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    output = help_of(capsys, *program, "--help")
+    assert output.count("\n") <= 24 and max(map(len, output.splitlines())) <= 80
+    flags = re.findall(r"^  (--[\w.-]+)", output, re.MULTILINE)
+    assert len(flags) == 10 and "--batch-multiplier" in flags
+    everything = help_of(capsys, "train.py", "--help-all")
+    assert all(flag in everything for flag in flags)
+
+
+def test_the_full_help_lists_launcher_options_and_config_settings(capsys: pytest.CaptureFixture[str]) -> None:
+    output = help_of(capsys, "--help-all")
     for option in ("--config", "--groups", "--run-dir", "--chaos", "--chaos-seed", "--training.steps"):
-        assert option in output.replace("_", "-"), option
+        assert option in output, option
 
 
-def test_help_for_a_script_lists_only_what_applies(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as end:
-        read_options(["--help"], for_script=True)
-    output = capsys.readouterr().out
-    assert not end.value.code and output.count("\n") < 250
-    for shown in ("--run-dir DIR", "--groups N", "--training.threads=N", "--checkpoint.store", "outlast docs config"):
+def test_the_full_help_for_a_script_lists_only_what_applies(capsys: pytest.CaptureFixture[str]) -> None:
+    output = help_of(capsys, "train.py", "--help-all")
+    for shown in ("--run-dir DIR", "--groups N", "--training.threads=N", "--checkpoint.store"):
         assert shown in output, shown
-    for hidden in ("--run_dir", "None", "--training.steps", "--model.", "--optimizer."):
+    for hidden in ("--run_dir", "None", "--training.steps", "--model.", "--optimizer.", "keep_best"):
         assert hidden not in output, hidden
 
 
 def test_settings_that_a_script_ignores_are_accepted_with_one_warning(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    read_options(["--training.threads=2", "--checkpoint.interval=5"], for_script=True)
+    read_script_options(["--training.threads=2", "--checkpoint.interval=5"])
     read_options(["--training.steps=5"])
     assert capsys.readouterr().out == ""
     (file := tmp_path / "c.toml").write_text("[optimizer]\nlr = 0.1\n")
-    read_options(["--config", str(file), "--training.steps", "5"], for_script=True)
+    read_script_options(["--config", str(file), "--training.steps", "5"])
     (line,) = capsys.readouterr().out.splitlines()
     assert "warning: ignoring training.steps, optimizer.lr, which only the built-in trainer uses" in line
 

@@ -6,21 +6,23 @@ from pathlib import Path
 import pytest
 from remote_stores import write_checkpoint
 
-from outlast.config import load_config
 from outlast.errors import UserError
 from outlast.events import EventLog
 from outlast.launch.run_directory import RunDirectory, point_to_unfinished_run
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.config import load_config
+from outlast.trainer.config.stored import check_stored_config
 
 
 def test_settings_may_change_until_the_first_commit(tmp_path: Path) -> None:
     run_dir = RunDirectory(tmp_path)
     original, changed = (load_config(None, [f"--training.seq_len={n}"]) for n in (8, 16))
     run_dir.write_config(original)
+    check_stored_config(changed, tmp_path)
     run_dir.write_config(changed)
     EventLog(tmp_path, "g0").emit("commit", step=1)
     with pytest.raises(UserError, match=r"was trained with training.seq_len = 16, this run has 8"):
-        run_dir.write_config(original)
+        check_stored_config(original, tmp_path)
     run_dir.close()
 
 

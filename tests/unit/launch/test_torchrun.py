@@ -2,8 +2,8 @@
 
 import pytest
 
-from outlast.config import Checkpoint
 from outlast.torchrun import _stop_grace_s
+from outlast.trainer.config import Checkpoint
 
 
 @pytest.mark.parametrize("value", ["nan", "inf", "soon"])

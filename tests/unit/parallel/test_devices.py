@@ -13,9 +13,8 @@ from forked import outlast
 from tiny_runs import tiny_config
 
 from outlast.api.step import Unit
-from outlast.config import Training
 from outlast.errors import EXIT_REFUSED, ConfigError
-from outlast.launch.options import check_gpus, read_options
+from outlast.launch.options import check_gpus
 from outlast.parallel import Ranks
 from outlast.parallel.devices import (
     check_nccl,
@@ -28,6 +27,8 @@ from outlast.parallel.devices import (
 from outlast.state.checkpoint import writer
 from outlast.state.checkpoint.tensor_files import CheckpointTensors
 from outlast.state.checkpoint.writer import WriterThread
+from outlast.trainer.commands.launch import read_options
+from outlast.trainer.config import Training
 
 DEVICE_COUNT, IS_AVAILABLE = torch.cuda.device_count, torch.cuda.is_available
 

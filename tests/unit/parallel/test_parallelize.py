@@ -13,8 +13,8 @@ import torch
 from paths import SUPPORT
 from runs import Launch, Process, reference, scratch
 
-from outlast.config import Parallelism
 from outlast.trainer.commands.sample import RunModel
+from outlast.trainer.config import Parallelism
 from outlast.trainer.parallelize import reshard_flags
 
 LOCAL_BATCH = {1: 6, 2: 3, 3: 2}

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.replication.lighthouse import messages
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.quorum_client import LighthouseConnection
+from outlast.trainer.config import FaultTolerance
 
 
 @pytest.mark.parametrize("data", ["", "[1]", "[" * 200_000], ids=["empty", "no object", "deeply nested"])

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from outlast.config import FaultTolerance
 from outlast.replication.protocol.quorum import Attempt, decide
 from outlast.replication.quorum_warnings import TIMED_STEPS, QuorumWarnings, slow_exchange_warning
+from outlast.trainer.config import FaultTolerance
 from tests.unit.replication.protocol.test_protocol import make_member, make_rules
 
 SECOND = 1_000_000

@@ -8,12 +8,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS
 from outlast.semisync.fragments import split_into_fragments
+from outlast.trainer.config import FaultTolerance
 from outlast.trainer.testing import ThreadExchange, ThreadWorld
 
 # --- Averaging -------------------------------------------------------------------------------------

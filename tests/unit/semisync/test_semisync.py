@@ -14,7 +14,6 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from outlast.config import Config
 from outlast.errors import DataError
 from outlast.events import from_ranges
 from outlast.semisync import average, diloco
@@ -22,6 +21,7 @@ from outlast.semisync.diloco import DiLoCo
 from outlast.state.checkpoint import state_dict
 from outlast.trainer import Trainer
 from outlast.trainer.commands.sample import RunModel
+from outlast.trainer.config import Config
 from outlast.trainer.testing import InProcessGroups
 
 AVERAGING = {"lr": 1.0, "momentum": 0.0, "nesterov": False}

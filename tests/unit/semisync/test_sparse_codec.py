@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from outlast.config import FaultTolerance
 from outlast.semisync.sparse_codec import TopKCodec
+from outlast.trainer.config import FaultTolerance
 
 BLOCK = 4096
 CODECS = st.sampled_from([1e-9, 0.005, 0.02, 0.5]).map(TopKCodec)

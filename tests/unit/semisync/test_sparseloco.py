@@ -10,10 +10,10 @@ from scripted import ConstantStepTrainer, OddTrainer
 from tiny_runs import events_of, tiny_config
 from torch import Tensor, nn
 
-from outlast.config import Config, trajectory_fields
 from outlast.errors import ConfigError
 from outlast.semisync import average
 from outlast.semisync.replay import pack_update, unpack_update
+from outlast.trainer.config import Config, trajectory_fields
 from outlast.trainer.testing import InProcessGroups, ThreadExchange, ThreadWorld
 
 

@@ -11,7 +11,7 @@ from torch.optim.swa_utils import AveragedModel
 
 import outlast
 from outlast.audit import audit
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.events import read_events
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries
@@ -64,7 +64,7 @@ def test_an_integrations_hash_of_the_model_omits_wrappers() -> None:
 def test_an_older_fingerprint_is_compared_by_its_wrapped_names() -> None:
     model, _ = build("compiled models")
     optimizers = [torch.optim.SGD(model.parameters())]
-    new = experiment_fingerprint(Config(), model, optimizers)
+    new = experiment_fingerprint(Settings(), 1, 0, model, optimizers)
     old = new | initial_digests(model, optimizers) | {"outlast": "0.2.0"}
     old["parameter groups"] = parameter_groups_digest([model], optimizers)
     assert old[FROZEN] != new[FROZEN]

@@ -22,7 +22,8 @@ from torch.optim.swa_utils import SWALR, AveragedModel
 
 import outlast
 from outlast.api.workload import CustomLoop
-from outlast.config import Config, with_run_dir
+from outlast.config import Settings, with_run_dir
+from outlast.config.settings import TrainingSettings
 from outlast.errors import DataError, UserError
 from outlast.events import NullEventLog
 from outlast.parallel import Ranks
@@ -90,7 +91,9 @@ def state_of(model: nn.Module, others: list[Any]) -> Any:
 def make_loop(run_dir: Path, model: nn.Module, others: list[Any]) -> CustomLoop:
     checkpoint_files.make_run_dir(run_dir)
     events = NullEventLog(group=0, life="test", rank=0)
-    return CustomLoop(with_run_dir(Config(), str(run_dir)), events, StatefulObjects(model, others), Ranks())
+    config = with_run_dir(Settings(training=TrainingSettings(steps=200)), str(run_dir))
+    sizes = {"microbatches": 24, "seed": 0, "checkpoint_interval": 100, "digest_every": 10}
+    return CustomLoop(config, events, StatefulObjects(model, others), Ranks(), **sizes)
 
 
 def write_checkpoint(loop: CustomLoop, step: int) -> None:

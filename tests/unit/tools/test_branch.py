@@ -15,7 +15,7 @@ from tiny_runs import tiny_config, trained
 from outlast.audit import Audit, audit, compare
 from outlast.audit.run_model import read_run
 from outlast.cli import main
-from outlast.config import Config, with_run_dir
+from outlast.config import with_run_dir
 from outlast.errors import ConfigError
 from outlast.events import EventLog, last_commit, read_events, rollback_log
 from outlast.events.suspect_steps import SuspectSteps
@@ -25,6 +25,7 @@ from outlast.tools.dashboard.run_model import RunState
 from outlast.tools.dashboard.status import run_status
 from outlast.tools.plot import plot_data
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.loader import load_run_config, load_trainer
 from outlast.trainer.worker import new_incarnation_id

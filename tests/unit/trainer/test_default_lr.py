@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from outlast.cli import main
-from outlast.config import Config, load_config
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.corpus.build import count_epochs
 

@@ -12,12 +12,13 @@ from paths import ROOT
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
-from outlast.config import Config, load_config, to_toml
+from outlast.config import to_toml
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.callbacks import Callback, Evaluation, Step
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.loader import config_class, load_trainer
 
 FLOW = ["--config", "examples/flow_matching/config.toml", "--metrics.digest_every=10", "--training.steps=20"]

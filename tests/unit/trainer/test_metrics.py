@@ -11,10 +11,10 @@ import pytest
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor
 
-from outlast.config import Metrics, check_config
 from outlast.errors import ConfigError
 from outlast.trainer import Trainer
 from outlast.trainer.backends import Backend
+from outlast.trainer.config import Metrics, check_config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.models import flops_per_token
 

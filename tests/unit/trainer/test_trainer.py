@@ -15,12 +15,13 @@ from scripted import OddTrainer
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor, nn
 
-from outlast.config import Config, load_config, to_toml, with_run_dir
+from outlast.config import to_toml, with_run_dir
 from outlast.errors import UserError
 from outlast.events import EventLog
 from outlast.parallel.parallelize import blocks
 from outlast.state.checkpoint import state_dict
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus import open_corpus
 from outlast.trainer.corpus.sampler import Samples, stack_samples
 from outlast.trainer.corpus.sequences import TokenWindows

@@ -10,7 +10,7 @@ import pyarrow
 import pytest
 from zip_archives import zipped
 
-from outlast.config import load_config
+from outlast.trainer.config import load_config
 from outlast.utils.text_io import NotTextError, find_encoding, open_text, read_text, read_utf8
 
 TEXT = "The café opens.\r\nZwei 字\n" * 2000

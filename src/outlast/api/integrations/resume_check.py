@@ -37,11 +37,13 @@ class Experiment:
         **_: Any,
     ) -> None:
         config = launch_context.config
-        training = replace(config.training, steps=steps, global_batch_size=microbatches, seed=seed)
+        training = replace(config.training, steps=steps)
         if exact is not None:
             training = replace(training, accumulation="exact" if exact else "float")
         model = model.module if isinstance(model, DistributedDataParallel) else model
-        self._fingerprint = experiment_fingerprint(replace(config, training=training), model, others, INTEGRATION)
+        self._fingerprint = experiment_fingerprint(
+            replace(config, training=training), microbatches, seed, model, others, INTEGRATION
+        )
         is_eligible = not launch_context.is_launched and not UnseededResume.has_run
         self._random_init = RandomInit.of(model, others, INTEGRATION.hashes_data) if is_eligible else None
         self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}

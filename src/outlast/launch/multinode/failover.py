@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from outlast.config import FaultTolerance, host_and_port, host_port
+from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import StoppedError, StorageError
 from outlast.launch.bucket import share_settings
@@ -38,12 +38,12 @@ def discover_peers(
     if not (options.with_others or options.lighthouse):
         return options, None
     ft = options.config.fault_tolerance
-    has_host = options.has_host or ft.host != FaultTolerance.host
+    has_host = options.has_host or ft.host != FaultToleranceSettings.host
     host = address_of(ft.interface) if ft.interface else ft.host if has_host else ""
     if options.lighthouse:
         peers = register(options.lighthouse, run_dir.path, Timeouts.from_config(ft).lighthouse)
         if ft.bucket:  # nothing connects to this host, so its listeners stay on loopback
-            share_settings(options.config, run_dir.path, is_script=options.is_script)
+            share_settings(options.config, run_dir.path, options.front_end)
             return options, peers
         host = host or address_towards(host_and_port(options.lighthouse)[0])
     else:

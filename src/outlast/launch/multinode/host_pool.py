@@ -4,7 +4,6 @@ import contextlib
 import secrets
 import signal
 import socket
-import sys
 import time
 from functools import partial
 
@@ -193,7 +192,7 @@ class HostPool(ReplicaPool):
         self._status = reason
         if not roster.groups and now_s > self._idle_since_s + FINISHED_WAIT_S:
             done, steps = checkpoint_files.done_marker(self._run_dir.path), self._job.config.training.steps
-            if done and steps in (done.get("step"), sys.maxsize):  # a script sets its own
+            if done and steps in (done.get("step"), None):  # a script sets its own
                 self._loop.log(f"the run has finished, and no group has formed within {FINISHED_WAIT_S:g} s")
                 self._dismiss(restart_policy.LaunchResult(EXIT_OK, "finished"))
 

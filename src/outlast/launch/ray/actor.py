@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Config, host_and_port, with_run_dir
+from outlast.config import Settings, host_and_port, with_run_dir
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
@@ -67,7 +67,7 @@ class GroupActor:
         {"is": "events", "name", "data"}    new lines of an event file in the temporary run directory
     """
 
-    def start(self, spec: ActorSpec, config: Config) -> list[Message]:
+    def start(self, spec: ActorSpec, config: Settings) -> list[Message]:
         """Prepare this node's directories, and start the fork server."""
         ft = config.fault_tolerance
         self._host = address_of(ft.interface) if ft.interface else address_towards(host_and_port(ft.lighthouse)[0])

@@ -9,7 +9,7 @@ from typing import Any
 from outlast.api.integrations.callback_setup import RECORDS, initialize_once
 from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.api.wandb_runs import share_runs
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.config.torchtitan_args import is_torchtitan_train
@@ -25,7 +25,7 @@ from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
 from outlast.utils.user_program import LAUNCHED_AT, Program
 
 
-def prepare_script(program: Program, config: Config, options: ScriptOptions) -> AfterTraining:
+def prepare_script(program: Program, config: Settings, options: ScriptOptions) -> AfterTraining:
     """Seed this process, and install the hooks for a program that doesn't call outlast itself.
 
     Returns:

@@ -5,7 +5,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast import titan
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.config.torchtitan_args import TORCHFT_TRAINER
 from outlast.errors import exit_on_user_error
 from outlast.launch.unmodified.detection import imports_outlast
@@ -19,7 +19,7 @@ class TitanBuilds:
         config: This process's config.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Settings) -> None:
         self._config = config
         self._converted: list[tuple[Any, dict[str, Any]]] = []
 

@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast.api.integrations.subclasses import is_from
-from outlast.config import Checkpoint, Config
+from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.launch.unmodified.detection import imports_outlast
@@ -39,7 +39,7 @@ class TrainerHooks:
     """
 
     def __init__(
-        self, config: Config, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
+        self, config: Settings, arguments: Mapping[str, Any], announces: bool, before_training: Callable[[Any], None]
     ) -> None:
         self._before_training = before_training
         self._config, self._arguments, self._announces = config, arguments, announces
@@ -95,7 +95,7 @@ class TrainerHooks:
         for option, owner, library in _LIBRARY_OPTIONS:
             if option in arguments and integration != owner:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
-        if (interval := self._config.checkpoint.interval) != Checkpoint.interval:  # otherwise save_steps would win
+        if interval := self._config.checkpoint.interval:  # otherwise save_steps would win
             arguments["checkpoint_every"] = interval
         self.trainer, launch_context.is_unmodified = trainer, True
         if self._announces:

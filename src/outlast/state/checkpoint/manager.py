@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.errors import DataError, StorageError, UnsavedError, UserError
 from outlast.events import EventLog, last_commit, rollback_log, seconds_since
 from outlast.parallel import Ranks
@@ -28,7 +28,6 @@ from outlast.state.checkpoint.suspect_log import SuspectLog
 from outlast.state.checkpoint.tensor_files import CheckpointTensors
 from outlast.state.checkpoint.writer import WriterThread, error_message, free_bytes
 from outlast.state.storage import checkpoint_files, rollback
-from outlast.state.storage.run_config import refresh_config
 from outlast.state.storage.run_identity import display_name
 from outlast.utils.atomic_fs import has_unfinished_write, staging_dir, writer_progress
 from outlast.utils.stop_token import StopToken
@@ -59,17 +58,26 @@ class CheckpointManager:
     """Writes and loads a run's checkpoints on one rank.
 
     Args:
-        config: The run's configuration.
+        config: The run's settings.
+        interval: Steps between checkpoints.
         events: This rank's event log.
         ranks: The ranks of this group.
         log: Prints a console line, once per group.
         uses_flags: Whether the run is configured by outlast's command-line flags rather than by a user's script.
+        on_saved: Called on rank 0 after this group has written a checkpoint.
     """
 
     def __init__(
-        self, config: Config, events: EventLog, ranks: Ranks, log: Callable[[str], None], uses_flags: bool = True
+        self,
+        config: Settings,
+        interval: int,
+        events: EventLog,
+        ranks: Ranks,
+        log: Callable[[str], None],
+        uses_flags: bool = True,
+        on_saved: Callable[[], None] = lambda: None,
     ) -> None:
-        self._uses_flags = uses_flags
+        self.interval, self._uses_flags, self._on_saved = interval, uses_flags, on_saved
         self.config, self.settings = config, config.checkpoint
         self.run_dir = Path(config.job.run_dir)
         self.events, self.ranks, self.log = events, ranks, log
@@ -151,7 +159,7 @@ class CheckpointManager:
         started, saved = time.perf_counter(), self.newest()
         if saved is None:
             return None
-        step, steps = saved.step, self.config.training.steps
+        step, steps = saved.step, self.config.total_steps
         if step > steps:
             raise UserError(f"checkpoint {saved.path} is past training.steps = {steps}: set it to at least {step}")
         changed = request.changes(saved.meta, saved.path)
@@ -186,7 +194,7 @@ class CheckpointManager:
         Raises:
             UnsavedError: There isn't enough free space.
         """
-        if self.is_read_only:
+        if self.is_read_only or not self.settings.enable:
             return
         free = free_bytes(self.run_dir)
         size = sum(t.numel() * t.itemsize for t in state.values())
@@ -291,7 +299,7 @@ class CheckpointManager:
     def is_due(self, step: int) -> bool:
         """Return whether a checkpoint is due at this step: by the interval, or because an earlier one was missed."""
         overdue = self._is_leader and not self._write and step >= self._next_due and not self._is_postponed
-        return overdue or step % self.settings.interval == 0
+        return overdue or step % self.interval == 0
 
     def maybe_save(
         self, step: int, is_leader: bool, get_state: Callable[[], StateSnapshot], verified: bool = False
@@ -313,7 +321,7 @@ class CheckpointManager:
         Raises:
             UnsavedError: Writes have been failing for too many steps.
         """
-        last = step == self.config.training.steps
+        last = step == self.config.total_steps
         if self._write and self.settings.keep_best and (last or step >= self._next_due):
             self._write.join()
         if self._write and not self.ranks.any(self._write.is_alive()):
@@ -327,7 +335,7 @@ class CheckpointManager:
         self._is_postponed = due and not last and self._waits_for_heal()
         if due and not self._is_postponed and (verified or not self.awaits_peers):
             self._start_write(step, get_state)
-        limit = self.settings.max_unsaved_steps or 10 * self.settings.interval
+        limit = self.settings.max_unsaved_steps or 10 * self.interval
         unsaved = step - self.durable
         if self._failures and unsaved >= limit:
             raise UnsavedError(
@@ -387,7 +395,7 @@ class CheckpointManager:
         text = f"the checkpoint of step {step} is in {self.run_dir}, but not in {self.settings.store}: {why}"
         if self.ranks.first(store is not None and store.is_foreign):
             raise UnsavedError(text)
-        if step == self.config.training.steps:
+        if step == self.config.total_steps:
             raise UnsavedError(f"{text}; restart the run to upload it")
         self.log(f"{text}; it will be uploaded if the run resumes from that directory")
 
@@ -474,7 +482,7 @@ class CheckpointManager:
         self._is_leader = is_leader
 
     def _next_scheduled(self, step: int) -> int:
-        return (step // self.settings.interval + 1) * self.settings.interval
+        return (step // self.interval + 1) * self.interval
 
     def _start_write(self, step: int, get_state: Callable[[], StateSnapshot], last: bool = False) -> None:
         """Start a checkpoint write: in the background from a CPU copy, or blocking, as `checkpoint.async_mode` says.
@@ -507,9 +515,8 @@ class CheckpointManager:
         if not why:
             self.durable, self._failures = step, 0
             self._damaged.discard(step)
-            if self._uses_flags and self.ranks.rank == 0:
-                with suppress(OSError):  # the checkpoint has its own copy
-                    refresh_config(self.config)
+            if self.ranks.rank == 0:
+                self._on_saved()
             if self._store:
                 self._store.schedule_upload()
             self.emit_event("save", step, bytes=write.num_bytes, seconds=write.duration_s, held=write.blocked_s)

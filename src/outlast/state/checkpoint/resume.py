@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog, rollback_log
@@ -20,14 +20,14 @@ class ResumeRequest:
     """The settings with which a run is to resume, used to select and validate its checkpoint.
 
     Attributes:
-        config: The run's configuration.
+        config: The run's settings.
         fingerprint: The fingerprint with which the run is to continue.
         uses_flags: Whether the run is configured by outlast's command-line flags rather than by a user's script.
         events: The event log.
         log: Prints a console line.
     """
 
-    config: Config
+    config: Settings
     fingerprint: Mapping[str, Any]
     uses_flags: bool
     events: EventLog
@@ -44,7 +44,7 @@ class ResumeRequest:
         """
         changed = self._check(metadata, where)
         is_older = numerics_version(metadata["trajectory"]) < numerics_version(self.fingerprint)
-        if is_older and metadata["step"] < self.config.training.steps:
+        if is_older and metadata["step"] < self.config.total_steps:
             step, old, new = metadata["step"], metadata["trajectory"].get(NUMERICS_KEY), self.fingerprint[NUMERICS_KEY]
             self.events.emit("numerics", step=step, old=old, new=new)
             self.log(
@@ -118,7 +118,7 @@ class ResumeRequest:
                 f"checkpoint.load_step = {step}, but {run_dir} has no intact checkpoint of that step: expected one "
                 f"of its checkpoints ({others}), or -1 for the newest{remedy}"
             )
-        if step > (last := self.config.training.steps):
+        if step > (last := self.config.total_steps):
             raise UserError(f"checkpoint.load_step = {step}: expected at most {last}, the run's number of steps")
         self._check(metadata, checkpoint_files.checkpoint_path(run_dir, step))
         rollback_log.append(run_dir, request)

@@ -11,7 +11,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any, Literal
 
-from outlast.config import Config
+from outlast.config import Settings
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.events import rollback_log, seconds_since
 from outlast.state.storage import checkpoint_files
@@ -38,14 +38,14 @@ class StoreSync:
     """Uploads a run's checkpoints and events to its remote store, and downloads checkpoints. Used on rank 0 only.
 
     Args:
-        config: The run's configuration.
+        config: The run's settings.
         damaged: Steps whose local checkpoints are known to be damaged. The caller keeps adding to it.
         emit_event: Emits a `checkpoint` event.
         log: Prints a console line.
     """
 
     def __init__(
-        self, config: Config, damaged: Collection[int], emit_event: Callable[..., None], log: Callable[[str], None]
+        self, config: Settings, damaged: Collection[int], emit_event: Callable[..., None], log: Callable[[str], None]
     ) -> None:
         self.run_dir, self.settings = Path(config.job.run_dir), config.checkpoint
         self.store = CheckpointStore(self.settings.store)

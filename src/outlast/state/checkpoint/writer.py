@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 from torch.distributed.checkpoint.api import CheckpointException
 
-from outlast.config import Config, kept_toml
+from outlast.config import Settings, kept_toml
 from outlast.errors import StorageError, UserError
 from outlast.events import seconds_since
 from outlast.parallel import Ranks, first_line
@@ -29,7 +29,7 @@ class WriterThread(Thread):
 
     def __init__(
         self,
-        config: Config,
+        config: Settings,
         ranks: Ranks,
         step: int,
         state: CheckpointTensors,

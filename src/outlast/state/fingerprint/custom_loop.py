@@ -11,7 +11,8 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from outlast.config import Config, trajectory_fields
+from outlast.config import Settings
+from outlast.config.settings import marked_values
 from outlast.data.private_generators import PrivateGenerators
 from outlast.gradients.rank_accumulator import is_sharded
 from outlast.parallel import Ranks
@@ -49,12 +50,14 @@ _IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")
 """Optimizer options that choose a kernel. Scripts often derive them from the device."""
 
 
-def script_fingerprint(config: Config, objects: StatefulObjects, ranks: Ranks) -> dict[str, Any]:
+def script_fingerprint(
+    config: Settings, microbatches: int, seed: int, objects: StatefulObjects, ranks: Ranks
+) -> dict[str, Any]:
     """Return the settings and hashes that peers and resumed runs of a custom training loop must match.
 
     All ranks call this together, while the stateful objects are still in their initial state.
     """
-    out = experiment_fingerprint(config, objects.model, objects.others, objects.front_end)
+    out = experiment_fingerprint(config, microbatches, seed, objects.model, objects.others, objects.front_end)
     if ranks.layout:
         version = out[NUMERICS_KEY]
         known = {key: value for key, value in version.previous.items() if value}
@@ -90,7 +93,12 @@ def _merge_stages(stages: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def experiment_fingerprint(
-    config: Config, model: nn.Module, others: Sequence[Any], front_end: FrontEnd = CUSTOM_LOOP
+    config: Settings,
+    microbatches: int,
+    seed: int,
+    model: nn.Module,
+    others: Sequence[Any],
+    front_end: FrontEnd = CUSTOM_LOOP,
 ) -> dict[str, Any]:
     """Return the settings and hashes that identify an experiment, without host details such as the thread count.
 
@@ -123,10 +131,14 @@ def experiment_fingerprint(
     }
     if INITIAL_STATE in digests:
         entries["parameter groups"] = parameter_groups_digest(modules, optimizers, unwrapped_name)
-    sizes = {"steps": t.steps, "units": t.global_batch_size, "seed": t.seed, "accumulation": t.accumulation}
+    sizes = {"steps": t.steps, "units": microbatches, "seed": seed, "accumulation": t.accumulation}
     return {
         **sizes,
-        **{key: value for key, value in trajectory_fields(config).items() if key.startswith(semi_sync)},
+        **{
+            key: value
+            for key, value, marks in marked_values(config)
+            if marks.get("trajectory") and key.startswith(semi_sync)
+        },
         **{key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes},
         **{key: value for key, value in entries.items() if value.startswith("#")},
         **digests,

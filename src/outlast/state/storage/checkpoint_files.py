@@ -15,7 +15,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Checkpoint, is_fixed, remedies
+from outlast.config import remedies
+from outlast.config.settings import CheckpointSettings
 from outlast.errors import ConfigError, DataError, UserError
 from outlast.events import rollback_log
 from outlast.state.storage.run_identity import (
@@ -27,6 +28,7 @@ from outlast.state.storage.run_identity import (
     differences,
     display_name,
     is_allowed,
+    is_fixed,
     numerics_version,
 )
 from outlast.utils import bounded_json
@@ -34,6 +36,7 @@ from outlast.utils.atomic_fs import install_dir, refresh, remove, staging_dir, s
 
 FORMAT = 2
 MANIFEST = "manifest.json"
+CONFIG = "config.toml"
 DONE = "done.json"
 NEXT_LOSSES = "next_losses.json"
 """The file, in a run directory and its store, with the losses of the step after each of a script's checkpoints."""
@@ -338,6 +341,13 @@ def best_step(checkpoints: Mapping[int, Metadata], unsaved: Iterable[tuple[int, 
 # --- Resuming with changed settings ----------------------------------------------------------------
 
 
+def trained_config_file(run_dir: Path, step: int = -1) -> Path:
+    """Return the config file of a step's checkpoint, else of the newest checkpoint, else of the run directory."""
+    has_step = step > 0 and is_complete(run_dir, step)
+    found = step if has_step else newest_step(run_dir, None)
+    return (run_dir if found is None else checkpoint_path(run_dir, found)) / CONFIG
+
+
 def check_changes(
     stored: Mapping[str, Any],
     current: Mapping[str, Any],
@@ -448,7 +458,7 @@ def done_marker(run_dir: str | Path) -> dict[str, Any] | None:
     return marker if isinstance(marker, dict) else None
 
 
-def confirmed_end(run_dir: str | Path, rules: Checkpoint) -> dict[str, Any] | None:
+def confirmed_end(run_dir: str | Path, rules: CheckpointSettings) -> dict[str, Any] | None:
     """Return the contents of `done.json` if the run has really finished, else None.
 
     With checkpoints enabled, the newest one must be of the final step, and no rollback may be requested.

@@ -8,12 +8,12 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from outlast.config import UNSAID
-
 Metadata = Mapping[str, Any]
 """The contents of a checkpoint's `state.json`."""
 
 NUMERICS_KEY = "outlast"
+CODE = "code"
+"""The entry of `checkpoint.allow_change` that permits a trainer's code to change."""
 # These two phrases are keys in stored fingerprints, so their wording can't change.
 INITIAL_STATE = "the model and all else that was given, at the beginning"
 FROZEN = "the frozen parameters, at the beginning"
@@ -24,6 +24,13 @@ HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 BATCH_KEYS = ("data", "the first batch", "the last batch")
 REDEFINED = (*BATCH_KEYS, INITIAL_STATE, FROZEN, "parameter groups", "the model", "the module")
 """The hashes that numerics 0.3.0 changed for some scripts."""
+UNSAID: dict[str, Any] = {
+    "lora.rank": 0,
+    "model.block_attention": False,
+    "data.skip_batches": "",
+    MIXED_HARDWARE: False,
+}
+"""Settings that are recorded in a run fingerprint only when used, with the value that absence implies."""
 _DISPLAY_NAMES = {"units": "microbatches", INITIAL_STATE: "initial_state", FROZEN: "frozen_parameters"}
 _SEMI_SYNC = "fault_tolerance.semi_sync_method"
 _FIRST_RELEASE = (0, 1, 0)
@@ -123,6 +130,12 @@ def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str
 def display_name(key: str) -> str:
     """Return the name that messages use for a fingerprint key, and that `allow_change` accepts for it."""
     return _DISPLAY_NAMES.get(key) or key.removeprefix("Given.").removesuffix(", hashed")
+
+
+def is_fixed(key: str) -> bool:
+    """Return whether a setting can never change on resume, because it determines tensor shapes or the data position."""
+    fixed = {"training.global_batch_size", "job.trainer", _SEMI_SYNC, "lora.rank", "lora.modules"}
+    return key in fixed or key.startswith("model.")
 
 
 def is_allowed(key: str, allow_change: Collection[str]) -> bool:

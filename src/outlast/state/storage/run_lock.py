@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from outlast.config import Config, host_and_port, lighthouse_address
+from outlast.config import Settings, host_and_port, lighthouse_address
 from outlast.errors import ConfigError, StorageError
 from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix
@@ -61,7 +61,7 @@ class LockHolder:
         return f"{names[self.kind]} (process {self.pid}{'' if self.boot == _boot_id() else f' on {self.host}'})"
 
 
-def lock_holder_for(config: Config, copy: SchedulerTask | None = None) -> LockHolder:
+def lock_holder_for(config: Settings, copy: SchedulerTask | None = None) -> LockHolder:
     """Return the lock record for this process, when it trains without a launcher."""
     if not config.fault_tolerance.enable:
         return LockHolder("train", copy=copy)

@@ -7,14 +7,12 @@ Only settings on a fixed list are written or read. None of them names a class, a
 
 import dataclasses
 import time
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from outlast.config import Config, is_folder, job_token, kept_toml
-from outlast.config.script_settings import applies_to_scripts
-from outlast.config.sections import leaf_values
+from outlast.config import Settings, is_folder, job_token
+from outlast.config.settings import leaf_fields, leaf_values
 from outlast.errors import ConfigError, StorageError
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
 from outlast.state.storage.signed_json import SignatureError, sign, verify
@@ -28,23 +26,13 @@ OUTAGE_S = 600.0
 """How long a starting site waits for an unavailable bucket."""
 RETRY_INTERVAL_S = 2.0
 
-_SECTIONS = {"model", "lora", "data", "optimizer", "lr_scheduler", "validation", "outer_optimizer"}
-_OTHERS = {
-    "training": ("min_unit_ms",),
-    "checkpoint": ("enable", "interval", "keep_latest_k", "keep_every", "keep_best", "store", "max_unsaved_steps"),
-    "fault_tolerance": ("group_size", "min_replica_size", "detection", "process_group_timeout_ms", "join_timeout_ms"),
-    "metrics": ("log_freq", "digest_every", "evaluate_every"),
-}
-SHARED_KEYS = frozenset(
-    f"{section.name}.{f.name}"
-    for section in dataclasses.fields(Config)
-    for f in dataclasses.fields(getattr(Config(), section.name))
-    if section.name != "job"
-    and (section.name in _SECTIONS or f.metadata.get("trajectory") or f.name in _OTHERS.get(section.name, ()))
+_SHARED_KEYS = (
+    *(f"checkpoint.{key}" for key in ("enable", "interval", "keep_latest_k", "keep_every", "keep_best", "store")),
+    *("checkpoint.max_unsaved_steps", "fault_tolerance.min_replica_size"),
+    *("fault_tolerance.process_group_timeout_ms", "fault_tolerance.join_timeout_ms"),
 )
-"""The settings that belong to the run. The others describe one site, or name code."""
-_ALWAYS_SHARED = ("fault_tolerance.group_size", "fault_tolerance.detection", "optimizer.lr")
-"""The settings that have another default at launch than in `Config`."""
+_ALWAYS_SHARED = ("fault_tolerance.group_size", "fault_tolerance.detection")
+"""The settings that have another default at launch."""
 
 T = TypeVar("T")
 
@@ -64,15 +52,24 @@ class SharedSettings:
     values: Mapping[str, Any]
 
 
-def settings_to_share(config: Config, program: str, origin: str) -> SharedSettings:
-    """Return the part of a site's config that applies to all sites."""
-    defaults, tables = dict(leaf_values(Config())), tomllib.loads(kept_toml(config))
+def shared_defaults(defaults: Settings, extra: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Return the settings that belong to the run, each with the value that needs no sharing.
+
+    The others describe one site, or name code. `extra` adds the settings whose names start with one of its items.
+    """
+    return {
+        key: value
+        for key, f, value in leaf_fields(defaults)
+        if (f.metadata.get("trajectory") or key in _SHARED_KEYS or key.startswith(extra)) and not key.startswith("job.")
+    } | dict.fromkeys(_ALWAYS_SHARED)
+
+
+def settings_to_share(config: Settings, defaults: Mapping[str, Any], program: str, origin: str) -> SharedSettings:
+    """Return the part of a site's settings that applies to all sites, given the result of `shared_defaults`."""
     values = {
-        key: tables[key.partition(".")[0]][key.partition(".")[2]]
-        for key, value in leaf_values(config)
-        if key in SHARED_KEYS
-        and (key in _ALWAYS_SHARED or value != defaults[key])
-        and (program != SCRIPT or applies_to_scripts(key))
+        key: list(value) if isinstance(value, tuple) else value
+        for key, value in leaf_values(config.for_storage())
+        if value not in (None, defaults.get(key, value))
     }
     store = config.checkpoint.store
     if store == config.fault_tolerance.bucket or is_folder(store):  # a site may mount these elsewhere
@@ -102,11 +99,6 @@ def read_settings(bucket: str) -> SharedSettings | None:
         raise ConfigError(
             f"rejected {bucket}/{NAME}: {e}; set the token of the run in that bucket, or use another --bucket"
         ) from None
-    if unknown := sorted(found["values"].keys() - SHARED_KEYS):
-        raise ConfigError(
-            f"{bucket}/{NAME} sets {unknown[0]}, which this version of outlast doesn't take from a bucket: install the "
-            "same version at all sites"
-        )
     return SharedSettings(found["program"], found["origin"], found["values"])
 
 

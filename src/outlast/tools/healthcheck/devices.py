@@ -6,7 +6,7 @@ from functools import partial
 
 import torch
 
-from outlast.config import Training
+from outlast.config.settings import TrainingSettings
 from outlast.parallel.devices import set_numerics, set_thread_device
 from outlast.tools.healthcheck.cpu_topology import core_kinds
 from outlast.tools.healthcheck.results import MULTI_CORE, CheckResult, Component, WorkerFailure
@@ -74,7 +74,7 @@ def _gpu_kinds() -> list[str]:
 
 
 def _check_gpu(number: int, seconds: float, max_memory: float) -> CheckResult:
-    set_numerics(Training())
+    set_numerics(TrainingSettings())
     device = torch.device("cuda", number)
     set_thread_device(device)
     results = repeat_workloads(make_workloads(device, 4096), COMPUTE_SHARE * seconds)

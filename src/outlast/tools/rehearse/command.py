@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from outlast.config import DEFAULT_TRAINER, Checkpoint, asked_trainer, last_value, take_config_file, with_long_names
+from outlast.config import DEFAULT_TRAINER, asked_trainer, last_value, take_config_file, with_long_names
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
 from outlast.launch import torchrun_flags
 from outlast.tools.rehearse.launcher import launch
@@ -30,9 +30,9 @@ _MULTI_HOST = ("with-others", "lighthouse", "bucket", "nodes-per-group", "ray", 
 _OVERRIDES = (
     *(f"--fault_tolerance.{each}" for each in ("lighthouse=", "bucket=", "interface=", "host=127.0.0.1")),
     *("--fault_tolerance.min_replica_size=1", "--checkpoint.store=", "--alerts.to=", "--page=off", "--chaos="),
-    f"--checkpoint.interval={Checkpoint.interval}",  # a resume would take the ranks' own from their checkpoint
+    "--checkpoint.enable",
 )
-_TRAINER_OVERRIDES = ("--job.callbacks=", "--metrics.backends=", "--metrics.enable_wandb=false", "--checkpoint.enable")
+_TRAINER_OVERRIDES = ("--job.callbacks=", "--metrics.backends=", "--metrics.enable_wandb=false")
 _USAGE = "outlast rehearse [SCRIPT.py | -m MODULE] [OPTIONS] [LAUNCH OPTIONS] [-- ARGS]"
 _DESCRIPTION = """Run a program's first steps twice on this host: undisturbed, and with a kill, a heal, a stop and a
 resume. It takes the options of `outlast launch`, and runs in a sandbox that discards its files and denies uploads."""

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from outlast.api.loop_state import CustomLoopState
-from outlast.config import Checkpoint
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_STOPPED
 from outlast.replication.coordinator import ReplicatedCoordinator
@@ -35,8 +34,12 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         super().__init__(engine)
         self._request, self._reported, self._exchange_s = request, -1, 0.0
         # A script's own store and load_step must not take effect.
-        engine.config = replace(engine.config, checkpoint=Checkpoint(interval=_NEVER))
+        engine.config = replace(engine.config, checkpoint=type(engine.config.checkpoint)())
         engine.stop.grace_s = MIN_STALL_S
+
+    def __enter__(self) -> ReplicatedCoordinator:
+        self.engine.checkpoints.interval = _NEVER
+        return super().__enter__()
 
     def __exit__(self, error: object, *rest: object) -> None:
         super().__exit__(error, *rest)

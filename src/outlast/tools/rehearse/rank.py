@@ -3,14 +3,15 @@
 import fcntl
 import json
 import os
+import pkgutil
 import sys
 from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from outlast.config import Config
 from outlast.config.launch_context import launch_context
+from outlast.config.trainer_entry_points import RANK_ENTRY
 from outlast.script import run_script
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.request import REQUEST, RehearsalRequest
@@ -21,7 +22,7 @@ from outlast.utils.sockets import is_loopback
 from outlast.utils.user_program import PROGRAM, Program
 
 
-def run_rehearsal(config: Config, incarnation: str) -> int:
+def run_rehearsal(settings: dict[str, Any], incarnation: str) -> int:
     """Run one rank of a script or a trainer in the copy-on-write view, and return the exit code."""
     request = RehearsalRequest(**json.loads(os.environ[REQUEST]))
     launch_context.make_coordinator = partial(RehearsalCoordinator, request=request)
@@ -36,11 +37,7 @@ def run_rehearsal(config: Config, incarnation: str) -> int:
     mirror = Mirror(request.mirror_dir, request.run_dir, request.writable)
     mirror.denial = "the program deletes or moves {}, which a rehearsal must keep: give it a new output directory"
     mirror.enter(str(Path.cwd()))
-    if program:
-        return run_script(config, incarnation)
-    from outlast.trainer.worker import run_rank  # a script's ranks don't import the trainer
-
-    return run_rank(config, incarnation)
+    return (run_script if program else pkgutil.resolve_name(RANK_ENTRY))(settings, incarnation)
 
 
 def _deny_other_hosts(event: str, args: tuple[Any, ...]) -> None:

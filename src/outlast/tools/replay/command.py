@@ -13,8 +13,8 @@ from typing import NoReturn
 
 from outlast.errors import EXIT_CORRUPTION, EXIT_OK, ConfigError, StorageError, UserError
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.state.storage.new_run import check_new_run_dir
-from outlast.state.storage.run_config import CONFIG
 from outlast.tools.replay import report
 from outlast.tools.replay.outcome import Outcome
 from outlast.tools.replay.segment_setup import ReplayOptions

@@ -3,7 +3,7 @@
 import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn
@@ -11,7 +11,8 @@ from typing import NoReturn
 import torch
 
 from outlast.api.resume_verification import DATA
-from outlast.config import Checkpoint, Config
+from outlast.config import Settings
+from outlast.config.settings import S
 from outlast.engine.core import Engine
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.rescaling import accumulate_locally
@@ -21,12 +22,25 @@ from outlast.errors import EXIT_OK, UserError
 from outlast.gradients.accumulator import mean_gradient_hash
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_identity import CODE
 from outlast.tools.replay.inspection import StepInspector, single_rank_accumulators
 from outlast.tools.replay.request import DONE, READY, ReplayRequest
-from outlast.trainer.code_check import CODE
+
+INCARNATION = "replay"
 
 
-def recorded_fault_tolerance(config: Config, request: ReplayRequest) -> Config:
+def on_this_host(config: S, request: ReplayRequest) -> S:
+    """Return settings that train in the scratch directory, without peers."""
+    return replace(
+        config,
+        job=replace(config.job, run_dir=str(request.scratch_run_dir)),
+        training=replace(config.training, threads=request.threads or config.training.threads),
+        checkpoint=replace(config.checkpoint, enable=True),
+        fault_tolerance=type(config.fault_tolerance)(),
+    )
+
+
+def recorded_fault_tolerance(config: Settings, request: ReplayRequest) -> Settings:
     """Return a config with the run's number of groups, which decides whether microbatches may write buffers."""
     settings = replace(config.fault_tolerance, enable=request.groups > 0, group_size=request.groups or 1)
     return replace(config, fault_tolerance=settings)
@@ -38,18 +52,25 @@ class ReplayCoordinator(LocalCoordinator):
     Args:
         engine: The engine, which is not attached yet.
         request: What to compute.
+        inspector: Creates the inspector of the last step, given the engine and the path of a tokenizer.
         config_text: The `config.toml` of the checkpoint, if one is written.
     """
 
     is_leader = False
 
-    def __init__(self, engine: Engine, request: ReplayRequest, config_text: str) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        request: ReplayRequest,
+        inspector: Callable[[Engine, str], StepInspector],
+        config_text: str,
+    ) -> None:
         super().__init__(engine)
-        self._request, self._config_text = request, config_text
+        self._request, self._inspector, self._config_text = request, inspector, config_text
         if request.threads:  # a script may have chosen a number that `outlast.run` then replaced
             torch.set_num_threads(request.threads)
         # A script's own store and load_step must not take effect. Changed code and data show in the results.
-        checkpoint = Checkpoint(allow_change=(*request.allow_change, CODE, DATA))
+        checkpoint = type(engine.config.checkpoint)(allow_change=(*request.allow_change, CODE, DATA))
         engine.config = replace(recorded_fault_tolerance(engine.config, request), checkpoint=checkpoint)
 
     def __enter__(self) -> "ReplayCoordinator":
@@ -78,7 +99,7 @@ class ReplayCoordinator(LocalCoordinator):
         for accumulator in single_rank_accumulators(engine):
             accumulator.always_hashes = True
         if is_inspected:
-            inspector = StepInspector(engine, self._request.tokenizer)
+            inspector = self._inspector(engine, self._request.tokenizer)
             yield from accumulate_locally(engine, plan, inspector.tasks, engine.reduce_gradients)
             assert plan.totals is not None
             found = inspector.findings(plan.totals)

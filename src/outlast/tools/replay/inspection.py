@@ -2,6 +2,7 @@
 
 import math
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
@@ -21,8 +22,7 @@ from outlast.gradients.microbatch_stats import TOKENS
 from outlast.gradients.optimizer import norm_by_rows, sum_of_squares
 from outlast.gradients.rank_accumulator import PerRankAccumulator
 from outlast.tools.replay.module_trace import ModuleTrace
-from outlast.tools.replay.samples import Sample, describe_inputs, find_decoder, trainer_samples
-from outlast.trainer.workload import TrainerWorkload
+from outlast.tools.replay.samples import Decoder, Sample, describe_inputs, find_decoder
 from outlast.utils.patching import replaced
 
 
@@ -32,7 +32,7 @@ def single_rank_accumulators(engine: Engine) -> list[GradientAccumulator]:
     return [accumulator.rank_sums, accumulator.group] if isinstance(accumulator, PerRankAccumulator) else [accumulator]
 
 
-class StepInspector:
+class StepInspector(ABC):
     """Yields the tasks of the next step, and measures them. All ranks use it together.
 
     Microbatches are accumulated one at a time, which doesn't change an exact sum. Module hooks would change what
@@ -40,28 +40,20 @@ class StepInspector:
 
     Args:
         engine: The engine, before the step's first microbatch.
-        tokenizer: The path of a tokenizer for the samples, or "" to use the program's.
+        decode: Turns the samples' token ids into text.
+        loss_scale: The factor by which the program has multiplied its losses.
     """
 
-    def __init__(self, engine: Engine, tokenizer: str) -> None:
+    def __init__(self, engine: Engine, decode: Decoder | None, loss_scale: float = 1.0) -> None:
         self._engine, self._accumulator = engine, engine.workload.accumulator
         self._indices = range(engine.workload.spec.microbatches)
-        self._is_script = engine.workload.spec.is_user_program
         self._names = [self._short(name) for name in self._accumulator.ranges.names]
-        trainer = engine.workload.trainer if isinstance(engine.workload, TrainerWorkload) else None
-        self._decode = find_decoder(tokenizer, getattr(trainer, "corpus", None))
-        self._loss_scale = 1.0
-        if isinstance(loop := engine.workload, CustomLoop):
-            loop.is_inspected, self._loss_scale = True, LossScaling(loop).scale
+        self._decode, self._loss_scale = decode, loss_scale
         self._squares: dict[int, list[float]] = {}
         """For each microbatch, the squared norm of each parameter's gradient."""
         self._samples: dict[int, list[Sample]] = {}
+        """For each microbatch, its samples. Those that a subclass leaves out are taken from the model's inputs."""
         self._non_finite: dict[int, dict[str, str] | None] = {}
-        for index in self._indices if trainer else ():
-            with _eager():
-                samples = trainer_samples(trainer, engine.sync.samples(engine.step + 1, index)[1], self._decode)
-            if samples is not None:
-                self._samples[index] = [sample for each in engine.ranks.all(samples) for sample in each]
 
     def tasks(self) -> Iterator[Task]:
         """Yield this rank's tasks. They are yielded again if the fixed-point range changes."""
@@ -95,7 +87,7 @@ class StepInspector:
     def _trace(self, index: int, is_finite: bool) -> Iterator[Task]:
         """Yield a microbatch once more, to see the model's inputs and where a non-finite value first appears."""
         ranks, trace = self._engine.ranks, ModuleTrace(self._modules(), finds_non_finite=not is_finite)
-        with _eager(), trace.installed():
+        with eager(), trace.installed():
             yield Task(index, TaskKind.RECHECK)
         found = [each for each in ranks.all(trace.non_finite) if each]
         self._non_finite[index] = min(found, key=lambda each: each["pass"] != "forward", default=None)
@@ -105,20 +97,13 @@ class StepInspector:
             distinct = [each for rank, each in enumerate(by_rank) if each not in by_rank[:rank]]
             self._samples[index] = [sample for each in distinct for sample in each]
 
+    @abstractmethod
     def _modules(self) -> dict[nn.Module, str]:
         """Return the name of each of the program's modules."""
-        workload = self._engine.workload
-        if isinstance(workload, TrainerWorkload):
-            roots = {"": workload.trainer.model}
-        else:
-            assert isinstance(workload, CustomLoop)
-            roots = workload.objects.named_modules
-        named = (pair for key, root in roots.items() for pair in root.named_modules(prefix=key))
-        return {module: self._short(name) for name, module in named}
 
     def _short(self, name: str) -> str:
-        """Return a name without the key under which `outlast.run` keeps a script's model."""
-        return f"{name}.".removeprefix("model.").removesuffix(".") if self._is_script else name
+        """Return the name of a module or parameter as the program knows it."""
+        return name
 
     def findings(self, totals: Totals) -> dict[str, Any]:
         """Return what was found, as JSON, once the step is all-reduced."""
@@ -151,6 +136,24 @@ class StepInspector:
         }
 
 
-def _eager() -> AbstractContextManager[Any]:
+class ScriptInspector(StepInspector):
+    """Inspects a step of a script. `tokenizer` is the path of one for the samples, or "" to use the script's."""
+
+    def __init__(self, engine: Engine, tokenizer: str) -> None:
+        loop = engine.workload
+        assert isinstance(loop, CustomLoop)
+        loop.is_inspected, self._objects = True, loop.objects
+        super().__init__(engine, find_decoder(tokenizer), LossScaling(loop).scale)
+
+    def _modules(self) -> dict[nn.Module, str]:
+        named = (pair for key, root in self._objects.named_modules.items() for pair in root.named_modules(prefix=key))
+        return {module: self._short(name) for name, module in named}
+
+    def _short(self, name: str) -> str:
+        """Return a name without the key under which `outlast.run` keeps a script's model."""
+        return f"{name}.".removeprefix("model.").removesuffix(".")
+
+
+def eager() -> AbstractContextManager[Any]:
     """Return a context manager in which compiled modules run their Python code."""
     return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()

@@ -1,7 +1,7 @@
 """The main function of a replay's rank process: `python -m outlast.tools.replay.rank REQUEST PARENT_PID`."""
 
 import json
-import os
+import pkgutil
 import re
 import sys
 from contextlib import suppress
@@ -12,27 +12,24 @@ from typing import Any
 
 import torch
 
-from outlast.config import UNSAID, Config, FaultTolerance, Profiling, asked_trainer, kept_toml, load_config
+from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
-from outlast.config.sections import with_values
+from outlast.config.script_settings import load_script_settings
+from outlast.config.trainer_entry_points import REPLAY_RANK
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.supervision import prepare_script
 from outlast.script import run_program
 from outlast.state.fingerprint.random_init import first_seed
-from outlast.state.storage.run_config import with_moved_inputs
-from outlast.tools.replay.coordinator import ReplayCoordinator, recorded_fault_tolerance
+from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host, recorded_fault_tolerance
+from outlast.tools.replay.inspection import ScriptInspector
 from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.request import ReplayRequest
-from outlast.trainer.loader import config_class, load_trainer
-from outlast.trainer.worker import run_rank
 from outlast.utils.entry_point import run_command
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.user_program import Program
 
-INCARNATION = "replay"
-_NEVER = 2**31 - 1
 _MAX_NOTED_INPUTS = 10
 _NOT_AN_INPUT = re.compile(r"^/(dev|proc|sys|etc|run)/|/(site-packages|dist-packages|\.cache)/|\.(pyc?|lock)$")
 
@@ -46,7 +43,7 @@ def main(args: list[str]) -> int:
     mirror = Mirror(request.mirror_dir, Path(request.run_dir), request.writable)
     mirror.on_read = partial(_note_if_modified, request, mirror, set())
     mirror.enter(request.directory)
-    return _run_script(request) if request.program else _run_trainer(request)
+    return _run_script(request) if request.program else pkgutil.resolve_name(REPLAY_RANK)(request)
 
 
 def _note_connection(request: ReplayRequest, event: str, args: tuple[Any, ...]) -> None:
@@ -68,32 +65,15 @@ def _note_if_modified(request: ReplayRequest, mirror: Mirror, noted: set[Path], 
                 print(json.dumps(str(path)), file=file)
 
 
-def _run_trainer(request: ReplayRequest) -> int:
-    (file := Path(request.scratch, f"config.{os.getpid()}.toml")).write_text(request.config_text, encoding="utf-8")
-    cls = config_class(load_trainer(asked_trainer(file, ())))
-    stored = load_config(file, request.overrides, cls=cls, check=False)
-    recorded = with_values(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
-    saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run
-    launch_context.make_coordinator = partial(ReplayCoordinator, request=request, config_text=kept_toml(saved))
-    quiet = replace(
-        recorded,
-        job=replace(recorded.job, callbacks=()),
-        training=replace(recorded.training, min_unit_ms=0.0),
-        parallelism=replace(recorded.parallelism, data_parallel_shard_degree=-1),
-        validation=replace(recorded.validation, interval=_NEVER, prompts=()),
-        metrics=replace(recorded.metrics, enable_tensorboard=False, enable_wandb=False, backends=()),
-        profiling=Profiling(),
-    )
-    return run_rank(_on_this_host(quiet, request), INCARNATION)
-
-
 def _run_script(request: ReplayRequest) -> int:
     assert request.program
-    program, config = Program.from_dict(request.program), load_config(None, request.overrides, check=False)
+    program, config = Program.from_dict(request.program), load_script_settings(None, request.overrides, Settings)
     accumulation = request.trajectory.get("accumulation", config.training.accumulation)
     training = replace(config.training, accumulation=accumulation, deterministic=request.deterministic)
     config = replace(config, training=training)
-    launch_context.make_coordinator = partial(ReplayCoordinator, request=request, config_text="")
+    launch_context.make_coordinator = partial(
+        ReplayCoordinator, request=request, inspector=ScriptInspector, config_text=""
+    )
 
     def prepare() -> AfterTraining:
         if seed := first_seed(Path(request.run_dir)):
@@ -101,18 +81,7 @@ def _run_script(request: ReplayRequest) -> int:
         return prepare_script(program, recorded_fault_tolerance(config, request), ScriptOptions.from_env())
 
     launch_context.holds_run_lock = True
-    return run_program(_on_this_host(config, request), INCARNATION, program, prepare)
-
-
-def _on_this_host(config: Config, request: ReplayRequest) -> Config:
-    """Return a config that trains in the scratch directory, without peers."""
-    return replace(
-        config,
-        job=replace(config.job, run_dir=str(request.scratch_run_dir)),
-        training=replace(config.training, threads=request.threads or config.training.threads),
-        checkpoint=replace(config.checkpoint, enable=True),
-        fault_tolerance=FaultTolerance(),
-    )
+    return run_program(on_this_host(config, request), INCARNATION, program, prepare)
 
 
 if __name__ == "__main__":

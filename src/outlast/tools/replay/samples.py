@@ -1,21 +1,18 @@
 """Describes the samples of a microbatch: as text if there is a tokenizer, and otherwise by their values."""
 
 import gc
+import pkgutil
 from collections.abc import Callable, Mapping
-from functools import partial
-from itertools import groupby
 from typing import Any
 
 from torch import Tensor
 
-from outlast.trainer import Trainer, marks
-from outlast.trainer.corpus.tokenizer.load import load_tokenizer
+from outlast.config.trainer_entry_points import LOAD_TOKENIZER
 
 Sample = dict[str, Any]
 """JSON: the `text`, or else the `token_ids` or a `summary`. The built-in trainer adds the `index` and the `loss`."""
 Decoder = Callable[[list[int]], str]
 
-END_OF_DOCUMENT = "<|end of document|>"
 _TOKENIZER_CLASSES = {
     ("transformers", "PreTrainedTokenizerBase"),
     ("torchtitan", "BaseTokenizer"),
@@ -25,17 +22,10 @@ _TOKENIZER_CLASSES = {
 """The packages and base classes of tokenizers with a method `decode(ids)`."""
 
 
-def find_decoder(path: str, corpus: Any) -> Decoder | None:
-    """Return a function that turns token ids into text, if there is a tokenizer.
-
-    Args:
-        path: A tokenizer that the user has named, or "".
-        corpus: The trainer's corpus, or None. Without either, the program's objects are searched for a tokenizer.
-    """
+def find_decoder(path: str) -> Decoder | None:
+    """Return a function that turns token ids into text: the tokenizer's at `path`, or else that of the program."""
     if path:
-        return load_tokenizer(path).vocabulary().decode
-    if hasattr(corpus, "end_of_text"):
-        return partial(_decode_documents, corpus)
+        return pkgutil.resolve_name(LOAD_TOKENIZER)(path).vocabulary().decode
     objects = gc.get_objects()
     kinds = {kind for kind in set(map(type, objects)) if _TOKENIZER_CLASSES & set(map(_identify, kind.__mro__))}
     found = [each for each in objects if type(each) in kinds]
@@ -45,26 +35,6 @@ def find_decoder(path: str, corpus: Any) -> Decoder | None:
 
 def _identify(kind: type) -> tuple[str, str]:
     return str(kind.__module__).partition(".")[0], kind.__name__
-
-
-def _decode_documents(corpus: Any, ids: list[int]) -> str:
-    parts = groupby(ids, lambda token: token == corpus.end_of_text)
-    return "".join(END_OF_DOCUMENT if is_end else corpus.decode(tokens) for is_end, tokens in parts)
-
-
-def trainer_samples(trainer: Any, indices: range, decode: Decoder | None) -> list[Sample] | None:
-    """Describe this rank's samples of a `Trainer`'s microbatch, or return None if their format is a subclass's own."""
-    cls = type(trainer)
-    if cls.batch is not Trainer.batch and cls.loss is not Trainer.loss:
-        return None
-    samples: list[Sample] = []
-    for index, row in zip(indices, trainer.batch(indices), strict=True):
-        samples.append({"index": index, **_describe_tokens(marks.token(row), decode)})
-        if cls.loss is Trainer.loss:
-            with trainer.evaluator.evaluating():
-                loss, targets = trainer.loss_of(row[None])
-            samples[-1]["loss"] = float(loss) / max(int(targets), 1)
-    return samples
 
 
 def describe_inputs(inputs: Mapping[str, Tensor], decode: Decoder | None) -> list[Sample]:
@@ -77,10 +47,11 @@ def describe_inputs(inputs: Mapping[str, Tensor], decode: Decoder | None) -> lis
     rows, mask = [*batch.reshape(-1, batch.shape[-1])], inputs.get("attention_mask")
     if mask is not None and mask.shape == batch.shape:
         rows = [row[keep.bool()] for row, keep in zip(rows, mask.reshape(len(rows), -1), strict=True)]
-    return [_describe_tokens(row, decode) for row in rows]
+    return [describe_tokens(row, decode) for row in rows]
 
 
-def _describe_tokens(row: Tensor, decode: Decoder | None) -> Sample:
+def describe_tokens(row: Tensor, decode: Decoder | None) -> Sample:
+    """Describe a row of token ids, as text if they can be decoded."""
     ids = row.long().tolist()
     try:
         return {"text": decode(ids)} if decode else {"token_ids": ids}

@@ -12,8 +12,8 @@ from outlast.config import DEFAULT_TRAINER
 from outlast.config.script_options import SCRIPT_OPTIONS, ScriptOptions
 from outlast.errors import ConfigError, UserError
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.state.storage.rollback import host_metadata
-from outlast.state.storage.run_config import CONFIG
 from outlast.state.storage.run_identity import differences
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.pinned_checkpoint import PinnedCheckpoint

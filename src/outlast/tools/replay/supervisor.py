@@ -8,7 +8,7 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from outlast.config import FaultTolerance
+from outlast.config import FaultToleranceSettings
 from outlast.tools.replay import sandbox
 from outlast.tools.replay.processes import POLL_S
 from outlast.tools.replay.request import ReplayRequest
@@ -30,7 +30,7 @@ def supervise(request_file: str, parent: int) -> str:
     logs = [Path(request.scratch, f"rank{rank}.log") for rank in range(request.ranks)]
     with ExitStack() as stack:
         ranks: list[subprocess.Popen[bytes]] = []
-        with listen(FaultTolerance.host) as store:
+        with listen(FaultToleranceSettings.host) as store:
             for rank, log in enumerate(logs):
                 variables = os.environ | torchrun_variables(rank, request.ranks, rank, *store.getsockname()[:2])
                 with log.open("wb") as file:

@@ -3,14 +3,15 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from outlast.config import DEFAULT_TRAINER, asked_trainer
 from outlast.config.bundled_files import bundled_configs, resolve_config_file
-from outlast.config.hub_ids import is_hub_id
-from outlast.config.parser import asked_trainer, load_config, take_config_file, with_long_names
-from outlast.config.sections import DEFAULT_TRAINER, Config
+from outlast.config.parser import take_config_file, with_long_names
 from outlast.config.toml_writer import to_toml
-from outlast.config.validation import check_config
 from outlast.errors import DataError
-from outlast.trainer.config import default_lr
+from outlast.trainer.config import default_lr, load_config
+from outlast.trainer.config.hub_ids import is_hub_id
+from outlast.trainer.config.sections import Config
+from outlast.trainer.config.validation import check_config
 from outlast.utils.formatting import pluralize
 from outlast.utils.os_support import require_posix
 

@@ -6,14 +6,16 @@ from pathlib import Path
 
 import torch
 
-from outlast.config import Config, is_folder
+from outlast.config import is_folder
 from outlast.errors import ConfigError, UserError
 from outlast.events import SCRIPT_TRAINER, event_files, first_event
 from outlast.state.checkpoint import state_dict
 from outlast.state.checkpoint.download import SCRIPT_RUN_MESSAGE, download_checkpoint
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_config import CONFIG, trained_config_file, with_moved_inputs
+from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
 from outlast.trainer.callbacks import preserve_global_state
+from outlast.trainer.config import Config
+from outlast.trainer.config.stored import with_moved_inputs
 from outlast.trainer.corpus import Corpus, open_corpus
 from outlast.trainer.corpus.chat_prompt import build_chat_prompt
 from outlast.trainer.corpus.token_writer import log_note

@@ -10,11 +10,8 @@ from contextlib import nullcontext
 
 from outlast.config import (
     DEFAULT_TRAINER,
-    Config,
     asked_trainer,
-    check_config,
     last_value,
-    load_config,
     new_run_dir,
     take_config_file,
     with_long_names,
@@ -24,6 +21,7 @@ from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_lock import RunLock, lock_holder_for
 from outlast.trainer.backends import load_backends
+from outlast.trainer.config import Config, check_config, load_config
 from outlast.trainer.hf_hub import with_downloads
 from outlast.trainer.loader import config_class, load_trainer, replaces_hook
 from outlast.trainer.reserved_names import shadowing_warnings

@@ -5,21 +5,15 @@ of the config class, and builds from it a class with the same sections, types, d
 """
 
 import dataclasses
-import types
 import typing
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
-from outlast.config.sections import Config
+from outlast.config.field_metadata import union_members
+from outlast.config.settings import section_from_dict
 from outlast.errors import ConfigError
-
-C = TypeVar("C", bound=Config)
+from outlast.trainer.config.sections import Config
 
 _SCALARS: dict[str, type] = {"bool": bool, "int": int, "float": float, "str": str, "None": type(None)}
-
-
-def union_members(kind: Any) -> tuple[Any, ...]:
-    """Return the members of a union type, or a 1-tuple of any other type."""
-    return typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, types.UnionType) else (kind,)
 
 
 def check_class(cls: object) -> type[Config]:
@@ -29,7 +23,7 @@ def check_class(cls: object) -> type[Config]:
         ConfigError: The class or one of its fields is unsupported.
     """
     if not isinstance(cls, type) or not issubclass(cls, Config):
-        raise ConfigError(f"config_class = {cls!r}: expected a subclass of outlast.config.Config")
+        raise ConfigError(f"config_class = {cls!r}: expected a subclass of outlast.trainer.config.Config")
     if not _is_frozen(cls):
         raise ConfigError(f"{cls.__name__}: expected @dataclass(frozen=True), like Config")
     hints, builtin = typing.get_type_hints(cls), typing.get_type_hints(Config)
@@ -110,22 +104,3 @@ def rebuild_config_class(description: dict[str, Any]) -> type[Config]:
         assert kind is not None
         fields.append((name, kind, dataclasses.field(default=section_from_dict(kind, section["default"]))))
     return dataclasses.make_dataclass(description["class"], fields, bases=(Config,), frozen=True)
-
-
-def section_from_dict(kind: Any, values: dict[str, Any]) -> Any:
-    """Build a section from a dict, converting JSON lists to tuples."""
-    return kind(**{key: tuple(value) if isinstance(value, list) else value for key, value in values.items()})
-
-
-def config_from_dict(cls: type[C], values: dict[str, Any]) -> C:
-    """Build a config from the result of `dataclasses.asdict`, which may have passed through JSON."""
-    kinds = typing.get_type_hints(cls)
-    return cls(**{name: section_from_dict(kinds[name], fields) for name, fields in values.items()})
-
-
-def with_options(command: type[C], config: type[Config]) -> type[C]:
-    """Return a dataclass that combines a command's options with the sections of a trainer's config class."""
-    if config is Config:
-        return command
-    # The config class comes first, so that its defaults for built-in sections take precedence.
-    return typing.cast(type[C], dataclasses.make_dataclass(command.__name__, [], bases=(config, command), frozen=True))

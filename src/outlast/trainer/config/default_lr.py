@@ -4,8 +4,8 @@ import dataclasses
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.config.hub_ids import is_hub_id
-from outlast.config.sections import Config, Model, Optimizer
+from outlast.trainer.config.hub_ids import is_hub_id
+from outlast.trainer.config.sections import Config, Model, Optimizer
 
 C = TypeVar("C", bound=Config)
 

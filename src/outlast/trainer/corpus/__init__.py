@@ -9,8 +9,9 @@ from pathlib import Path
 
 import numpy as np
 
-from outlast.config import Data, is_folder
+from outlast.config import is_folder
 from outlast.errors import ConfigError, DataError
+from outlast.trainer.config import Data
 from outlast.trainer.corpus import token_store
 from outlast.trainer.corpus.chat_template import DEFAULT_DATE
 from outlast.trainer.corpus.readers.sources import Sources, stdlib_cache_key, stdlib_name

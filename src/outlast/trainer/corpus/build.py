@@ -5,8 +5,8 @@ from typing import Any
 
 import numpy as np
 
-from outlast.config import Config, Data
 from outlast.errors import DataError
+from outlast.trainer.config import Config, Data
 from outlast.trainer.corpus import Corpus, corpus_tokenizer, is_same_tokenizer, open_corpus
 from outlast.trainer.corpus.sampler import Samples
 from outlast.trainer.corpus.sequences import (

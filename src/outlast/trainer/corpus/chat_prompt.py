@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from outlast.config import Data
 from outlast.errors import DataError, UserError
+from outlast.trainer.config import Data
 from outlast.trainer.corpus import Corpus, token_store
 from outlast.trainer.corpus.chat_template import DEFAULT_DATE, ChatTemplate, has_template
 from outlast.trainer.corpus.remote_cache import local_corpus_dir

@@ -3,7 +3,8 @@
 Imports no torch.
 """
 
-from outlast.config import DEFAULT_TRAINER, Config
+from outlast.config import DEFAULT_TRAINER
+from outlast.trainer.config import Config
 from outlast.trainer.corpus.build import RunData, open_data
 from outlast.trainer.corpus.tokenizer.hf_format import check_pretrained_tokenizer
 

@@ -16,8 +16,8 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast import config
-from outlast.config.validation import check_model
 from outlast.errors import ConfigError
+from outlast.trainer.config.validation import check_model
 from outlast.trainer.hf_hub import local_path
 from outlast.trainer.models.hf_weights import CONFIG_FILE, HFWeights, has_weights
 from outlast.trainer.models.memory_check import MAX_LAYERS, check_fits

@@ -13,9 +13,9 @@ import xxhash
 from torch import nn
 
 from outlast import config
-from outlast.config.hub_ids import is_hub_id
-from outlast.config.validation import check_peft
 from outlast.errors import ConfigError
+from outlast.trainer.config.hub_ids import is_hub_id
+from outlast.trainer.config.validation import check_peft
 from outlast.trainer.models.hf import Transformers
 from outlast.trainer.models.memory_check import check_fits
 

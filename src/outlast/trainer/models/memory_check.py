@@ -11,8 +11,8 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from outlast.config import Config
 from outlast.errors import ConfigError
+from outlast.trainer.config import Config
 from outlast.trainer.models.llama import Llama
 from outlast.utils.cpu_cores import cgroup_dirs
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 import xxhash
 
-from outlast.config import Model
 from outlast.gradients.numerics.probe import numerics_probe
+from outlast.trainer.config import Model
 from outlast.trainer.models import build, token_loss
 
 

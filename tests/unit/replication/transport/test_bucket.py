@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from remote_stores import address, bucket, server  # noqa: F401
 from runs import eventually
 
-from outlast.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
 from outlast.replication import round_log
@@ -25,6 +24,7 @@ from outlast.replication.transport.cross_group import TransportError
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS
 from outlast.state.storage.remote_fs import RemoteFS
+from outlast.trainer.config import FaultTolerance
 
 TIMEOUTS = Timeouts.from_config(FaultTolerance(semi_sync_method="diloco"))
 DAMAGE: dict[str, Callable[[bytes], bytes]] = {

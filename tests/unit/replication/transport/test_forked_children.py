@@ -7,7 +7,7 @@ from forked import Forked
 PROGRAM = """
 import gc, os, signal
 import torch.distributed as dist
-from outlast.config import FaultTolerance
+from outlast.trainer.config import FaultTolerance
 from outlast.config.timeouts import Timeouts
 from outlast.replication.transport.cross_group import CrossGroupTransport
 

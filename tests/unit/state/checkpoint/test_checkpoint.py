@@ -25,7 +25,7 @@ from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 from torch import Tensor
 
 from outlast.audit import audit
-from outlast.config import Config, load_config, to_toml
+from outlast.config import to_toml
 from outlast.errors import DataError, UnsavedError, UserError
 from outlast.events import EventTail, read_events
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
@@ -35,6 +35,7 @@ from outlast.state.checkpoint import writer as write
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
+from outlast.trainer.config import Config, load_config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.evaluation import Evaluator
 from outlast.trainer.worker import run_rank

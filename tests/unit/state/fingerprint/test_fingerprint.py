@@ -22,7 +22,8 @@ import outlast
 from outlast.api.integrations.resume_check import Experiment
 from outlast.api.training_run import Run
 from outlast.audit import audit, compare
-from outlast.config import Config, FaultTolerance
+from outlast.config import FaultToleranceSettings, Settings
+from outlast.config.settings import TrainingSettings
 from outlast.events import read_events
 from outlast.state.fingerprint.custom_loop import experiment_fingerprint
 from outlast.state.fingerprint.entries import FingerprintEntries, omitted_settings
@@ -85,11 +86,8 @@ class _Integration(Run):
 
 
 def fingerprint(objects: list[Any], **fault_tolerance: Any) -> dict[str, Any]:
-    config = Config(fault_tolerance=FaultTolerance(**fault_tolerance))
-    training = dataclasses.replace(config.training, steps=6, global_batch_size=2)
-    return experiment_fingerprint(
-        dataclasses.replace(config, training=training), objects[0], objects[1:], run_class(objects).front_end
-    )
+    config = Settings(training=TrainingSettings(steps=6), fault_tolerance=FaultToleranceSettings(**fault_tolerance))
+    return experiment_fingerprint(config, 2, 0, objects[0], objects[1:], run_class(objects).front_end)
 
 
 def train(run_dir: Path, objects: list[Any], **options: Any) -> None:

@@ -31,12 +31,13 @@ from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit, audit_command
 from outlast.audit.report import load_run_events as events_of_run
-from outlast.config import Config, Data, is_folder, kept_toml
+from outlast.config import is_folder, kept_toml
 from outlast.errors import ConfigError, DataError, StorageError, UnsavedError, UserError
 from outlast.state.checkpoint import store_sync
 from outlast.state.storage import checkpoint_files, event_sync, remote_fs
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.trainer.config import Config, Data
 from outlast.trainer.corpus import open_corpus, prepare
 
 

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from outlast.config import Config, kept_toml, load_config
+from outlast.config import kept_toml
+from outlast.trainer.config import Config, load_config
 
 OLD, NEW = "a" * 40, "b" * 40
 FILES = {

@@ -11,15 +11,16 @@ import pytest
 from fake_run import FakeRun, with_trainer
 from runs import Launch, end_all, eventually
 
-from outlast.config import Config, kept_toml, load_config
+from outlast.config import kept_toml
 from outlast.errors import ConfigError
-from outlast.launch.options import read_options
 from outlast.state.storage.store_outage import SETTLE_S, SILENT_S
 from outlast.tools.alerts import payloads
 from outlast.tools.alerts.deduplication import AlertMarkers
 from outlast.tools.alerts.delivery import Outbox, redact_destination, send
 from outlast.tools.alerts.process import as_json
 from outlast.tools.alerts.rules import MAX_NONFINITE_STEPS, Alert, AlertRules
+from outlast.trainer.commands.launch import read_options
+from outlast.trainer.config import Config, load_config
 
 
 def alerts_for(events: list[dict[str, Any]], rules: AlertRules) -> list[tuple[str, bool]]:

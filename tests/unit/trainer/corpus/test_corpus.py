@@ -19,8 +19,8 @@ import tokenizers
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outlast.config import Config, Data, Training, Validation
 from outlast.errors import ConfigError, DataError, StorageError, UserError
+from outlast.trainer.config import Config, Data, Training, Validation
 from outlast.trainer.corpus import Corpus, open_corpus, prepare, prepare_command, token_store, token_writer
 from outlast.trainer.corpus.build import RunData, open_data
 from outlast.trainer.corpus.readers import sources

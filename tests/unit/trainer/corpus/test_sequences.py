@@ -19,8 +19,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tiny_runs import tiny_trainer
 
-from outlast.config import Config, Data, Training, check_config, load_config
 from outlast.errors import ConfigError, DataError
+from outlast.trainer.config import Config, Data, Training, check_config, load_config
 from outlast.trainer.corpus import Corpus, prepare, token_store
 from outlast.trainer.corpus.build import RunData, open_data
 from outlast.trainer.corpus.prefetch import Prefetcher

@@ -12,10 +12,10 @@ from tokenizer_builders import BOS, END, TURN, tokenizer_folder, tokenizer_json
 from tokenizers import Tokenizer
 from transformers import AutoTokenizer
 
-from outlast.config import Data
 from outlast.errors import DataError
 from outlast.trainer.commands.export import export
 from outlast.trainer.commands.sample import RunModel, sample_command
+from outlast.trainer.config import Data
 from outlast.trainer.corpus import Corpus, open_corpus, prepare, token_store
 from outlast.trainer.corpus.build import open_data
 from outlast.trainer.corpus.tokenizer.load import load_tokenizer

@@ -9,8 +9,8 @@ from tiny_runs import tiny_config
 from tokenizer_builders import tokenizer_folder, tokenizer_json
 from transformers import AutoTokenizer
 
-from outlast.config import Data
 from outlast.errors import DataError
+from outlast.trainer.config import Data
 from outlast.trainer.corpus import Corpus, open_corpus, prepare
 from outlast.trainer.corpus.build import open_data
 from outlast.trainer.models import check_tokenizer

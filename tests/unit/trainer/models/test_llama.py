@@ -17,10 +17,10 @@ from hypothesis import strategies as st
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 from torch import Tensor, nn
 
-from outlast.config import Model
 from outlast.errors import ConfigError, UserError
 from outlast.gradients.numerics.probe import numerics_probe
 from outlast.trainer.commands.sample import sample_command
+from outlast.trainer.config import Model
 from outlast.trainer.corpus import Corpus, prepare
 from outlast.trainer.generation import continue_text, generate
 from outlast.trainer.models import (

@@ -16,13 +16,12 @@ from tiny_runs import trained
 from transformers import AutoModelForCausalLM
 
 from outlast.audit import audit
-from outlast.config import Config, LoRA, Model, load_config, trajectory_fields
 from outlast.errors import UserError
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.commands.export import export
 from outlast.trainer.commands.sample import RunModel
-from outlast.trainer.config import default_lr
+from outlast.trainer.config import Config, LoRA, Model, default_lr, load_config, trajectory_fields
 from outlast.trainer.models import make_model, num_parameters
 from outlast.trainer.models.hf import Transformers
 from outlast.trainer.testing import InProcessGroups

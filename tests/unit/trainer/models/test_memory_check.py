@@ -9,8 +9,8 @@ import pytest
 import torch
 from tiny_runs import tiny_config, tiny_trainer
 
-from outlast.config import LoRA, Model
 from outlast.errors import ConfigError
+from outlast.trainer.config import LoRA, Model
 from outlast.trainer.models import build, make_model, memory_check, num_parameters
 
 

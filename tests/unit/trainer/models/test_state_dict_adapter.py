@@ -18,12 +18,12 @@ from safetensors.torch import load_file, save_file
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from outlast.config import Config, Model, load_config
 from outlast.errors import UserError
 from outlast.events import read_events
 from outlast.trainer.commands.export import export, export_command
 from outlast.trainer.commands.import_hf import import_command
 from outlast.trainer.commands.sample import RunModel
+from outlast.trainer.config import Config, Model, load_config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.corpus.tokenizer.hf_format import byte_tokenizer
 from outlast.trainer.models import Llama, build, check_keeps_documents_apart, flops_per_token, make_model

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from outlast import config
-from outlast.config.hub_ids import is_hub_id
 from outlast.errors import DataError
+from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.trainer.corpus import Corpus, is_same_tokenizer
 from outlast.trainer.corpus.token_store import TOKENIZER
 from outlast.trainer.corpus.tokenizer.load import TRAINED_WITH, load_tokenizer

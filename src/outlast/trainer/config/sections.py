@@ -1,29 +1,54 @@
-"""The config sections, with each setting's type, default and description.
+"""The sections of the built-in trainer's config, with each setting's type, default and description.
 
-Imports no torch, so that `outlast --help` and `outlast launch` start quickly.
+They extend the core's `Settings`. Imports no torch, so that `outlast --help` and `outlast launch` start quickly.
 """
 
 import dataclasses
 import math
-from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Self
 
-from outlast.config.alerts import Alerts
-from outlast.config.fault_tolerance import FaultTolerance, OuterOptimizer
-from outlast.config.field_metadata import if_changed, lora, trajectory
+from outlast.config.fault_tolerance import FaultToleranceSettings
+from outlast.config.field_metadata import TRAJECTORY, if_changed, trajectory
+from outlast.config.settings import (
+    DEFAULT_CHECKPOINT_INTERVAL,
+    CheckpointSettings,
+    JobSettings,
+    ParallelismSettings,
+    Settings,
+    TrainingSettings,
+    leaf_values,
+    marked_values,
+)
+from outlast.config.store_urls import absolute_location
+from outlast.config.trainer_entry_points import DEFAULT_TRAINER
+from outlast.trainer.config.hub_ids import absolute_or_hub_id
 
-DEFAULT_TRAINER = "outlast.trainer:Trainer"
+
+def lora(default: Any) -> Any:
+    """Return a dataclass field that must match on resume, but only in runs that train a LoRA adapter."""
+    return field(default=default, metadata={**TRAJECTORY, "lora": True})
+
+
+def _field_order(names: str) -> type[object]:
+    """Return a base class that fixes the order of a dataclass's fields, and so of its positional arguments."""
+    return dataclasses.make_dataclass("FieldOrder", [(name, object) for name in names.split()], frozen=True)
+
+
+_TrainingOrder = _field_order(
+    "steps seq_len local_batch_size global_batch_size accumulation mixed_precision_param max_norm seed deterministic "
+    "require_deterministic tf32"
+)
+_ConfigOrder = _field_order(
+    "job model lora data training optimizer lr_scheduler parallelism activation_checkpoint compile checkpoint "
+    "validation fault_tolerance outer_optimizer metrics profiling"
+)
 
 
 @dataclass(frozen=True)
-class Job:
+class Job(JobSettings):
     """The run directory, trainer class and callbacks."""
 
-    run_dir: str = ""
-    """Run directory, for events, logs, checkpoints and metrics. An existing run is resumed. Empty: create
-    runs/NAME-TIME.
-    """
     trainer: str = trajectory(DEFAULT_TRAINER)
     """Trainer class, as module:Class. The working directory is searched first. Short form: `--trainer`. See `outlast
     docs extending`.
@@ -142,21 +167,16 @@ class Data:
 
 
 @dataclass(frozen=True)
-class Training:
+class Training(TrainingSettings, _TrainingOrder):
     """Run length, batch sizes, precision and device."""
 
     steps: int = trajectory(200)
-    """Total number of optimizer steps."""
     seq_len: int = trajectory(256)
     """Sequence length in tokens."""
     local_batch_size: int = trajectory(4)
     """Sequences per rank in each forward pass. The microbatch size is this times the number of ranks per group."""
     global_batch_size: int = trajectory(24)
     """Sequences per step, regardless of how many groups are alive. Must be a multiple of the microbatch size."""
-    accumulation: Literal["exact", "float"] = trajectory("exact")
-    """How microbatch gradients are accumulated. "exact": in int64, which is bitwise identical in any order. "float": in
-    fp32, which is slightly faster and uses the same samples, but whose rounding depends on which groups took part.
-    """
     mixed_precision_param: Literal["float32", "bfloat16"] = trajectory("float32")
     """Dtype of matrix multiplications and all-gathered parameters. Gradient reductions, master weights and optimizer
     state stay in float32.
@@ -165,20 +185,8 @@ class Training:
     """Clip gradients to this global L2 norm. 0: no clipping."""
     seed: int = trajectory(0)
     """Random seed for weight initialization and data order."""
-    deterministic: bool = trajectory(True)
-    """Use only deterministic algorithms on GPUs. Some are slower. An operation that has none gets a warning, and
-    the run is then not reproducible. CPUs are always deterministic.
-    """
-    require_deterministic: bool = False
-    """Exit at an operation that has no deterministic kernel. The flag `--training.deterministic` turns this on too."""
     tf32: bool = trajectory(False)
     """Allow TF32 (a 10-bit mantissa) in float32 matrix multiplications on GPUs, which is several times faster."""
-    max_skipped_steps: int = trajectory(10)
-    """Abort the run after this many consecutive updates were skipped because of non-finite gradients."""
-    device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Device to train on. "auto": a GPU if one is available."""
-    threads: int = 0
-    """CPU threads per rank. 0: divide the cores among the ranks on this host."""
     min_unit_ms: float = 0.0
     """Minimum duration of a microbatch in milliseconds. Slows down a tiny model for timing experiments."""
 
@@ -224,42 +232,17 @@ class LRScheduler:
 
 
 @dataclass(frozen=True)
-class Checkpoint:
+class Checkpoint(CheckpointSettings):
     """Checkpointing and resuming."""
 
-    enable: bool = True
-    """Checkpoint the model, optimizer and step, and resume from the newest complete checkpoint."""
-    interval: int = 100
-    """Steps between checkpoints. The last step is always checkpointed."""
-    async_mode: Literal["async", "disabled"] = "async"
-    """How checkpoints are written. "async": copy the state at a step boundary and write the copy in the background.
-    "disabled": block training until the write finishes.
-    """
-    keep_latest_k: int = 3
-    """Number of most recent complete checkpoints to keep. 0: keep all."""
-    keep_every: int = 0
-    """Permanently keep the first checkpoint at or after each multiple of this many steps. 0: disabled."""
-    keep_best: bool = False
-    """Also keep the checkpoint with the lowest validation loss."""
-    store: str = ""
-    """Remote store that checkpoints are uploaded to in the background, and that hosts resume from: s3://bucket/mine,
-    any other fsspec URL, or a directory. Empty: no store.
-    """
-    max_unsaved_steps: int = 0
-    """Abort the run after this many steps without a successful checkpoint. Until then, failed writes are retried while
-    training continues. 0: ten times `interval`.
-    """
-    stop_grace_s: float = 25.0
-    """Seconds allowed after SIGTERM or Ctrl-C to finish the current step and write a checkpoint. After half of this
-    time, a replica group stops waiting for the other groups to finish the step.
-    """
-    allow_change: tuple[str, ...] = ()
-    """Settings that may differ from those of the checkpoint being resumed, such as optimizer.lr; "corpus" for
-    different training data; or "code" for an edited trainer. Short form: --allow-change KEY.
-    """
-    load_step: int = -1
-    """Resume from the checkpoint of this step, and move later ones to rolled-back/. It takes effect once, so restarts
-    of the same command keep their progress. -1: the newest checkpoint."""
+    interval: int = DEFAULT_CHECKPOINT_INTERVAL
+
+
+@dataclass(frozen=True)
+class FaultTolerance(FaultToleranceSettings):
+    """Fault-tolerant training with several replica groups. Timeouts default to multiples of `detection`."""
+
+    recheck: float = 0.005
 
 
 @dataclass(frozen=True)
@@ -283,11 +266,9 @@ class Validation:
 
 
 @dataclass(frozen=True)
-class Parallelism:
+class Parallelism(ParallelismSettings):
     """How the model is sharded across the ranks of a replica group."""
 
-    data_parallel_shard_degree: int = -1
-    """Number of ranks that the model is sharded across (FSDP2). -1: all ranks of the group."""
     reshard_after_forward: bool = True
     """Free a block's all-gathered parameters between its forward and backward passes. Saves memory at the cost of one
     more all-gather per block. Results are bitwise identical either way.
@@ -360,8 +341,8 @@ class Profiling:
 
 
 @dataclass(frozen=True)
-class Config:
-    """The complete configuration of a run."""
+class Config(Settings, _ConfigOrder):
+    """The complete configuration of a run of the built-in trainer."""
 
     job: Job = field(default_factory=Job)
     model: Model = field(default_factory=Model)
@@ -376,10 +357,8 @@ class Config:
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
     validation: Validation = field(default_factory=Validation)
     fault_tolerance: FaultTolerance = field(default_factory=FaultTolerance)
-    outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
     metrics: Metrics = field(default_factory=Metrics)
     profiling: Profiling = field(default_factory=Profiling)
-    alerts: Alerts = field(default_factory=Alerts)
 
     @property
     def adapter(self) -> LoRA:
@@ -392,40 +371,24 @@ class Config:
 
     def own_units(self, ranks: int = 1) -> int:
         """Return the microbatches per optimizer step: all of them, or one group's share in semi-synchronous mode."""
-        f = self.fault_tolerance
-        return self.units(ranks) // (f.groups if f.semi_sync_method else 1)
+        return self.fault_tolerance.share_of(self.units(ranks))
+
+    def for_storage(self) -> Self:
+        """Return the config as it is stored with checkpoints. Its input paths are absolute too."""
+        d, m = self.data, self.model
+        mix = tuple(f"{absolute_location(path)}={weight}" for path, _, weight in (p.rpartition("=") for p in d.mix))
+        return dataclasses.replace(
+            super().for_storage(),
+            model=dataclasses.replace(m, path=absolute_or_hub_id(m.path), weights=absolute_or_hub_id(m.weights)),
+            data=dataclasses.replace(
+                d, path=absolute_location(d.path), mix=mix, tokenizer=absolute_or_hub_id(d.tokenizer)
+            ),
+            validation=dataclasses.replace(self.validation, path=absolute_location(self.validation.path)),
+        )
 
 
-C = TypeVar("C", bound=Config)
-
-_BUILTIN_FIELDS = {
-    f"{s.name}.{f.name}": f
-    for s in dataclasses.fields(Config)
-    for f in dataclasses.fields(getattr(Config(), s.name))
-    if s.name != "lora"  # older custom trainers may define their own section of this name
-}
-
-
-def _leaves(c: Config) -> Iterator[tuple[str, dataclasses.Field[Any], Any]]:
-    """Yield the `section.key` name, the field and the value of every setting."""
-    for section in dataclasses.fields(c):
-        part = getattr(c, section.name)
-        for f in dataclasses.fields(part) if dataclasses.is_dataclass(part) else ():
-            yield f"{section.name}.{f.name}", f, getattr(part, f.name)
-
-
-def leaf_values(c: Config) -> Iterator[tuple[str, Any]]:
-    """Yield the `section.key` name and the value of every setting."""
-    return ((name, value) for name, _, value in _leaves(c))
-
-
-def with_values(c: C, values: Mapping[str, Any]) -> C:
-    """Return a config with other values for some settings, by `section.key`, as JSON has them. Ignore other keys."""
-    for name in [name for name, _ in leaf_values(c) if name in values]:
-        (section, _, key), value = name.partition("."), values[name]
-        part = dataclasses.replace(getattr(c, section), **{key: tuple(value) if isinstance(value, list) else value})
-        c = dataclasses.replace(c, **{section: part})
-    return c
+# Older custom trainers may define their own section `lora`.
+_BUILTIN_KEYS = {key for key, _ in leaf_values(Config()) if not key.startswith("lora.")}
 
 
 def trajectory_fields(c: Config) -> dict[str, Any]:
@@ -433,26 +396,8 @@ def trajectory_fields(c: Config) -> dict[str, Any]:
 
     Fields of custom sections are assumed to do so unless their metadata has `trajectory: False`.
     """
-    out: dict[str, Any] = {}
-    for name, f, value in _leaves(c):
-        is_unused = (
-            (f.metadata.get("semi_sync") and not c.fault_tolerance.semi_sync_method)
-            or (f.metadata.get("sparseloco") and not c.fault_tolerance.is_sparse)
-            or (f.metadata.get("lora") and not c.adapter.rank)
-            or (f.metadata.get("if_changed") and value == f.default)
-        )
-        if not is_unused and f.metadata.get("trajectory", name not in _BUILTIN_FIELDS):
-            out[name] = list(value) if isinstance(value, tuple) else value  # as after a JSON round trip
-    return out
-
-
-UNSAID: dict[str, Any] = {"lora.rank": 0} | {
-    key: f.default for key, f in _BUILTIN_FIELDS.items() if f.metadata.get("if_changed")
-}
-"""Settings that are recorded in a checkpoint's run fingerprint only when used, with the value that absence implies."""
-
-
-def is_fixed(key: str) -> bool:
-    """Return whether a setting can never change on resume, because it determines tensor shapes or the data position."""
-    fixed = {"training.global_batch_size", "job.trainer", "fault_tolerance.semi_sync_method"}
-    return key in fixed | {"lora.rank", "lora.modules"} or key.startswith("model.")
+    return {
+        key: value
+        for key, value, marks in marked_values(c)
+        if marks.get("trajectory", key not in _BUILTIN_KEYS) and (c.adapter.rank or not marks.get("lora"))
+    }

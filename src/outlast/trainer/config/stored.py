@@ -9,23 +9,18 @@ import tomllib
 from pathlib import Path
 from typing import Any, TypeVar
 
-from outlast.config import UNSAID, Config, bounded_toml, kept_toml, trajectory_fields
+from outlast.config import asked_trainer, bounded_toml, kept_toml
+from outlast.events import last_commit
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_files import CONFIG
+from outlast.state.storage.run_identity import UNSAID
+from outlast.trainer.config import Config, load_config, trajectory_fields
 from outlast.utils.atomic_fs import write_atomic
-
-CONFIG = "config.toml"
 
 _INPUTS = {"model": ("path", "weights"), "data": ("path", "mix", "tokenizer")}
 """Section -> the settings that name files which may be moved after training."""
 
 C = TypeVar("C", bound=Config)
-
-
-def trained_config_file(run_dir: Path, step: int = -1) -> Path:
-    """Return the config file of a step's checkpoint, else of the newest checkpoint, else of the run directory."""
-    has_step = step > 0 and checkpoint_files.is_complete(run_dir, step)
-    found = step if has_step else checkpoint_files.newest_step(run_dir, None)
-    return (run_dir if found is None else checkpoint_files.checkpoint_path(run_dir, found)) / CONFIG
 
 
 def refresh_config(config: Config) -> None:
@@ -65,3 +60,20 @@ def _value(table: dict[str, Any], name: str) -> Any:
     section, _, key = name.partition(".")
     part = table.get(section)
     return part.get(key) if isinstance(part, dict) else None
+
+
+def check_stored_config(config: Config, run_dir: Path) -> None:
+    """Check that a config is compatible with any run that is already in a directory.
+
+    Raises:
+        UserError: A setting that affects the weights differs from the existing run's.
+    """
+    file = checkpoint_files.trained_config_file(run_dir, config.checkpoint.load_step)
+    # A run that hasn't trained yet may change any setting.
+    if file.exists() and (last_commit(run_dir) or checkpoint_files.checkpoint_steps(run_dir)):
+        # compared first, because it determines the other settings
+        trainer = {"job.trainer": asked_trainer(file, ())}
+        same = trainer["job.trainer"] == config.job.trainer
+        stored = trajectory_fields(load_config(file, cls=type(config), check=False)) if same else trainer
+        current = {name: value for name, value in trajectory_fields(config).items() if same or name in trainer}
+        checkpoint_files.check_changes(stored, current, config.checkpoint.allow_change, f"the run in {run_dir}")

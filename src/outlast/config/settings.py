@@ -1,0 +1,190 @@
+"""The settings that the engine and the launcher read, whichever program trains. Imports no torch.
+
+A setting whose default depends on the program is None until it is given. A script's settings come from the launcher's
+flags and the arguments of `outlast.run`. The built-in trainer's `Config` extends them.
+"""
+
+import dataclasses
+import typing
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, Self, TypeVar
+
+from outlast.config.alerts import Alerts
+from outlast.config.fault_tolerance import FaultToleranceSettings, OuterOptimizer
+from outlast.config.field_metadata import trajectory
+from outlast.config.store_urls import absolute_location
+
+DEFAULT_CHECKPOINT_INTERVAL = 100
+
+
+@dataclass(frozen=True)
+class JobSettings:
+    """The run directory."""
+
+    run_dir: str = ""
+    """Run directory, for events, logs, checkpoints and metrics. An existing run is resumed. Empty: create
+    runs/NAME-TIME.
+    """
+
+
+@dataclass(frozen=True)
+class TrainingSettings:
+    """Run length, numerics and device."""
+
+    steps: int | None = trajectory(None)
+    """Total number of optimizer steps."""
+    accumulation: Literal["exact", "float"] = trajectory("exact")
+    """How microbatch gradients are accumulated. "exact": in int64, which is bitwise identical in any order. "float": in
+    fp32, which is slightly faster and uses the same samples, but whose rounding depends on which groups took part.
+    """
+    deterministic: bool = trajectory(True)
+    """Use only deterministic algorithms on GPUs. Some are slower. An operation that has none gets a warning, and
+    the run is then not reproducible. CPUs are always deterministic.
+    """
+    require_deterministic: bool = False
+    """Exit at an operation that has no deterministic kernel. The flag `--training.deterministic` turns this on too."""
+    max_skipped_steps: int = trajectory(10)
+    """Abort the run after this many consecutive updates were skipped because of non-finite gradients."""
+    device: Literal["auto", "cpu", "cuda"] = "auto"
+    """Device to train on. "auto": a GPU if one is available."""
+    threads: int = 0
+    """CPU threads per rank, which affect how sums are rounded. 0: OUTLAST_THREADS or 1 for a script; the built-in
+    trainer divides the cores among the ranks on this host.
+    """
+
+
+@dataclass(frozen=True)
+class ParallelismSettings:
+    """The size of a replica group."""
+
+    data_parallel_shard_degree: int = -1
+    """Number of ranks that the model is sharded across (FSDP2). -1: all ranks of the group."""
+
+
+@dataclass(frozen=True)
+class CheckpointSettings:
+    """Checkpointing and resuming."""
+
+    enable: bool = True
+    """Write checkpoints of the model, optimizer and step, from which the run resumes."""
+    interval: int | None = None
+    """Steps between checkpoints. The last step is always checkpointed. A script's default is its trainer's own
+    interval, such as `save_steps`, or else 100.
+    """
+    async_mode: Literal["async", "disabled"] = "async"
+    """How checkpoints are written. "async": copy the state at a step boundary and write the copy in the background.
+    "disabled": block training until the write finishes.
+    """
+    keep_latest_k: int = 3
+    """Number of most recent complete checkpoints to keep. 0: keep all."""
+    keep_every: int = 0
+    """Permanently keep the first checkpoint at or after each multiple of this many steps. 0: disabled."""
+    keep_best: bool = False
+    """Also keep the checkpoint with the lowest validation loss. Only the built-in trainer has one."""
+    store: str = ""
+    """Remote store that checkpoints are uploaded to in the background, and that hosts resume from: s3://bucket/mine,
+    any other fsspec URL, or a directory. Empty: no store.
+    """
+    max_unsaved_steps: int = 0
+    """Abort the run after this many steps without a successful checkpoint. Until then, failed writes are retried while
+    training continues. 0: ten times `interval`.
+    """
+    stop_grace_s: float = 25.0
+    """Seconds allowed after SIGTERM or Ctrl-C to finish the current step and write a checkpoint. After half of this
+    time, a replica group stops waiting for the other groups to finish the step.
+    """
+    allow_change: tuple[str, ...] = ()
+    """Settings that may differ from those of the checkpoint being resumed, such as optimizer.lr; "corpus" for
+    different training data; or "code" for an edited trainer. Short form: --allow-change KEY.
+    """
+    load_step: int = -1
+    """Resume from the checkpoint of this step, and move later ones to rolled-back/. It takes effect once, so restarts
+    of the same command keep their progress. -1: the newest checkpoint."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings of a run, by section. A setting's flag is `--section.key`."""
+
+    job: JobSettings = field(default_factory=JobSettings)
+    training: TrainingSettings = field(default_factory=TrainingSettings)
+    parallelism: ParallelismSettings = field(default_factory=ParallelismSettings)
+    checkpoint: CheckpointSettings = field(default_factory=CheckpointSettings)
+    fault_tolerance: FaultToleranceSettings = field(default_factory=FaultToleranceSettings)
+    outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
+    alerts: Alerts = field(default_factory=Alerts)
+
+    @property
+    def total_steps(self) -> int:
+        """`training.steps`, for code that runs after the program has set it."""
+        assert self.training.steps is not None
+        return self.training.steps
+
+    def for_storage(self) -> Self:
+        """Return the settings as they are stored with checkpoints.
+
+        The run directory is omitted because it may move, and so are one-time settings and secrets. Paths are made
+        absolute, so that the run can be resumed from any working directory.
+        """
+        store, bucket = absolute_location(self.checkpoint.store), absolute_location(self.fault_tolerance.bucket)
+        return dataclasses.replace(
+            with_run_dir(self, ""),
+            checkpoint=dataclasses.replace(self.checkpoint, allow_change=(), load_step=-1, store=store),
+            fault_tolerance=dataclasses.replace(self.fault_tolerance, bucket=bucket),
+            alerts=self.alerts.without_secrets(),
+        )
+
+
+S = TypeVar("S", bound=Settings)
+
+
+def leaf_fields(c: Settings) -> Iterator[tuple[str, dataclasses.Field[Any], Any]]:
+    """Yield the `section.key` name, the field and the value of every setting."""
+    for section in dataclasses.fields(c):
+        part = getattr(c, section.name)
+        for f in dataclasses.fields(part) if dataclasses.is_dataclass(part) else ():
+            yield f"{section.name}.{f.name}", f, getattr(part, f.name)
+
+
+def leaf_values(c: Settings) -> Iterator[tuple[str, Any]]:
+    """Yield the `section.key` name and the value of every setting."""
+    return ((name, value) for name, _, value in leaf_fields(c))
+
+
+def with_values(c: S, values: Mapping[str, Any]) -> S:
+    """Return a copy with other values for some settings, by `section.key`, as JSON has them. Ignore other keys."""
+    for name in [name for name, _ in leaf_values(c) if name in values]:
+        (section, _, key), value = name.partition("."), values[name]
+        part = dataclasses.replace(getattr(c, section), **{key: tuple(value) if isinstance(value, list) else value})
+        c = dataclasses.replace(c, **{section: part})
+    return c
+
+
+def marked_values(c: Settings) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
+    """Yield the name, JSON value and field metadata of each setting, except those that fingerprints omit if unused."""
+    ft = c.fault_tolerance
+    for name, f, value in leaf_fields(c):
+        is_unused = (
+            (f.metadata.get("semi_sync") and not ft.semi_sync_method)
+            or (f.metadata.get("sparseloco") and not ft.is_sparse)
+            or (f.metadata.get("if_changed") and value == f.default)
+        )
+        if not is_unused:
+            yield name, list(value) if isinstance(value, tuple) else value, f.metadata
+
+
+def with_run_dir(config: S, run_dir: str) -> S:
+    """Return a copy of the settings with `job.run_dir` set to `run_dir`."""
+    return dataclasses.replace(config, job=dataclasses.replace(config.job, run_dir=run_dir))
+
+
+def section_from_dict(kind: Any, values: dict[str, Any]) -> Any:
+    """Build a section from a dict, converting JSON lists to tuples."""
+    return kind(**{key: tuple(value) if isinstance(value, list) else value for key, value in values.items()})
+
+
+def config_from_dict(cls: type[S], values: dict[str, Any]) -> S:
+    """Build settings from the result of `dataclasses.asdict`, which may have passed through JSON."""
+    kinds = typing.get_type_hints(cls)
+    return cls(**{name: section_from_dict(kinds[name], fields) for name, fields in values.items()})

@@ -1,0 +1,106 @@
+"""`outlast launch` without a script, which runs a trainer class on several replica groups."""
+
+import contextlib
+import dataclasses
+import json
+import shutil
+from collections.abc import Sequence
+
+from outlast.config import DEFAULT_TRAINER, asked_trainer
+from outlast.config.parser import UnknownArgumentError
+from outlast.config.trainer_entry_points import RANK_ENTRY
+from outlast.errors import EXIT_OK, ConfigError
+from outlast.launch import forkserver_client
+from outlast.launch.help_text import exit_if_help
+from outlast.launch.inspector import Inspector
+from outlast.launch.lighthouse import choose_address
+from outlast.launch.options import LaunchOptions, build_options, check_gpus, read_command
+from outlast.launch.run_directory import RunDirectory, make_run_dir, point_to_unfinished_run
+from outlast.launch.supervisor import Supervisor
+from outlast.state.storage import checkpoint_files, rollback
+from outlast.trainer.config import Config
+from outlast.trainer.config.stored import check_stored_config
+from outlast.trainer.front_end import TrainerFrontEnd
+from outlast.trainer.hf_hub import with_downloads
+from outlast.trainer.loader import config_class, load_trainer
+from outlast.utils.plain_text import single_line
+from outlast.utils.safe_stdout import ignore_output_errors
+from outlast.utils.signals import exit_on_stop_signal, ignore_stop_signals
+from outlast.utils.sockets import listen
+
+PRELOAD: tuple[str, ...] = (
+    "outlast.trainer.worker",
+    "outlast.trainer.corpus.grain_shuffle",
+    *forkserver_client.PRELOAD,
+)
+"""Modules that the fork server preloads for the built-in trainer."""
+PRELOAD_HF = ("transformers.modeling_utils", "transformers.models.auto.modeling_auto")
+"""Additional modules that the fork server preloads for transformers models, which saves seconds per restart."""
+PRELOAD_LORA = ("peft",)
+"""Additional modules that the fork server preloads when a LoRA adapter is trained."""
+
+
+def read_options(args: Sequence[str]) -> LaunchOptions:
+    """Parse the arguments of `outlast launch` for a trainer class. If they ask for help, print it and exit.
+
+    Raises:
+        ConfigError: The options are invalid.
+    """
+    command = read_command(args)
+    spec = asked_trainer(command.file, command.args)
+    if spec != DEFAULT_TRAINER and {"-h", "--help", "--help-all"} & set(args):
+        exit_if_help(["--help-all"], config_class(load_trainer(spec)))
+    exit_if_help(args, Config)
+    with contextlib.closing(Inspector()) as inspector:
+        return build_options(command, TrainerFrontEnd(spec, inspector))
+
+
+def launch_command(args: Sequence[str], preload: Sequence[str] = PRELOAD, entry: str = RANK_ENTRY) -> int:
+    """Run `outlast launch` for a trainer class, and return the exit code.
+
+    Args:
+        args: The command-line arguments.
+        preload: See `ForkServerClient`.
+        entry: See `ForkServerClient`.
+
+    Raises:
+        UserError: The job couldn't be started.
+    """
+    exit_on_stop_signal()
+    ignore_output_errors()
+    try:
+        options = read_options(args)
+    except UnknownArgumentError as e:
+        if not shutil.which(e.argument):
+            raise
+        raise ConfigError(f"{e}, or put the command first: outlast launch {e.argument} [OPTIONS] -- ARGS") from None
+    check_gpus(options, shards=True)
+    from outlast.trainer.corpus.preflight import check_inputs  # imports numpy, which `--help` doesn't need
+
+    front_end, config = options.front_end, options.config
+    assert isinstance(front_end, TrainerFrontEnd) and isinstance(config, Config)
+    listen(config.fault_tolerance.host).close()
+    if front_end.reads_corpus:
+        check_inputs(config)  # once, before any group starts, so that all find the corpus ready
+    options = dataclasses.replace(options, config=(config := with_downloads(config)))
+    if config.model.name == "hf":
+        preload = (*preload, *PRELOAD_HF, *(PRELOAD_LORA if config.adapter.rank else ()))
+    address = choose_address(config.fault_tolerance.lighthouse, options.lighthouse)
+    has_checkpoints, reuse_dir = config.checkpoint.enable, bool(options.lighthouse or options.ray)
+    run_dir = make_run_dir(options.run_dir, options.config_file, has_checkpoints, reuse_dir)
+    if not (options.run_dir or reuse_dir):
+        point_to_unfinished_run(run_dir, json.dumps(args))
+    with contextlib.closing(RunDirectory(run_dir, address.port, options.with_others)) as directory:
+        check_stored_config(config, directory.path)
+        directory.write_config(config)
+        steps = config.training.steps
+        done = checkpoint_files.confirmed_end(directory.path, config.checkpoint) or {}
+        is_same_code = done.get("origin", {}).get("code", front_end.code_hash) == front_end.code_hash
+        if done.get("step") == steps and is_same_code:  # otherwise the groups compare what the code computes
+            print(single_line(f"outlast launch: {directory.path} is already finished (step {steps}): nothing to do"))
+            for suspect in rollback.stored_suspects(directory.path):
+                print(f"outlast launch: warning: {suspect.describe(directory.path)}")
+            return EXIT_OK
+        code = Supervisor(options, directory, address, preload, entry).run()
+        ignore_stop_signals()
+        return code

@@ -1,0 +1,40 @@
+"""Parsing of the built-in trainer's config from a TOML file and `--section.key=value` flags."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from outlast.config.parser import last_value, parse_settings, value_in_file
+from outlast.trainer.config.default_lr import with_default_lr
+from outlast.trainer.config.sections import Config
+from outlast.trainer.config.validation import check_config
+
+C = TypeVar("C", bound=Config)
+
+
+def load_config(
+    file: str | Path | None, args: Sequence[str] = (), cls: type[C] = Config, prog: str = "outlast", check: bool = True
+) -> C:
+    """Parse a TOML file and `--section.key=value` arguments into a validated config.
+
+    Args:
+        file: A TOML file with one table per section, or None for the defaults.
+        args: Command-line arguments, which override the file. `--help` prints every field and exits.
+        cls: `Config`, or a subclass with custom sections.
+        prog: The command name shown in `--help`.
+        check: Whether to run `check_config`. A caller that completes the config first runs it afterwards.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid. The message names the key, the value found, the value expected and
+            the closest valid name.
+    """
+    config = parse_settings(file, args, cls, prog)
+    if last_value(args, "optimizer.lr") is None and value_in_file(file, "optimizer", "lr") is None:
+        run_dir = getattr(config, "run_dir", "") or config.job.run_dir
+        # Without a checkpoint, the directory's config is left over from an aborted start.
+        trained = run_dir and any(Path(run_dir).glob("checkpoints/step-*"))
+        earlier = value_in_file(Path(run_dir) / "config.toml", "optimizer", "lr") if trained else None
+        config = with_default_lr(config, earlier)
+    if check:
+        check_config(config)
+    return config
