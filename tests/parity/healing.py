@@ -14,7 +14,6 @@ from typing import Any
 from unittest import mock
 
 from outlast.config.launch_context import LaunchContext
-from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
 from outlast.replication.protocol import effects
@@ -57,7 +56,7 @@ class SolitaryGroup(ReplicatedCoordinator):
             position=(0, 1),
             disconnect=lambda: None,
             connect=lambda effect, plan: None,
-            reduce=self._reduce_alone,
+            reduce=lambda effect, plan, overlaps: engine.reduce_gradients(None, effect.seal),
             link_rate=lambda: math.inf,
         )
         self.server = PayloadServer("127.0.0.1", TOKEN, 60.0)
@@ -66,12 +65,6 @@ class SolitaryGroup(ReplicatedCoordinator):
         rules = ProtocolRules(self.name, spec.microbatches, engine.total_steps, 1, 1, True, {})
         self.replica = self.build_member(StepStateMachine(rules, custom_loop=spec.is_user_program))
         return self.replica
-
-    def _reduce_alone(self, effect: effects.AllReduce, plan: Any, overlaps: bool) -> Any:
-        try:
-            return self.engine.reduce_gradients(None, effect.seal)
-        except OutOfRangeError as e:
-            return e
 
     def build_member(self, protocol: StepStateMachine) -> Replica:
         return Replica(protocol, 60.0)

@@ -1,26 +1,23 @@
 """The gradient accumulator of a script, whose trained parameters may change between steps."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
-import xxhash
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
-from torch.distributed.tensor import DTensor
 
 from outlast.engine.core import Engine
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.errors import UserError
-from outlast.gradients.accumulator import ExactAccumulator, GradientAccumulator, make_accumulator
+from outlast.gradients.accumulator import GradientAccumulator, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE, Expected
-from outlast.gradients.gradient_hooks import GradientSummary
+from outlast.gradients.interface import Accumulator
 from outlast.gradients.mesh_gradients import MeshGradients, check_replicas
 from outlast.gradients.microbatch_stats import SPARSE
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
-from outlast.gradients.numerics.microbatch_check import combine_hashes, gradient_hash, tensor_hash
 from outlast.gradients.optimizer import norm_by_rows
 from outlast.gradients.rank_accumulator import (
     ReplicatedModelAccumulator,
@@ -56,8 +53,7 @@ class GradientManager:
 
     def __init__(self, engine: Engine, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
         self._kind, self._num_microbatches = engine.config.training.accumulation, microbatches
-        self._objects, self._ranks, self._joined = objects, engine.ranks, engine.flush_microbatch_events
-        self._log, self.frees = engine.log, frees
+        self._objects, self._ranks, self._log, self.frees = objects, engine.ranks, engine.log, frees
         has_peers = not (
             isinstance(engine.coordinator, LocalCoordinator) or engine.config.fault_tolerance.semi_sync_method
         )
@@ -67,9 +63,6 @@ class GradientManager:
         """Whether to log that folding has stopped. An integration doesn't, unless the user asked for folding."""
         # An overflow must be found and removed before its gradient is summed.
         self._folds = self.may_fold and not any(isinstance(o, GradScaler) and o.is_enabled() for o in objects.others)
-        self._trial: Callable[[], AbstractContextManager[None]] | None = None
-        """Set during a microbatch that isn't accumulated: returns the context manager for its backward pass."""
-        self._hashes: GradientSummary[int] | None = None
         self._loaded_ranges: dict[str, int] | None = {}
         """Fixed-point ranges from a checkpoint or peer, possibly for parameters that aren't accumulated yet."""
         self._phase, self._phase_ranges = 0, dict[int, dict[str, int]]()
@@ -94,22 +87,18 @@ class GradientManager:
             ranks, count = self._ranks if mesh else Ranks(device=self._ranks.device), self._num_microbatches
             return make_accumulator(self._kind, params, count, NOMINAL_TARGETS, ranks, 0, ranges, in_place=True)
 
-        self.accumulator: GradientAccumulator | ReplicatedModelAccumulator | ShardedModelAccumulator
+        self.accumulator: Accumulator
         if mesh:
             self.accumulator = make(list(mesh.slots.values()))
             self._folds &= mesh.is_complete_in_backward
         elif self._ranks.size == 1:
             self.accumulator = accumulator = make(self.params)
-            accumulator.retains = (
-                isinstance(accumulator, ExactAccumulator)
-                and accumulator.grad.nbytes * self._num_microbatches <= RETAINED_BYTES
-            )
+            is_small = accumulator.grad.nbytes * self._num_microbatches <= RETAINED_BYTES
+            accumulator.retains = is_small and self._kind == "exact"
         elif any(map(is_sharded, self._objects.modules())):
-            self.accumulator = ShardedModelAccumulator(
-                make, self.params, self._objects.modules(), self._ranks, self._joined
-            )
+            self.accumulator = ShardedModelAccumulator(make, self.params, self._objects.modules(), self._ranks)
         else:
-            self.accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks, self._joined)
+            self.accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks)
         folder = self.accumulator.folder
         folder.is_enabled, folder.on_disabled, folder.hooks.frees = self._folds, self._stop_folding, self.frees
 
@@ -192,15 +181,11 @@ class GradientManager:
 
     def backward_pass(self, expected: Callable[[], Expected | None]) -> AbstractContextManager[None]:
         """Return the context manager for the backward pass of a microbatch that `expected` describes."""
-        if isinstance(self.accumulator, ShardedModelAccumulator):  # FSDP2's reduce-scatter delivers the gradients
-            self.accumulator.expected = expected
-            return nullcontext()
-        if self._trial:
-            return self._trial()
-        if self.mesh:  # starting the all-reduce is a collective of the ranks, so it can't wait for the first gradient
-            now = expected() if self.may_fold and self.mesh.is_complete_in_backward else None
-            return self.accumulator.folder.folding(now) if now else nullcontext()
-        return self.accumulator.folder.folding(expected)
+        if not self.mesh or self.accumulator.is_trial:
+            return self.accumulator.backward_pass(expected)
+        # Starting the all-reduce is a collective of the ranks, so it can't wait for the first gradient.
+        now = expected() if self.may_fold and self.mesh.is_complete_in_backward else None
+        return self.accumulator.folder.folding(now) if now else nullcontext()
 
     def verify_folding(self) -> bool:
         """Return whether a trial microbatch's gradients could have been folded. All ranks of a mesh agree on it."""
@@ -225,41 +210,6 @@ class GradientManager:
         """Whether it has also freed them."""
         return self.frees and self.has_folded_gradients
 
-    @contextmanager
-    def discarding(self, is_first: bool) -> Iterator[None]:
-        """Context manager for microbatches that are not accumulated. All ranks of a group enter it together.
-
-        The first ones of a process leave each `p.grad` set, which reveals a script that changes them.
-        """
-        folder = self.accumulator.folder
-        self._trial = folder.parking if is_first else folder.discarding
-        if isinstance(self.accumulator, ShardedModelAccumulator):
-            self.accumulator.discards = True
-        yield
-        self._trial = None
-        if isinstance(self.accumulator, ShardedModelAccumulator):
-            self.accumulator.discards = False
-
-    def start_hash(self) -> None:
-        """Start hashing the next microbatch's gradients; `finish_hash` returns the result.
-
-        Call this before the microbatch, because its backward pass may free or scatter them.
-        """
-        if isinstance(self.accumulator, ShardedModelAccumulator):
-            self.accumulator.hasher = xxhash.xxh3_64()
-        else:
-            self._hashes = self.accumulator.folder.hooks.summarize(tensor_hash)
-
-    def finish_hash(self) -> int:
-        """Return a hash of the gradients of the microbatch that this rank, or its mesh, has just computed."""
-        if not isinstance(self.accumulator, ShardedModelAccumulator):
-            assert self._hashes is not None
-            own = combine_hashes(self._hashes.results())
-            return combine_hashes(self._ranks.all(own)) if self.mesh else own
-        hasher, self.accumulator.hasher = self.accumulator.hasher, None
-        assert hasher is not None
-        return hasher.intdigest() ^ gradient_hash([p for p in self.params if not isinstance(p, DTensor)])
-
     def check_untrained(self, number: int) -> None:
         """Check that a microbatch gave no gradient to a parameter that the other groups consider frozen.
 
@@ -276,7 +226,7 @@ class GradientManager:
     @property
     def clearable(self) -> dict[str, Tensor]:
         """The parameters whose earlier gradient a microbatch may clear. Each takes a gradient's memory meanwhile."""
-        saves_memory = self.frees or self.mesh or isinstance(self.accumulator, ShardedModelAccumulator)
+        saves_memory = self.frees or self.mesh or self.accumulator.scatters_in_backward
         return {name: p for name, (p, _) in self._prior_grads.items()} if saves_memory else self._trained
 
     def assign(self, cleared: Mapping[str, bool]) -> float:

@@ -10,7 +10,6 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
 from outlast.api.workload import CustomLoop
-from outlast.gradients.rank_accumulator import ShardedModelAccumulator
 from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.patching import replaced
 
@@ -53,7 +52,7 @@ class LossScaling:
     @contextmanager
     def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:
         yield
-        if not self._scalers or isinstance(self._loop.accumulator, ShardedModelAccumulator):
+        if not self._scalers or self._loop.accumulator.scatters_in_backward:
             return  # FSDP2 has already sent the gradients, so an overflow flags the entire microbatch
         params = self._loop.gradients.params
         grads = {i: _stored_values(p.grad) for i, p in enumerate(params) if p.grad is not None}

@@ -29,7 +29,6 @@ from outlast.gradients.numerics.microbatch_check import (
     impure_error,
     module_hashes,
 )
-from outlast.gradients.rank_accumulator import ShardedModelAccumulator
 from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import batch_multiplier
@@ -131,15 +130,15 @@ class MicrobatchRunner:
         trials of a process append some elements of their gradients to `samples`.
         """
         loop, is_first = self._loop, samples is not None
-        with loop.gradients.discarding(is_first):
-            loop.gradients.start_hash()
+        with loop.accumulator.trial(keeps_gradients=is_first):
+            loop.accumulator.start_hash()
             microbatch, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
             if before is not None:
                 check_unchanged(loop.objects.modules(), before, f"microbatch {number}")
             if samples is not None:
                 samples.append(gradient_sample(loop.gradients.params))
             self.trial_batch = microbatch.records.get(BATCH)
-            result = microbatch.loss, microbatch.weight, loop.gradients.finish_hash()
+            result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             is_wrong = not loop.gradients.verify_folding() and loop.gradients.frees and not is_first
             self._engine.clear_gradients()
         return (yield from self.trial(slot, number, before)) if is_wrong else result
@@ -231,8 +230,7 @@ class MicrobatchRunner:
 
     def _is_computed(self, number: int) -> bool:
         """Return whether a microbatch is yielded. All ranks run a sharded model together, even those without data."""
-        is_sharded = isinstance(self._loop.accumulator, ShardedModelAccumulator)
-        return self._has_data(number) or (is_sharded and not self.is_skipping)
+        return self._has_data(number) or (self._loop.accumulator.scatters_in_backward and not self.is_skipping)
 
     def _yield_to_script(
         self, slot: int, microbatch: Microbatch, is_padding: bool = False
@@ -243,7 +241,7 @@ class MicrobatchRunner:
         suffix = [self.phase, 0, 0, 0, stream] if stream else [self.phase, 0, 0, 0] if self.phase else []
         loop.seed(microbatch.number, *suffix)
         records = {hook.key: dict[str, Any]() for hook in self.hooks}
-        if self._feed and isinstance(loop.accumulator, ShardedModelAccumulator):
+        if self._feed and loop.accumulator.scatters_in_backward:
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
         microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
         if not is_marked:

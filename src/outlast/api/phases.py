@@ -5,15 +5,14 @@ the step together divide a phase's microbatches and all-reduce its gradient. If 
 step, it computes the missing microbatches itself. Exact accumulation makes the result the same.
 """
 
-from collections.abc import Callable, Generator
-from itertools import count
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 
 from outlast.api.step import Microbatch
 from outlast.api.workload import CustomLoop
-from outlast.engine.rescaling import rescale
+from outlast.engine.rescaling import reduce_in_range
 from outlast.engine.tasks import Task
-from outlast.gradients.accumulator import Exchange, Totals
-from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
+from outlast.gradients.accumulator import Totals
 
 ComputeTask = Callable[[Task], Generator[Microbatch, None, None]]
 """Yields the microbatch in slot `task.index` to the script, and adds the result to the accumulator."""
@@ -32,27 +31,23 @@ def reduce_phase(
     """
     engine, accumulator = loop.engine, loop.accumulator
     position, groups = engine.coordinator.position if is_shared else (0, 1)
-    slots, attempts = range(num_slots), count()
-    held = pending = list(slots[position::groups])
+    slots = range(num_slots)
 
-    def settle(exchange: Exchange | None = None) -> Totals | OutOfRangeError:
-        try:
-            return accumulator.settle(exchange, units=num_slots)
-        except OutOfRangeError as e:
-            return e
-
-    while True:
-        for task in accumulator.rank_tasks(pending):
+    def accumulate(indices: Sequence[int]) -> Iterator[Microbatch]:
+        for task in accumulator.rank_tasks(indices):
             with engine.coordinator.busy():
                 yield from compute(task)
         with engine.coordinator.busy():
-            accumulator.join()
+            engine.join_ranks()
         loop.before_reduce()
-        result = engine.coordinator.exchange(settle, len(slots[::groups])) if groups > 1 else settle()
-        if isinstance(result, Totals):
-            accumulator.commit(result)
-            return result
-        if result is None:  # a peer has failed
-            pending, held, groups = sorted({*slots} - {*held}), list(slots), 1
-        else:
-            pending = held if rescale(engine, result, next(attempts)) else []
+
+    held, settle, totals = slots[position::groups], partial(accumulator.settle, units=num_slots), None
+    yield from accumulate(held)
+    if groups > 1:
+        exchange = partial(engine.coordinator.exchange, settle, len(slots[::groups]))
+        totals = yield from reduce_in_range(engine, exchange, partial(accumulate, held))
+        if totals is None:  # a peer has failed
+            yield from accumulate([slot for slot in slots if slot not in held])
+    totals = totals or (yield from reduce_in_range(engine, settle, partial(accumulate, slots)))
+    accumulator.commit(totals)
+    return totals

@@ -16,7 +16,6 @@ from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
 from outlast.gradients.optimizer import norm_by_rows
-from outlast.gradients.rank_accumulator import ShardedModelAccumulator
 from outlast.parallel import Ranks
 from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
@@ -81,7 +80,7 @@ class Microbatch:
         self._gradients = loop.gradients if loop else None
         self._scale, self._scaling = scale, scaling or Scaling()
         self._params = loop.gradients.params if loop else []
-        self._sharded = loop.accumulator if loop and isinstance(loop.accumulator, ShardedModelAccumulator) else None
+        self._sharded = loop.accumulator if loop and loop.accumulator.scatters_in_backward else None
         self._is_scaled = self._is_closed = False
         self._ranks = ranks = ranks or (loop.engine.ranks if loop else Ranks())
         self._part = ranks.layout.index(*TARGET_DIMS) if ranks.layout else 0

@@ -175,10 +175,10 @@ class StepDriver:
             return
         needs_hash = engine.needs_gradient_hash(task)
         if needs_hash:
-            loop.gradients.start_hash()
+            loop.accumulator.start_hash()
         microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         if needs_hash:
-            result = microbatch.loss, microbatch.weight, loop.gradients.finish_hash()
+            result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             plan.gradient_hashes[task.index] = combine_hashes(result)
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
         proxy = microbatch.loss if engine.sync.is_synchronous and math.isfinite(microbatch.loss) else 0.0

@@ -14,9 +14,8 @@ from outlast.engine.core import Engine
 from outlast.engine.factory import make_coordinator, make_strategy
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.events import EventLog
-from outlast.gradients.accumulator import GradientAccumulator, Totals
+from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.numerics.rng import seed_all
-from outlast.gradients.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import SAMPLE_DIMS
 from outlast.state.stateful_objects import StatefulObjects
@@ -101,7 +100,7 @@ class CustomLoop(Workload):
         """Describes the values that groups are expected to share, and compares those descriptions."""
 
     @property
-    def accumulator(self) -> GradientAccumulator | ReplicatedModelAccumulator | ShardedModelAccumulator:
+    def accumulator(self) -> Accumulator:
         """The gradient accumulator. It is replaced when the set of trained parameters changes."""
         return self.gradients.accumulator
 

@@ -218,10 +218,9 @@ class Engine:
 
     def record(self, task: Task, result: MicrobatchResult) -> None:
         """Move a microbatch's gradients from `p.grad` into the accumulator, and emit its event."""
-        is_user_program = self.workload.spec.is_user_program
         accumulator, slot = self.workload.accumulator, self.sync.slot(task.index)
         num_targets, data_hash = result.num_targets, result.data_hash
-        if task.is_padding and is_user_program:
+        if task.is_padding and accumulator.divides_microbatches:
             accumulator.add_padding()
         else:
             totals = accumulator.add(
@@ -239,13 +238,20 @@ class Engine:
                     "seconds": seconds_since(result.started_at),
                 }
             )
-        # Otherwise ranks may have unequal numbers of tasks.
-        if not is_user_program or self.ranks.size == 1 or self.ranks.layout:
+        if not accumulator.divides_microbatches:
             self.flush_microbatch_events()
+
+    def join_ranks(self) -> None:
+        """Combine the microbatches that the ranks have recorded. All call this together, before the all-reduce."""
+        if self.workload.accumulator.divides_microbatches:
+            self.flush_microbatch_events()
+        self.workload.accumulator.join()
 
     @property
     def _ranks_share_microbatches(self) -> bool:
-        return bool(self.ranks.layout) or (self.sync.is_synchronous and not self.workload.spec.is_user_program)
+        """Whether all ranks record the same microbatch. In an inner step, only those of a mesh do."""
+        is_divided = self.workload.accumulator.divides_microbatches
+        return bool(self.ranks.layout) or (self.sync.is_synchronous and not is_divided)
 
     def flush_microbatch_events(self) -> None:
         """Emit the pending microbatch events of all ranks. Only rank 0 has an event log."""
@@ -263,7 +269,7 @@ class Engine:
             self.flush_microbatch_events()
 
     def reduce_gradients(self, peers: Exchange | None = None, seal: int = 0) -> Totals:
-        """All-reduce the accumulated microbatches of a synchronous step. See `GradientAccumulator.settle`."""
+        """All-reduce the accumulated microbatches of a synchronous step. See `Accumulator.settle`."""
         self.workload.before_reduce()
         with self.workload.timed("exchange"):
             return self.workload.accumulator.settle(peers, seal, self.num_microbatches())

@@ -154,7 +154,7 @@ class SyncStrategy:
 
     @abstractmethod
     def reduce(self, peers: Exchange | None, seal: int) -> Totals:
-        """All-reduce this group's gradients or weight changes with its peers'. See `GradientAccumulator.settle`."""
+        """All-reduce this group's gradients or weight changes with its peers'. See `Accumulator.settle`."""
 
     def final_steps(self) -> Iterator[StepPlan]:
         """Yield the steps without microbatches that bring a user's loop up to the last step, after training is done."""

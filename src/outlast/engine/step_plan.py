@@ -55,6 +55,12 @@ class StepPlan:
     def __iter__(self) -> Iterator[Task]:
         return self.tasks(self)
 
+    def redo(self, tasks: Iterator[Task]) -> Iterator[Task]:
+        """Yield tasks that were computed before, with `is_redo` set."""
+        self.is_redo = True
+        yield from tasks
+        self.is_redo = False
+
 
 @dataclass(frozen=True)
 class MicrobatchResult:

@@ -9,8 +9,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from outlast.config.skipped_batches import SkippedBatches
-from outlast.gradients.accumulator import GradientAccumulator, Totals
-from outlast.gradients.rank_accumulator import PerRankAccumulator
+from outlast.gradients.interface import Accumulator, Totals
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState
 
@@ -22,8 +21,7 @@ class WorkSpec:
     Attributes:
         microbatches: Per optimizer step.
         microbatch_samples: Samples per microbatch, over all ranks that share it.
-        is_user_program: User code owns the loop and the update. Groups then compare the result of every update, and
-            unless there is a mesh, each rank computes microbatches of its own.
+        is_user_program: User code owns the loop and the update. Groups then compare the result of every update.
         checkpoint_interval: Steps between checkpoints.
         digest_every: Steps between digests of the state. 0: only at the end.
         sample_shares: The number of ranks that divide a microbatch's samples, each with a pass of its own.
@@ -102,7 +100,7 @@ class Workload:
 
     @property
     @abstractmethod
-    def accumulator(self) -> GradientAccumulator | PerRankAccumulator:
+    def accumulator(self) -> Accumulator:
         """The gradient accumulator of the current step."""
 
     @abstractmethod

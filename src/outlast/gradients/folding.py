@@ -16,11 +16,10 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.gradient_hooks import GradientHooks
-from outlast.gradients.microbatch_stats import COUNT, TOKENS, StepCounters
+from outlast.gradients.microbatch_stats import COUNT, TOKENS
 from outlast.gradients.numerics.flat_gradients import view_like
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID, Reduction, Words
-from outlast.gradients.sum_buffer import SumBuffer
 from outlast.parallel import Ranks
 from outlast.parallel.parallelize import local
 
@@ -37,7 +36,7 @@ class Expected:
 
     Attributes:
         slot: Its position in the step. None for padding.
-        factor: The multiplier of its gradients; see `GradientAccumulator.add`.
+        factor: The multiplier of its gradients; see `Accumulator.add`.
         tokens: Its number of targets on this rank. If that is None, the all-reduce doesn't overlap with it.
     """
 
@@ -54,10 +53,8 @@ class Folder:
 
     Args:
         params: The trainable parameters.
-        buffer: Their sums.
-        reduction: The all-reduce of the sums.
+        reduction: Has their sums, and all-reduces them.
         ranks: The ranks that share each microbatch.
-        counters: Returns the counters of the microbatches that were added.
         add: Adds the gradients of the bucket with the given index to the sums.
 
     Attributes:
@@ -67,15 +64,10 @@ class Folder:
     """
 
     def __init__(
-        self,
-        params: Sequence[Tensor],
-        buffer: SumBuffer,
-        reduction: Reduction,
-        ranks: Ranks,
-        counters: Callable[[], StepCounters],
-        add: Callable[[int, Sequence[Tensor]], None],
+        self, params: Sequence[Tensor], reduction: Reduction, ranks: Ranks, add: Callable[[int, Sequence[Tensor]], None]
     ) -> None:
-        self._buffer, self._reduction, self._ranks, self._counters, self._add = buffer, reduction, ranks, counters, add
+        self._buffer = buffer = reduction.buffer
+        self._reduction, self._ranks, self._add = reduction, ranks, add
         self.hooks = GradientHooks(params, buffer.buckets)
         self._index_of, self._memory = {id(p): i for i, p in enumerate(params)}, buffer.grad.split(buffer.sizes)
         self.is_enabled = buffer.in_place
@@ -196,7 +188,7 @@ class Folder:
         background, self.background, ranks = self.background, None, ranks or self._ranks
         if background is None or not self._buffer.in_place:
             return
-        joined = self._counters().slots[:, [COUNT, TOKENS]]
+        joined = self._reduction.counters.slots[:, [COUNT, TOKENS]]
         pending = np.zeros((len(joined) + 1, 2), np.int64)
         pending[:-1] = 0 if own is None else own
         if last is None or last.tokens is None or not self.is_enabled or self._reduction.is_invalid:

@@ -6,7 +6,9 @@ ranks' sums once all are done. Each rank then holds its part of the group's sums
 the other groups.
 """
 
+from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate
 from typing import Any
 
@@ -21,9 +23,11 @@ from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import ConfigError
 from outlast.gradients.accumulator import GradientAccumulator
 from outlast.gradients.folding import Expected
+from outlast.gradients.interface import Accumulator, Observer
 from outlast.gradients.microbatch_stats import COUNT, DENSE, TOKENS, StepCounters
-from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.numerics.fixed_point_ranges import Exponents
 from outlast.gradients.numerics.flat_gradients import flat_size
+from outlast.gradients.numerics.microbatch_check import gradient_hash
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import IS_INVALID
@@ -35,50 +39,35 @@ AccumulatorFactory = Callable[[Sequence[Tensor]], GradientAccumulator]
 """Creates a single-rank accumulator with one entry per trainable parameter. All results share one `GradientRanges`."""
 
 
-class PerRankAccumulator:
-    """Base class of gradient accumulators for groups in which each rank computes different microbatches.
-
-    Members behave like those of `GradientAccumulator` unless noted.
+class PerRankAccumulator(Accumulator):
+    """Base class of the accumulators for groups in which each rank computes different microbatches.
 
     Args:
         rank_sums: Accumulates the microbatches that this rank has computed since the last `join`.
         group: Holds this rank's part of the group's sums.
+        model_sums: The one of those two whose memory has the layout of this rank's parameters.
         ranks: The ranks of this group.
-        on_join: Called at the start of each `join`.
     """
 
-    means: list[Tensor]
-    add: Callable[..., tuple[int, int]]
+    divides_microbatches = True
 
     def __init__(
-        self, rank_sums: GradientAccumulator, group: GradientAccumulator, ranks: Ranks, on_join: Callable[[], None]
+        self, rank_sums: GradientAccumulator, group: GradientAccumulator, model_sums: GradientAccumulator, ranks: Ranks
     ) -> None:
-        self.rank_sums, self.group, self.ranks, self._on_join = rank_sums, group, ranks, on_join
-        self.scale, self.grad = group.scale, group.grad
-        self.ranges: GradientRanges = group.ranges
-        self.settle, self.reduction, self.folder = group.settle, group.reduction, rank_sums.folder
-        self.mean_losses, self.rescale = group.mean_losses, group.rescale
-        self.replay, self.commit, self.side_values = group.replay, group.commit, group.side_values
+        super().__init__(model_sums.params, model_sums.means, ranks, model_sums.folder, group.reduction)
+        self.rank_sums, self.group = rank_sums, group
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return this rank's round-robin share of its group's microbatches, as tasks."""
         return [Task(index) for index in indices[self.ranks.rank :: self.ranks.size]]
 
-    def allow_overlap(self, background: Background | None) -> None:
-        """Do nothing, because the ranks' sums are combined only after the last backward pass."""
-
-    def add_padding(self) -> None:
-        """Discard the gradients of a padding microbatch, which a rank computes only to take part in collectives."""
-        self.drop()
-
     def join(self) -> None:
-        """Reduce the microbatches of all ranks into the group's sums. All ranks call this together."""
-        self._on_join()
+        """Reduce the microbatches of all ranks into the group's sums."""
         self.rank_sums.join()
         self.group.join()
         counters, ranks = self.rank_sums.ledger, self.ranks
-        counters.layouts = np.maximum(counters.layouts, self.group.ledger.layouts)  # include this rank's shards
-        counters.peaks = np.maximum(counters.peaks, self.group.ledger.peaks)
+        counters.layouts = np.maximum(counters.layouts, self.ledger.layouts)  # include this rank's shards
+        counters.peaks = np.maximum(counters.peaks, self.ledger.peaks)
         # One rank has each microbatch, so the maximum gathers their rows.
         own = np.where(counters.slots[:, [COUNT]] > 0, counters.slots, np.iinfo(np.int64).min)
         parts = self.reduction.status, counters.layouts, counters.peaks, own.ravel()
@@ -92,43 +81,45 @@ class PerRankAccumulator:
         ledger.gather_values(ranks.sum_, counters.values)
         if ledger.slots[:, COUNT].any():
             self._reduce_ranks()
-            self.group.ledger.merge(ledger)
+            self.ledger.merge(ledger)
         self.rank_sums.clear_microbatches()
 
+    @abstractmethod
     def _reduce_ranks(self) -> None:
         """Reduce the ranks' gradient sums into the group's sums."""
 
-    def spread(self) -> None:
-        """Distribute the reduced gradient within the group, unless each rank needs only its own shards."""
-
-    @property
-    def settled(self) -> StepCounters:
-        """The per-microbatch losses and token counts of all groups, from the last all-reduce."""
-        return self.group.settled
-
-    def drop(self) -> None:
-        """Discard the gradients of the current microbatch."""
-        self.rank_sums.drop()
+    def rescale(self, limits: Exponents) -> bool:
+        return self.group.rescale(limits)  # after `join`, it has all microbatches
 
     def clear(self) -> None:
-        """Discard all accumulated microbatches."""
         self.rank_sums.clear()
         self.group.clear()
+        self._reclaim()
+
+    def observe(self, observer: Observer | None) -> None:
+        self.rank_sums.observe(observer)
+        self.group.observe(observer)
 
 
 class ReplicatedModelAccumulator(PerRankAccumulator):
     """Accumulator for a model that is replicated on every rank."""
 
-    def __init__(
-        self, make: AccumulatorFactory, params: Sequence[Tensor], ranks: Ranks, on_join: Callable[[], None]
-    ) -> None:
+    def __init__(self, make: AccumulatorFactory, params: Sequence[Tensor], ranks: Ranks) -> None:
         rank_sums = make(params)
         parts = rank_sums.grad.tensor_split(ranks.size)
         lo = sum(map(len, parts[: ranks.rank]))
         ends = [min(max(end, lo), lo + len(parts[ranks.rank])) for end in accumulate(map(flat_size, params))]
         overlaps = [rank_sums.grad[start:end] for start, end in zip([lo, *ends], ends, strict=False)]
-        super().__init__(rank_sums, make(overlaps), ranks, on_join)
-        self.add, self.hand_out, self.means = rank_sums.add, rank_sums.hand_out, rank_sums.means
+        super().__init__(rank_sums, make(overlaps), rank_sums, ranks)
+
+    def allow_overlap(self, background: Background | None) -> None:
+        """Do nothing, because the ranks' sums are combined only after the last backward pass."""
+
+    def add(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        return self.rank_sums.add(*args, **kwargs)
+
+    def drop(self) -> None:
+        self.rank_sums.drop()
 
     def _reduce_ranks(self) -> None:
         """Reduce-scatter the ranks' sums in chunks, to avoid a receive buffer of the model's size."""
@@ -147,7 +138,6 @@ class ReplicatedModelAccumulator(PerRankAccumulator):
         parts = self.rank_sums.grad.tensor_split(self.ranks.size)
         parts[self.ranks.rank].copy_(self.grad)
         PairwiseExchange([parts[self.ranks.rank]] * len(parts), parts, _world_group()).wait()
-        self.rank_sums.settled = self.group.settled
 
 
 class ShardedModelAccumulator(PerRankAccumulator):
@@ -157,24 +147,16 @@ class ShardedModelAccumulator(PerRankAccumulator):
     rank's as padding. Gradients of unsharded parameters are accumulated per rank and reduced once per step.
     """
 
+    scatters_in_backward = True
+
     def __init__(
-        self,
-        make: AccumulatorFactory,
-        params: Sequence[Tensor],
-        modules: Sequence[nn.Module],
-        ranks: Ranks,
-        on_join: Callable[[], None],
+        self, make: AccumulatorFactory, params: Sequence[Tensor], modules: Sequence[nn.Module], ranks: Ranks
     ) -> None:
         unsharded = [local(p).new_empty(0).detach() if isinstance(p, DTensor) else p for p in params]
-        super().__init__(make(unsharded), make(params), ranks, on_join)
-        self.hand_out, self.means, self.folder = self.group.hand_out, self.group.means, self.group.folder
-        self.expected: Callable[[], Expected | None] = lambda: None
+        super().__init__(make(unsharded), group := make(params), group, ranks)
+        self._expected: Callable[[], Expected | None] = lambda: None
         """Describes the current microbatch. Without that, the all-reduce between groups doesn't overlap with it."""
-        self.factor = 1.0
-        """The multiplier for the next backward pass's gradients, needed early because the pass sends them."""
-        self.discards = False
-        """Whether to discard the received shards, while all ranks compute a microbatch that doesn't count."""
-        self.hasher: xxhash.xxh3_64 | None = None
+        self._hasher: xxhash.xxh3_64 | None = None
         """An optional hash that is updated with this rank's unsharded gradients before they are scattered."""
         self._is_bad = torch.zeros((), dtype=torch.bool, device=ranks.device)
         self._pending: tuple[Tensor, Tensor] | None = None
@@ -191,8 +173,8 @@ class ShardedModelAccumulator(PerRankAccumulator):
             if previous and previous != self._stream:
                 self._stream.wait_stream(previous)
         grad = grad.to(torch.promote_types(grad.dtype, torch.float32))
-        if self.hasher is not None:
-            self.hasher.update(digest_input(grad))
+        if self._hasher is not None:
+            self._hasher.update(digest_input(grad))
         if not self.factor:
             return torch.zeros_like(grad)
         self._is_bad |= ~torch.stack(grad.aminmax()).isfinite().all()
@@ -203,21 +185,21 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self._accumulate_pending()
         self.factor = factor
 
+    def backward_pass(self, expected: Callable[[], Expected | None]) -> AbstractContextManager[None]:
+        self._expected = expected
+        return nullcontext()  # FSDP2's reduce-scatter delivers the gradients
+
     def _receive(self, output: Tensor, shards: Tensor) -> None:
         self._accumulate_pending()
-        if not self.discards and self.folder.background:
+        if not self.is_trial and self.folder.background:
             self._start_overlap()
         self._pending = output, shards
-
-    def allow_overlap(self, background: Background | None) -> None:
-        """Let the all-reduce start during the next microbatch. See `GradientAccumulator.allow_overlap`."""
-        self.group.allow_overlap(background)
 
     def _start_overlap(self) -> None:
         """Start the all-reduce between groups. All ranks call this at their last microbatch's first reduce-scatter."""
         own = self.rank_sums.ledger.slots[:, [COUNT, TOKENS]]
         self.group.begin()
-        self.folder.start_overlap(self.expected(), own, self.ranks)
+        self.folder.start_overlap(self._expected(), own, self.ranks)
 
     @torch.no_grad()
     def _accumulate_pending(self) -> None:
@@ -232,7 +214,7 @@ class ShardedModelAccumulator(PerRankAccumulator):
             return
         (output, shards), self._pending = self._pending, None
         slices: dict[int, slice] = {}
-        for i, p in enumerate(self.group.params):
+        for i, p in enumerate(self.params):
             if isinstance(p, DTensor) and p.grad is not None:
                 grad, p.grad = local(p.grad), None
                 if grad.numel() and grad.untyped_storage().data_ptr() != output.untyped_storage().data_ptr():
@@ -243,14 +225,14 @@ class ShardedModelAccumulator(PerRankAccumulator):
                     )
                 start = int(grad.storage_offset() - output.storage_offset())
                 slices[i] = slice(start, start + grad.numel())
-        if self.discards:
+        if self.is_trial:
             return
         if shards.is_cuda:  # allocated on FSDP2's stream
             shards.record_stream(torch.cuda.current_stream(shards.device))
         self.group.begin()
         for shard in shards:
             self.group.accumulate([shard[slices[i]] if i in slices else None for i in range(len(self.means))], 1.0)
-        self.group.ledger.layouts[list(slices)] = DENSE
+        self.ledger.layouts[list(slices)] = DENSE
         self.folder.release(slices)
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
@@ -290,10 +272,17 @@ class ShardedModelAccumulator(PerRankAccumulator):
             self.group.buffer.add_sums(int(target.storage_offset()), part)
 
     def drop(self) -> None:
-        """Discard the gradients of the current microbatch."""
         self.group.drop()
         self._is_bad.zero_()
-        self._pending, self.expected = None, lambda: None
+        self._pending, self._expected = None, lambda: None
+
+    def start_hash(self) -> None:
+        self._hasher = xxhash.xxh3_64()
+
+    def finish_hash(self) -> int:
+        hasher, self._hasher = self._hasher, None
+        assert hasher is not None
+        return hasher.intdigest() ^ gradient_hash([p for p in self.params if not isinstance(p, DTensor)])
 
 
 def check_layout(params: Mapping[str, Tensor], modules: Sequence[nn.Module], ranks: Ranks) -> None:

@@ -61,9 +61,11 @@ class Reduction:
         buffer: This rank's sums.
         ranges: Their fixed-point ranges.
         num_microbatches: The number of training microbatches per step.
+        num_slots: The same, including validation ones.
         scale: The factor by which losses were multiplied.
 
     Attributes:
+        counters: The counters of this group's microbatches.
         status: The first four words of this group's row; see `ChunkReport`. The ranks of a group share their maxima,
             so that all make the same decision to recompute.
         is_retry: Whether an attempt has failed since the sums were cleared.
@@ -71,8 +73,11 @@ class Reduction:
         overlap: The background exchange that is running, if any.
     """
 
-    def __init__(self, buffer: SumBuffer, ranges: GradientRanges, num_microbatches: int, scale: float) -> None:
-        self._buffer, self._ranges, self._num_microbatches, self._scale = buffer, ranges, num_microbatches, scale
+    def __init__(
+        self, buffer: SumBuffer, ranges: GradientRanges, num_microbatches: int, num_slots: int, scale: float
+    ) -> None:
+        self.buffer, self.ranges, self.num_microbatches, self.scale = buffer, ranges, num_microbatches, scale
+        self._num_slots = num_slots
         self.arrivals: Sequence[int] = range(len(buffer.buckets))[::-1]
         self.overlap: Overlap | None = None
         self.attempt = AttemptInfo()
@@ -81,7 +86,7 @@ class Reduction:
     @property
     def can_overlap(self) -> bool:
         """Whether this program's groups may start their all-reduces during a backward pass."""
-        return self._buffer.in_place
+        return self.buffer.in_place
 
     @property
     def is_invalid(self) -> bool:
@@ -89,8 +94,9 @@ class Reduction:
         return bool(self.status[IS_INVALID])
 
     def clear(self) -> None:
-        """Forget all attempts, because the sums are cleared."""
+        """Forget all microbatches and attempts, because the sums are cleared."""
         self.abort()
+        self.counters = StepCounters.empty(self._num_slots, len(self.buffer.sizes))
         self.status: Words = np.zeros(_ENCODING, np.int64)
         self.is_retry = False
 
@@ -128,9 +134,9 @@ class Reduction:
         """
         if self.is_retry:
             return
-        counters = StepCounters.empty(len(counts), len(self._buffer.sizes))
+        counters = StepCounters.empty(len(counts), len(self.buffer.sizes))
         counters.slots[:, COUNT], counters.slots[:, TOKENS] = counts, tokens
-        overlap, message = Overlap(self._buffer, background.timeout_s), self._row(is_complete=False)
+        overlap, message = Overlap(self.buffer, background.timeout_s), self._row(is_complete=False)
 
         def run(exchange: Exchange) -> tuple[Gathered, bool]:
             opening = self._start_gather(exchange, counters, self.attempt.seal, message)()
@@ -139,14 +145,11 @@ class Reduction:
         if future := background.submit(run):
             overlap.future, self.overlap = future, overlap
 
-    def finish(
-        self, exchange: Exchange | None, counters: StepCounters, seal: int, num_microbatches: int
-    ) -> tuple[Gathered, Exponents]:
+    def finish(self, exchange: Exchange | None, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
         """Complete the all-reduce. The buffer then has the means, unless the seal is wrong or a gradient not finite.
 
         Args:
             exchange: The collectives between all participants. None if this group holds every microbatch.
-            counters: This group's complete counters.
             seal: A number that identifies this attempt.
             num_microbatches: The number of microbatches in this step, including validation ones.
 
@@ -157,15 +160,15 @@ class Reduction:
             IncompleteStepError: The participants together don't hold each microbatch exactly once.
             OutOfRangeError: All participants must call `rescale`, and then try again.
         """
-        buffer, rank = self._buffer, exchange.rank if exchange else 0
+        buffer, rank = self.buffer, exchange.rank if exchange else 0
         buffer.zero_unwritten()
-        gathered, was_sent = self._close(exchange, counters, seal)
+        gathered, was_sent = self._close(exchange, self.counters, seal)
         _check_counts(gathered.counters.slots[:, COUNT], num_microbatches)
         if any(report.is_invalid for report in gathered.reports):  # their peaks are wrong too
-            self._recompute(rank in recompute_after_overlap(gathered.reports), self._ranges.limits)
-        if gathered.counters.slots[: self._num_microbatches, BAD].any():
-            return gathered, self._ranges.committed
-        limits = self._ranges.agree(gathered.counters.peaks, gathered.limits)
+            self._recompute(rank in recompute_after_overlap(gathered.reports), self.ranges.limits)
+        if gathered.counters.slots[: self.num_microbatches, BAD].any():
+            return gathered, self.ranges.committed
+        limits = self.ranges.agree(gathered.counters.peaks, gathered.limits)
         if was_sent:
             buffer.finish(())
         elif self.attempt.expected_seal in (None, gathered.seal):
@@ -201,12 +204,12 @@ class Reduction:
 
         The counters and the seal that `complete` returns travel with the last chunks, which saves their round trips.
         """
-        _check_counts(opening.counters.slots[: self._num_microbatches, COUNT], self._num_microbatches)
+        _check_counts(opening.counters.slots[: self.num_microbatches, COUNT], self.num_microbatches)
         limits, chunks = opening.limits[0], None
         plan = plan_chunks(opening.reports, self._basis(opening, limits))
         is_sealed = self.attempt.expected_seal in (None, opening.seal)
         if is_sealed and not plan.recompute and all(np.array_equal(limits, other) for other in opening.limits):
-            chunks = ChunkExchange(exchange, self._buffer, self._schedule(opening, limits, plan))
+            chunks = ChunkExchange(exchange, self.buffer, self._schedule(opening, limits, plan))
             chunks.start(wait)
         closing = self._start_gather(exchange, *complete(), self._row(is_complete=True))
         if chunks:
@@ -218,7 +221,7 @@ class Reduction:
         raise OutOfRangeError(limits)
 
     def _tokens(self, gathered: Gathered) -> int:
-        return int(gathered.counters.slots[: self._num_microbatches, TOKENS].sum())
+        return int(gathered.counters.slots[: self.num_microbatches, TOKENS].sum())
 
     def _basis(self, gathered: Gathered, limits: Exponents) -> int:
         """Return a positive number, exact in float64, that identifies how sums are converted to means."""
@@ -226,16 +229,16 @@ class Reduction:
 
     def _schedule(self, gathered: Gathered, limits: Exponents, plan: ChunkPlan) -> ChunkSchedule:
         """Return the schedule of the chunks, and record that they may become final from now on."""
-        if self._buffer.in_place:
+        if self.buffer.in_place:
             self.status[BASIS], self.status[IS_SPECULATIVE] = self._basis(gathered, limits), not gathered.is_complete
-        segments = self._buffer.segments(limits, 1.0 / (max(self._tokens(gathered), 1) * self._scale))
+        segments = self.buffer.segments(limits, 1.0 / (max(self._tokens(gathered), 1) * self.scale))
         return ChunkSchedule(
             gathered.order, plan.sources, gathered.encodings, segments, gathered.stamp, not gathered.is_complete
         )
 
     def _row(self, is_complete: bool) -> Words:
         """Return this group's row, followed by the time at which its backward pass completes each chunk."""
-        buffer = self._buffer
+        buffer = self.buffer
         is_final = np.zeros(-(-buffer.num_chunks // 64) * 64, bool)
         is_final[list(buffer.final)] = True
         words = [*self.status, buffer.encoding(self.attempt.link_rate), is_complete]
@@ -247,10 +250,10 @@ class Reduction:
     ) -> Callable[[], Gathered]:
         """Start all-reducing the counters, the seal and a result of `_row`. Return a function that waits for that."""
         rank, size = (exchange.rank, exchange.size) if exchange else (0, 1)
-        num_params, width = len(self._ranges.limits), len(row) - self._buffer.num_chunks
+        num_params, width = len(self.ranges.limits), len(row) - self.buffer.num_chunks
         exponents = np.zeros(-(-(3 * num_params + 1) // 4) * 4, np.int16)
         has_microbatches = [counters.slots[:, COUNT].any()]
-        own = np.concatenate((counters.layouts, counters.peaks, self._ranges.limits, has_microbatches))
+        own = np.concatenate((counters.layouts, counters.peaks, self.ranges.limits, has_microbatches))
         exponents[: len(own)] = own
         # Each group fills one row, so the sum gathers the rows.
         rows = np.zeros((size, width + len(exponents) // 4), np.int64)
@@ -263,7 +266,7 @@ class Reduction:
         self, wait: Wait, message: Words, slots_shape: tuple[int, ...], rows_shape: tuple[int, ...], width: int
     ) -> Gathered:
         wait()
-        middle, n = (start := math.prod(slots_shape)) + math.prod(rows_shape), len(self._ranges.limits)
+        middle, n = (start := math.prod(slots_shape)) + math.prod(rows_shape), len(self.ranges.limits)
         slots, rows = message[:start].reshape(slots_shape), message[start:middle].reshape(rows_shape)
         exponents = rows[:, width:].view(np.int16)
         layouts, peaks, limits = (exponents[:, i * n : (i + 1) * n] for i in range(3))

@@ -128,11 +128,13 @@ class PeerCollectives:
             error = self._ranks.error(error)
         return Failed(error, unanswered=max(self._ranks.all(unanswered))) if error else None
 
-    def reduce(self, request: effects.AllReduce, plan: Attempt, overlaps: bool) -> Totals | OutOfRangeError | Failed:
+    def reduce(self, request: effects.AllReduce, plan: Attempt, overlaps: bool) -> Totals | Failed:
         """Combine the replica groups' gradients for a step, or their weight changes for a semi-synchronous round.
 
-        After an `OutOfRangeError`, which all groups get, they stay connected. `overlaps` is whether any group may have
-        started during its backward pass.
+        `overlaps` is whether any group may have started during its backward pass.
+
+        Raises:
+            OutOfRangeError: On all ranks of all groups, which stay connected.
         """
         engine, timeouts, error, unanswered, totals = self._engine, self._timeouts, "", 0, None
         arrival_s, size = self._arrival_s(plan), self._size_for_rank(request.active, plan)
@@ -154,7 +156,7 @@ class PeerCollectives:
                 unanswered = getattr(e, "unanswered", 0)
             error = self._ranks.error(error)
         if totals and not error:
-            return totals
+            return _in_range(totals)
         self.disconnect()
         engine.workload.accumulator.reduction.abort()
         engine.clear_gradients()
@@ -162,17 +164,23 @@ class PeerCollectives:
         return Failed(error, unanswered=max(self._ranks.all(unanswered)))
 
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
-        """Run `work`, which communicates with the connected groups. Return None if it fails on any rank."""
+        """Run `work`, which communicates with the connected groups. Return None if it fails on any rank.
+
+        Raises:
+            OutOfRangeError: As in `reduce`.
+        """
         timeouts, arrival_s, result = self._timeouts, self.deadlines.arrival_s(microbatches), None
         with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
             try:
                 result = work(self._exchange(self._heartbeat, arrival_s))
+            except OutOfRangeError as e:
+                result = e.with_traceback(None)
             except (TransportError, IncompleteStepError):
                 self.disconnect()  # before the ranks agree, because a peer's rank may be waiting for this one
             has_failed = self._ranks.any(result is None)
         if has_failed:
             self.disconnect()
-        return None if has_failed else result
+        return None if has_failed else _in_range(result)
 
     def barrier(self, plan: Attempt) -> None:
         """Wait until all groups have arrived, or one of them is gone."""
@@ -256,3 +264,10 @@ class PeerCollectives:
         limit_s = max(limit_s, timeouts.exchange + slowest_host_s)
         limit_s = max(limit_s - (time.monotonic() - self.round_began_at), timeouts.exchange)
         return min(limit_s, max((self._engine.stop.deadline - time.monotonic()) / 2, timeouts.heartbeat))
+
+
+def _in_range(result: T | OutOfRangeError) -> T:
+    """Return a result, or raise the error that was held back until the ranks had agreed that none has failed."""
+    if isinstance(result, OutOfRangeError):
+        raise OutOfRangeError(result.limits)
+    return result

@@ -7,11 +7,11 @@ ranks agree on each outcome before the protocol sees it.
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
-from itertools import chain, compress, count
+from itertools import chain, compress
 from typing import Any, TypeVar
 
 import torch
@@ -20,15 +20,14 @@ import xxhash
 from outlast.config import lighthouse_address
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.engine.rescaling import rescale
+from outlast.engine.rescaling import reduce_in_range
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import has_events, is_progress_lost, last_commit, rollback_log, seconds_since, to_ranges
 from outlast.events.suspect_steps import StepRange, stored_unchecked
 from outlast.gradients import side_values
-from outlast.gradients.accumulator import Exchange, Totals, mean_gradient_hash
-from outlast.gradients.exchange import AttemptInfo
-from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
+from outlast.gradients.exchange import AttemptInfo, Exchange
+from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.parallel.devices import check_nccl, synchronize
 from outlast.replication.deadlines import set_hang_limits
 from outlast.replication.join_declaration import make_rules
@@ -296,7 +295,7 @@ class ReplicatedCoordinator:
             durations_us = yield from self._compute(effect.units, self._overlaps)
             if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
                 accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
-                yield from self._recompute(plan, {*self._protocol.held, *effect.units})
+                yield from plan.redo(self._compute(sorted({*self._protocol.held, *effect.units})))
             hashes = self._gather_hashes(plan.gradient_hashes) if effect.hashed or effect.rechecks else {}
             self._result = effects.Computed(effect.units, tuple(durations_us), hashes)
             if not (yield from self._advance_within_step(plan)):
@@ -326,12 +325,6 @@ class ReplicatedCoordinator:
         reduction.begin_attempt(AttemptInfo(expected, len(protocol.rollbacks), self.collectives.link_rate(), seal))
         self._overlaps = effect.overlaps and reduction.can_overlap
 
-    def _recompute(self, plan: StepPlan, indices: Collection[int]) -> Iterator[Task]:
-        """Yield microbatches again, after the accumulator has discarded them."""
-        plan.is_redo = True
-        yield from self._compute(sorted(indices))
-        plan.is_redo = False
-
     def _compute(self, indices: Sequence[int], overlaps: bool = False) -> Generator[Task, None, list[float]]:
         """Yield this rank's share of the microbatches in `indices`. Return the microseconds that each took.
 
@@ -348,7 +341,7 @@ class ReplicatedCoordinator:
                     synchronize(self.ranks.device)  # so that the device's time is included
         accumulator.allow_overlap(None)
         with self.heartbeat.microbatch(self.collectives.deadlines.microbatch_s(0)):  # another rank may have one more
-            accumulator.join()
+            self.engine.join_ranks()
         return durations_us
 
     def _gather_hashes(self, hashes: Mapping[int, int]) -> dict[int, int]:
@@ -359,22 +352,17 @@ class ReplicatedCoordinator:
     def _advance_within_step(self, plan: StepPlan) -> Generator[Task, None, bool]:
         """Advance the protocol in the middle of a step, and return False if it has ended.
 
-        If the all-reduce finds the gradients outside the fixed-point range, rescale and yield this group's microbatches
-        again. To the protocol that is one long all-reduce.
+        To the protocol, the repetitions for another fixed-point range are one long all-reduce.
         """
-        while continues := self._advance_protocol(within_step=True):
-            if not isinstance(effect := self.effect, effects.AllReduce):
-                break
-            attempts = count()
-            while isinstance(result := self._reduce(effect), OutOfRangeError):
-                if rescale(self.engine, result, next(attempts)):
-                    plan.gradient_hashes = {}
-                    yield from self._recompute(plan, self._protocol.held)
-                    # The rechecks must cover the gradients that are committed.
-                    if plan.hashed_indices and not self.engine.workload.accumulator.reduction.is_invalid:
-                        self._protocol.record_hashes(self._gather_hashes(plan.gradient_hashes))
-                        effect = self._protocol.all_reduce()
-            self._result = result
+
+        def recompute() -> Iterator[Task]:
+            plan.gradient_hashes = {}
+            yield from plan.redo(self._compute(sorted(self._protocol.held)))
+            if plan.hashed_indices and not self.engine.workload.accumulator.reduction.is_invalid:
+                self.effect = self._protocol.on_recomputed(self._gather_hashes(plan.gradient_hashes))
+
+        while (continues := self._advance_protocol(within_step=True)) and isinstance(self.effect, effects.AllReduce):
+            self._result = yield from reduce_in_range(self.engine, lambda: self.perform(self.effect), recompute)
         return continues
 
     @contextmanager
@@ -546,10 +534,10 @@ class ReplicatedCoordinator:
         clocks, stopping, late, done = zip(*self.ranks.all(status), strict=True)
         return effects.Status(clocks[0], any(stopping), any(late), done[0], engine.checkpoints.durable)
 
-    def _reduce(self, effect: effects.AllReduce) -> effects.AllReduced | OutOfRangeError | Failed:
+    def _reduce(self, effect: effects.AllReduce) -> effects.AllReduced | Failed:
         began_at = time.perf_counter()
         result = self.collectives.reduce(effect, self._plan, self._overlaps)
-        if isinstance(result, OutOfRangeError | Failed):
+        if isinstance(result, Failed):
             return result
         if not self._warnings.warned_of_exchange:  # without this group's time, a restarted peer doesn't warn again
             self._protocol.exchange_us = round(1e6 * seconds_since(began_at))

@@ -204,7 +204,7 @@ class SimAllReduce:
             return error
         assert r.protocol.plan is not None
         checked = {check.unit for check in r.protocol.plan.checks if check.owner == r.name} & {*r.sums.held}
-        r.protocol.record_hashes({unit: r.gradient_hashes[unit] for unit in checked})
+        r.protocol.on_recomputed({unit: r.gradient_hashes[unit] for unit in checked})
         return None
 
     def check_result(self, result: Reduced) -> None:

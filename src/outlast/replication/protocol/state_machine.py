@@ -342,6 +342,11 @@ class StepStateMachine:
             return self._await_quorum("a peer was healing or writing a checkpoint", cancel=False, pause_s=pause_s)
         return self.all_reduce()
 
+    def on_recomputed(self, hashes: Mapping[int, int]) -> effects.AllReduce:
+        """Return the all-reduce after microbatches were computed again, whose new hashes the rechecks must cover."""
+        self.record_hashes(hashes)
+        return self.all_reduce()
+
     def all_reduce(self) -> effects.AllReduce:
         """Return the all-reduce of the current attempt, with a seal that covers the latest gradient hashes."""
         assert self.plan is not None

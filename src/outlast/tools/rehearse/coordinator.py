@@ -59,12 +59,6 @@ class RehearsalCoordinator(ReplicatedCoordinator):
             self._kill_once()
         began_at = time.perf_counter()
         result = super().perform(effect)
-        self._exchange_s += (time.perf_counter() - began_at) * (not isinstance(effect, effects.AllReduce))
-        return result
-
-    def _reduce(self, effect: effects.AllReduce) -> Any:
-        began_at = time.perf_counter()
-        result = super()._reduce(effect)
         self._exchange_s += time.perf_counter() - began_at
         return result
 

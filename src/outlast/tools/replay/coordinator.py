@@ -19,11 +19,11 @@ from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task
 from outlast.errors import EXIT_OK, UserError
-from outlast.gradients.accumulator import mean_gradient_hash
+from outlast.gradients.interface import mean_gradient_hash
 from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import CODE
-from outlast.tools.replay.inspection import StepInspector, single_rank_accumulators
+from outlast.tools.replay.inspection import StepInspector
 from outlast.tools.replay.request import DONE, READY, ReplayRequest
 
 INCARNATION = "replay"
@@ -96,8 +96,7 @@ class ReplayCoordinator(LocalCoordinator):
 
     def _tasks(self, is_inspected: bool, plan: StepPlan) -> Iterator[Task]:
         engine = self.engine
-        for accumulator in single_rank_accumulators(engine):
-            accumulator.always_hashes = True
+        engine.workload.accumulator.always_hashes = True
         if is_inspected:
             inspector = self._inspector(engine, self._request.tokenizer)
             yield from accumulate_locally(engine, plan, inspector.tasks, engine.reduce_gradients)

@@ -3,8 +3,8 @@
 import math
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,19 +17,11 @@ from outlast.api.workload import CustomLoop
 from outlast.engine.core import Engine
 from outlast.engine.tasks import Task, TaskKind
 from outlast.gradients import side_values
-from outlast.gradients.accumulator import GradientAccumulator, Totals
+from outlast.gradients.accumulator import Totals
 from outlast.gradients.microbatch_stats import TOKENS
 from outlast.gradients.optimizer import norm_by_rows, sum_of_squares
-from outlast.gradients.rank_accumulator import PerRankAccumulator
 from outlast.tools.replay.module_trace import ModuleTrace
 from outlast.tools.replay.samples import Decoder, Sample, describe_inputs, find_decoder
-from outlast.utils.patching import replaced
-
-
-def single_rank_accumulators(engine: Engine) -> list[GradientAccumulator]:
-    """Return the accumulators that hold this rank's sums. The last one takes part in the all-reduce."""
-    accumulator = engine.workload.accumulator
-    return [accumulator.rank_sums, accumulator.group] if isinstance(accumulator, PerRankAccumulator) else [accumulator]
 
 
 class StepInspector(ABC):
@@ -60,15 +52,13 @@ class StepInspector(ABC):
         engine = self._engine
         for index in engine.microbatch_order():
             squares = torch.zeros(len(self._names), dtype=torch.float64, device="cpu")
-            with ExitStack() as stack:
-                for accumulator in single_rank_accumulators(engine):
-                    observe = partial(self._observe, squares, accumulator.params)
-                    stack.enter_context(replaced(accumulator, "on_gradient", observe))
-                yield from engine.rank_tasks([index])
-                self._accumulator.join()
+            self._accumulator.observe(partial(self._observe, squares))
+            yield from engine.rank_tasks([index])
+            engine.join_ranks()
+            self._accumulator.observe(None)
             engine.ranks.sum_(squares)
             self._squares[index] = squares.tolist()
-        counters = single_rank_accumulators(engine)[-1].ledger
+        counters = self._accumulator.ledger
         losses = counters.losses.tolist()
         for index in self._indices:
             values = side_values.decode(counters.values.get(index, b""))
@@ -78,9 +68,9 @@ class StepInspector(ABC):
             if index not in self._non_finite and not (is_finite and index in self._samples):
                 yield from self._trace(index, is_finite)
 
-    def _observe(self, squares: Tensor, params: Sequence[Tensor], index: int, grad: Tensor, factor: float) -> None:
+    def _observe(self, squares: Tensor, index: int, grad: Tensor, factor: float) -> None:
         layout = self._engine.ranks.layout
-        if factor and grad.numel() and (not layout or layout.is_primary(params[index])):
+        if factor and grad.numel() and (not layout or layout.is_primary(self._accumulator.params[index])):
             flat = grad.to(torch.promote_types(grad.dtype, torch.float32)).contiguous()
             squares[index] += (sum_of_squares(flat) if flat.isfinite().all() else math.nan) * factor**2
 

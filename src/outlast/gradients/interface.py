@@ -1,0 +1,342 @@
+"""`Accumulator`, the interface through which the engine, its coordinator and the front ends handle gradients."""
+
+import base64
+import math
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import torch
+import xxhash
+from torch import Tensor
+
+from outlast.engine.tasks import Task
+from outlast.events import HASH_BITS
+from outlast.gradients import side_values
+from outlast.gradients.exchange import AttemptInfo, Exchange
+from outlast.gradients.folding import Expected, Folder
+from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, LENGTH, SPARSE, TOKENS, StepCounters
+from outlast.gradients.numerics.fixed_point_ranges import Exponents
+from outlast.gradients.numerics.flat_gradients import gradient_of, view_like
+from outlast.gradients.numerics.microbatch_check import combine_hashes, tensor_hash
+from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.overlap import Background
+from outlast.gradients.reduction import Reduction
+from outlast.parallel import Ranks
+from outlast.parallel.parallelize import local
+
+SPARSE_KEY = "outlast.sparse"
+"""The key under which a microbatch sends the indices of its sparse gradients, along with its `microbatch.values`."""
+
+Observer = Callable[[int, Tensor, float], None]
+"""Receives a parameter's index, its flat gradient and that one's multiplier."""
+
+
+@dataclass(frozen=True)
+class Totals:
+    """The result of reducing all microbatches of a step.
+
+    Attributes:
+        loss: Mean loss over the step's targets; NaN if there are `bad_units`.
+        tokens: Number of targets that contributed to the loss.
+        data: Sum of the hashes of the step's samples; see `Accumulator.add`.
+        grad: Flat mean gradient of this rank's shards, in parameter order; each `p.grad` is a view or a copy of it.
+            float32, unless a parameter has double precision.
+        bad_units: Microbatches whose gradient wasn't finite. If there are any, `grad` is invalid.
+        seal: Sum of the `seal` values that the participants passed to `Accumulator.settle`.
+        hash: `COUNTERS:GRADIENT`: the hashes of the step counters and, after an exchange, of `grad`. Equal for
+            participants with equal results.
+        validation: Mean loss over the targets of the validation microbatches; NaN if it isn't finite; None if the step
+            had none.
+        details: JSON from which, together with `grad`, a group that missed the step can replay it.
+    """
+
+    loss: float
+    tokens: int
+    data: int
+    grad: Tensor
+    bad_units: tuple[int, ...]
+    seal: int
+    hash: str
+    validation: float | None = None
+    details: Mapping[str, Any] = field(default_factory=dict)
+
+
+def mean_gradient_hash(totals_hashes: Iterable[str]) -> str:
+    """Return the hash of a step's mean gradient that its `commit` event records, given each rank's `Totals.hash`."""
+    return xxhash.xxh3_64_hexdigest(" ".join(each.partition(":")[2] for each in totals_hashes).encode())
+
+
+class Accumulator(ABC):
+    """Turns the gradients of a step's microbatches into their mean over all groups.
+
+    A step uses the methods in the order in which they are defined:
+
+        for task in accumulator.rank_tasks(indices):
+            with accumulator.backward_pass(expected):
+                loss.backward()
+            accumulator.add(task.index, loss, tokens)
+        accumulator.join()                     # within the group
+        totals = accumulator.settle(exchange)  # between groups
+        accumulator.commit(totals)
+        accumulator.spread()
+        accumulator.hand_out()                 # each p.grad is the mean
+        accumulator.clear()
+
+    Subclasses decide how a group sums its microbatches, which is everything up to `join`. The rest is the same for all.
+    In member names, a *unit* is a microbatch.
+
+    Attributes:
+        params: The trainable parameters, in a fixed order.
+        means: The mean gradient of each of them, after `spread`.
+        ranks: The ranks of this group.
+        folder: Adds gradients during the backward pass.
+        reduction: The all-reduce between groups, on which a coordinator begins and aborts attempts.
+        units: Microbatches per step, M.
+        scale: The sums hold the gradient of `loss_sum * scale`. It is a power of two, so scaling is exact.
+        ranges: The parameters' fixed-point ranges.
+        grad: This rank's part of the flat mean gradient, after `settle`.
+        settled: The losses, token counts and gradient statistics of all groups, after `settle`.
+        always_hashes: Whether `Totals.hash` covers the gradient even without an exchange.
+        is_trial: Whether the current microbatch is inside `trial`.
+    """
+
+    divides_microbatches = False
+    """Whether each rank has microbatches of its own. Ranks may then have unequal numbers of tasks until `join`."""
+    scatters_in_backward = False
+    """Whether each backward pass sends its gradients to the other ranks. All ranks must then run every pass, and set
+    its multiplier beforehand; see `expect`."""
+    factor = 1.0
+    """In that case, the multiplier for the gradients of the next backward pass."""
+
+    def __init__(
+        self, params: list[Tensor], means: list[Tensor], ranks: Ranks, folder: Folder, reduction: Reduction
+    ) -> None:
+        self.params, self.means, self.ranks, self.folder, self.reduction = params, means, ranks, folder, reduction
+        self.units, self.scale, self.ranges = reduction.num_microbatches, reduction.scale, reduction.ranges
+        self.grad, self.settled = reduction.buffer.grad, reduction.counters
+        self.always_hashes = self.is_trial = self._keeps_trial_gradients = False
+        self._lent: list[weakref.ref[Tensor]] = []
+        """The gradients that `hand_out` has assigned since the last `clear`."""
+
+    # Microbatches ----------------------------------------------------------------------------------
+
+    def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
+        """Return this rank's tasks, given the microbatches of its group. By default it takes part in each."""
+        return [Task(index) for index in indices]
+
+    def allow_overlap(self, background: Background | None) -> None:
+        """Let the all-reduce start during the next microbatch, which is this group's last. None ends that."""
+        self.folder.background = background
+
+    def expect(self, factor: float) -> None:
+        """Announce the multiplier for the gradients of the next backward pass."""
+        self.factor = factor
+
+    def backward_pass(self, expected: Callable[[], Expected | None]) -> AbstractContextManager[None]:
+        """Return a context manager for a microbatch's backward pass, which may add gradients as they appear.
+
+        It is optional. `expected` describes the microbatch, and returns None while its weight isn't known.
+        """
+        if self.is_trial:
+            return self.folder.parking() if self._keeps_trial_gradients else self.folder.discarding()
+        return self.folder.folding(expected)
+
+    @abstractmethod
+    def add(
+        self,
+        microbatch: int,
+        loss_sum: Tensor,
+        tokens: int,
+        data: int = 0,
+        factor: float = 1.0,
+        values: Mapping[str, Any] | None = None,
+    ) -> tuple[int, int]:
+        """Move a microbatch's gradients that weren't folded into the sums, without synchronizing with the device.
+
+        If any rank's gradient isn't finite, the microbatch is flagged: it counts as added, and the step's update is
+        skipped. The flag depends only on the microbatch, so any group would set it.
+
+        Args:
+            microbatch: The microbatch number, from 0 to M-1.
+            loss_sum: The summed loss of this rank's targets.
+            tokens: The number of this rank's targets that contributed to the loss.
+            data: The sum of the hashes of this rank's samples, each below 2**`HASH_BITS`.
+            factor: The multiplier that turns each `p.grad` into the gradient of `loss_sum * scale`.
+            values: Side values: small nested values that are sent to all groups along with the gradient.
+
+        Returns:
+            The number of targets over the ranks that share the microbatch, and the sum of their sample hashes
+            modulo 2**`HASH_BITS`.
+        """
+
+    def add_padding(self) -> None:
+        """Discard the gradients of a padding microbatch, which a rank computes only to take part in collectives."""
+        self.drop()
+
+    @abstractmethod
+    def drop(self) -> None:
+        """Set every `p.grad` to None. The microbatches that were added are not affected."""
+
+    # The all-reduce --------------------------------------------------------------------------------
+
+    @abstractmethod
+    def join(self) -> None:
+        """Combine what the group's ranks have added. All ranks call this together, after their microbatches."""
+
+    @property
+    def ledger(self) -> StepCounters:
+        """The losses, token counts and gradient statistics of this group's microbatches, complete after `join`."""
+        return self.reduction.counters
+
+    def settle(self, exchange: Exchange | None = None, seal: int = 0, units: int | None = None) -> Totals:
+        """All-reduce the accumulated gradients across groups, and return the step's mean gradient and loss.
+
+        No microbatch is lost if this fails, so it can be retried.
+
+        Args:
+            exchange: The collectives between all participants. None if this group holds every microbatch.
+            seal: A number that identifies this attempt; the totals carry the sum over all participants.
+            units: The number of microbatches in this step, including validation ones. Default: M.
+
+        Raises:
+            IncompleteStepError: The participants together don't hold each microbatch exactly once.
+            OutOfRangeError: All participants must call `rescale`, and then `settle` again.
+        """
+        if self.ranks.size == 1:
+            self.join()  # with several ranks, the caller has already run this collective
+        gathered, limits = self.reduction.finish(exchange, seal, units or self.units)
+        ledger, training = gathered.counters, gathered.counters.slots[: self.units]
+        bad, tokens = tuple(training[:, BAD].nonzero()[0].tolist()), int(training[:, TOKENS].sum())
+        ledger.gather_values(exchange.add if exchange else lambda _: None, self.ledger.values)
+        counters_hash = xxhash.xxh3_128_hexdigest(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
+        is_hashed = (exchange or self.always_hashes) and not bad
+        grad_hash = xxhash.xxh3_128_hexdigest(digest_input(self.grad)) if is_hashed else ""
+        self.settled = ledger
+        loss = math.nan if bad else ledger.mean_loss(slice(self.units))
+        return Totals(
+            loss=loss,
+            tokens=tokens,
+            data=int(training[:, DATA].sum()) % 2**HASH_BITS,
+            grad=self.grad,
+            bad_units=bad,
+            seal=gathered.seal,
+            hash=f"{counters_hash}:{grad_hash}",
+            validation=self._validation(ledger),
+            details={
+                "loss": repr(loss),
+                "tokens": tokens,
+                "limits": limits.tolist(),
+                "peaks": ledger.peaks.tolist(),
+                "layouts": ledger.layouts.tolist(),
+                "values": {str(slot): base64.b64encode(data).decode() for slot, data in ledger.values.items()},
+            },
+        )
+
+    def _validation(self, ledger: StepCounters) -> float | None:
+        if not ledger.slots[self.units :, TOKENS].any():
+            return None
+        loss = ledger.mean_loss(slice(self.units, None))
+        return loss if math.isfinite(loss) else math.nan
+
+    @abstractmethod
+    def rescale(self, limits: Exponents) -> bool:
+        """Change the fixed-point ranges in which this step's gradients are summed, after an `OutOfRangeError`.
+
+        Returns:
+            Whether the sums were cleared, in which case their microbatches must be recomputed.
+        """
+
+    def replay(self, totals: Totals) -> Totals:
+        """Adopt the gradient and loss of a step that other groups all-reduced, so that this group can catch up."""
+        if not totals.bad_units:
+            self.grad.copy_(totals.grad)
+        details = totals.details
+        self.settled = StepCounters.empty(len(self.ledger.slots), len(self.params))
+        self.settled.layouts[:] = details["layouts"]
+        self.settled.values = {int(slot): base64.b64decode(text) for slot, text in details["values"].items()}
+        return replace(totals, grad=self.grad, loss=float(details["loss"]), tokens=details["tokens"])
+
+    def commit(self, totals: Totals) -> None:
+        """Choose the next step's fixed-point ranges from the gradient magnitudes of a committed step."""
+        self.reduction.attempt = AttemptInfo()
+        if not totals.bad_units:
+            self.ranges.commit(*(np.array(totals.details[key], np.int16) for key in ("limits", "peaks")))
+
+    # The result ------------------------------------------------------------------------------------
+
+    def side_values(self) -> list[dict[str, Any]]:
+        """Return the `microbatch.values` that the script attached to each microbatch of the last all-reduced step."""
+        decoded = [side_values.decode(self.settled.values.get(microbatch, b"")) for microbatch in range(self.units)]
+        for values in decoded:
+            values.pop(SPARSE_KEY, None)
+        return decoded
+
+    def mean_losses(self) -> list[float]:
+        """Return the mean loss of each microbatch of the step that this group last reduced."""
+        return [self.settled.mean_loss(slice(microbatch, microbatch + 1)) for microbatch in range(self.units)]
+
+    def spread(self) -> None:  # noqa: B027
+        """Complete `means` from the parts that the ranks have all-reduced. By default each has what it needs."""
+
+    def hand_out(self, reuses_memory: bool = False) -> None:
+        """Set each `p.grad` to its part of the all-reduced mean gradient, with the dtype and layout of autograd.
+
+        If `reuses_memory` is set, a gradient that needs a conversion overwrites its part of `grad`.
+        """
+        layouts, sparse = self.settled.layouts.tolist(), list[dict[int, Tensor]]()
+        if SPARSE in layouts:
+            sparse = [side_values.decode(data).get(SPARSE_KEY, {}) for data in self.settled.values.values()]
+        for i, (p, mean, layout) in enumerate(zip(self.params, self.means, layouts, strict=True)):
+            indices = [each[i] for each in sparse if i in each] if layout == SPARSE else ()
+            grad = None if layout == ABSENT else gradient_of(p, mean, indices)
+            if reuses_memory and grad is not None and not _is_same_memory(grad, mean):
+                view = view_like(local(mean).view(-1), grad)
+                grad = grad if view is None else view.copy_(grad)
+            p.grad = grad = mean.detach() if grad is mean else grad  # a new object, so that its users can be found
+            if type(grad) is Tensor:
+                self._lent.append(weakref.ref(grad))
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Discard all accumulated microbatches, and undo any change of the fixed-point ranges during this step."""
+
+    def _reclaim(self) -> None:
+        """Give each assigned gradient that something still references, such as an optimizer, memory of its own."""
+        lent, self._lent = self._lent, []
+        for reference in lent:
+            if (grad := reference()) is not None and self.folder.owns(grad):
+                grad.data = grad.clone()
+
+    # Checks ----------------------------------------------------------------------------------------
+
+    @contextmanager
+    def trial(self, keeps_gradients: bool) -> Iterator[None]:
+        """Context manager for a microbatch that isn't added. All ranks of the group enter it together.
+
+        If `keeps_gradients` is set, each `p.grad` stays set, which reveals a script that changes them.
+        """
+        self.is_trial, self._keeps_trial_gradients = True, keeps_gradients
+        yield
+        self.is_trial = False
+
+    def start_hash(self) -> None:
+        """Start hashing the next microbatch's gradients, which its backward pass may free or scatter."""
+        self._hashes = self.folder.hooks.summarize(tensor_hash)
+
+    def finish_hash(self) -> int:
+        """Return a hash of the gradients of the microbatch that this rank, or its mesh, has just computed."""
+        own = combine_hashes(self._hashes.results())
+        return combine_hashes(self.ranks.all(own)) if self.ranks.layout else own
+
+    @abstractmethod
+    def observe(self, observer: Observer | None) -> None:
+        """Pass each gradient to a function before it is added. None ends that."""
+
+
+def _is_same_memory(grad: Tensor, mean: Tensor) -> bool:
+    return grad.dtype is mean.dtype and grad.layout is torch.strided and grad.stride() == mean.stride()
