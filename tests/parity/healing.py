@@ -88,7 +88,7 @@ class InProcessHeal:
         class Donor(SolitaryGroup):
             def perform(self, effect: effects.Effect) -> Any:
                 if isinstance(effect, effects.ServeState) and self.engine.step == heal.step:
-                    effect, heal._lineage = effects.ServeState(effect.active, ("g1:joiner",)), self.lineage
+                    effect, heal._lineage = effects.ServeState(effect.active, ("g1:joiner",)), self._protocol.lineage
                 return super().perform(effect)
 
         with self._coordinator(Donor):
@@ -102,7 +102,7 @@ class InProcessHeal:
         common = {"away": False, "reason": "", "units": frozenset(), "worthwhile_s": 0.0}
         actions = [Heal(address, self.step, self._lineage, **common)]
         if replays and (donor.recovery.first_kept_step or math.inf) <= self.step + 1:
-            actions.append(Replay(address, donor.engine.step, donor.lineage, **common))
+            actions.append(Replay(address, donor.engine.step, donor._protocol.lineage, **common))
 
         class HealingMember(Replica):
             def run(self) -> EffectGenerator:

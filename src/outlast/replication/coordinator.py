@@ -1,4 +1,4 @@
-"""The coordinator of a group with peers. It performs the effects that the protocol requests, and decides nothing.
+"""The coordinator of a group with peers. It performs the effects that the protocol requests, and reports the outcomes.
 
 Every rank drives its own copy of the protocol with the same inputs: rank 0 talks to the lighthouse for all, and the
 ranks agree on each outcome before the protocol sees it.
@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import replace
 from itertools import chain, compress
 from typing import Any, TypeVar
 
@@ -24,7 +23,6 @@ from outlast.engine.rescaling import reduce_in_range
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import has_events, is_progress_lost, last_commit, rollback_log, seconds_since, to_ranges
-from outlast.events.suspect_steps import StepRange, stored_unchecked
 from outlast.gradients import side_values
 from outlast.gradients.exchange import AttemptInfo, Exchange
 from outlast.gradients.interface import Totals, mean_gradient_hash
@@ -37,9 +35,10 @@ from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import bucket_links, direct_links, open_bucket
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.history import ROOT_LINEAGE, History
 from outlast.replication.protocol.quorum import Attempt
 from outlast.replication.protocol.replica import Replica
-from outlast.replication.protocol.state_machine import ROOT_LINEAGE, StepStateMachine
+from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
 from outlast.replication.recovery import Recovery, has_custom_update
@@ -73,11 +72,8 @@ class ReplicatedCoordinator:
         check_nccl(ft.process_group, engine.ranks.device)
         self.engine, self.ranks, self.timeouts = engine, engine.ranks, Timeouts.from_config(ft)
         self.name = f"g{ft.replica_id}:{engine.events.common['life']}"
-        self._loaded_window: Mapping[int, str] = {0: ROOT_LINEAGE}
-        self._verified_hosts: Mapping[str, int] = {}
-        self._rollbacks: dict[str, int] = {}
-        self._unchecked: dict[str, StepRange] = {}
-        self._step_us = 0
+        self._history = History()
+        """As it was loaded last. Once the protocol runs, that has the current one."""
         self._pending_state: tuple[effects.FetchState, FetchedPayload, float] | None = None
         """A peer's state that arrived in the middle of a step, and is loaded after it."""
         self._result: Any = None
@@ -190,35 +186,16 @@ class ReplicatedCoordinator:
             self._protocol.end_at(self.engine.step)
 
     def metadata(self) -> dict[str, Any]:
-        """Return the protocol state stored with the weights: recent commit hashes, host checks and rollbacks."""
-        p = self._protocol if self.replica else None
-        return {
-            "window": {str(step): lineage for step, lineage in (p.window if p else self._loaded_window).items()},
-            "sound": dict(p.verified_steps if p else self._verified_hosts),
-            "barred": dict(p.rollbacks if p else self._rollbacks),
-            "unchecked": {host: [*steps] for host, steps in (p.unchecked if p else self._unchecked).items()},
-            "step_us": p.step_us if p else self._step_us,
-            "trusted": p.trusted if p else None,
-            "retained": [[*steps] for steps in p.retained_ranges] if p else [],
-        }
+        return (self._protocol.history if self.replica else self._history).metadata()
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
-        """Restore the protocol state that `metadata()` returned.
-
-        A checkpoint of a run without peers has none, so a new commit history begins there.
-        """
-        window = {int(step): lineage for step, lineage in metadata.get("window", {}).items()}
-        self._loaded_window = window or {self.engine.step: ROOT_LINEAGE}
-        self._verified_hosts = {str(host): int(step) for host, step in metadata.get("sound", {}).items()}
-        self._rollbacks |= {str(key): int(step) for key, step in metadata.get("barred", {}).items()}
-        self._unchecked, self._step_us = stored_unchecked(metadata, self.engine.step), int(metadata.get("step_us", 0))
+        self._history = History.from_metadata(metadata, self.engine.step)
         if self.replica:
-            self._restore_host_history(self._protocol)
+            self._protocol.load_history(self._history, self._changed_at)
 
-    def _restore_host_history(self, protocol: StepStateMachine) -> None:
-        protocol.verified_steps, protocol.rollbacks = dict(self._verified_hosts), dict(self._rollbacks)
-        protocol.unchecked, protocol.step_us = dict(self._unchecked), self._step_us
-        protocol.changed_at = max((step for step, *_ in self.engine.changes), default=0)
+    @property
+    def _changed_at(self) -> int:
+        return max((step for step, *_ in self.engine.changes), default=0)
 
     @contextmanager
     def busy(self, reason: str = "", timeout_s: float | None = None) -> Iterator[None]:
@@ -261,7 +238,7 @@ class ReplicatedCoordinator:
                 yield from self._continue_round(engine.sync)
                 continue
             plan = StepPlan(self.tasks, engine.step + 1, is_replay=isinstance(self.effect, effects.ApplyUpdate))
-            self._step_lineage = self._step_lineage if plan.is_replay else self.lineage
+            self._step_lineage = self._step_lineage if plan.is_replay else self._protocol.lineage
             yield plan
             if self._pending_state:
                 self._result, self._pending_state = self.recovery.load_state(*self._pending_state), None
@@ -283,7 +260,7 @@ class ReplicatedCoordinator:
         If a peer fails, they include a share of that peer's microbatches.
         """
         engine, accumulator = self.engine, self.engine.workload.accumulator
-        self._protocol.items_hash = plan.items_hash
+        self._protocol.record_items(plan.items_hash)
         while isinstance(effect := self.effect, effects.Compute):
             self._begin_attempt(effect)
             engine.workload.prefetch(effect.units)
@@ -319,10 +296,8 @@ class ReplicatedCoordinator:
 
     def _begin_attempt(self, effect: effects.Compute) -> None:
         """Tell the accumulator what its all-reduce needs to know of the current attempt."""
-        protocol, reduction = self._protocol, self.engine.workload.accumulator.reduction
-        seal = protocol.seal
-        expected = seal * len(protocol.plan.active) if protocol.plan else None
-        reduction.begin_attempt(AttemptInfo(expected, len(protocol.rollbacks), self.collectives.link_rate(), seal))
+        p, reduction = self._protocol, self.engine.workload.accumulator.reduction
+        reduction.begin_attempt(AttemptInfo(p.expected_seal, len(p.rollbacks), self.collectives.link_rate(), p.seal))
         self._overlaps = effect.overlaps and reduction.can_overlap
 
     def _compute(self, indices: Sequence[int], overlaps: bool = False) -> Generator[Task, None, list[float]]:
@@ -440,8 +415,7 @@ class ReplicatedCoordinator:
         """
         while True:
             self.engine.note_nondeterminism(self._protocol.rules.nondeterminism)  # a peer's
-            if reason := self.engine.nondeterminism:
-                self._protocol.rules = self._protocol.rules.with_nondeterminism(reason)
+            self._protocol.record_nondeterminism(self.engine.nondeterminism)
             try:
                 self.effect = effect = self._effects.send(self._result)
             except StopIteration:
@@ -499,7 +473,7 @@ class ReplicatedCoordinator:
             case effects.Barrier():
                 self.collectives.barrier(self._plan)
             case effects.ServeState():
-                return self.recovery.serve(self._protocol.step, self.lineage, effect)
+                return self.recovery.serve(self._protocol.step, self._protocol.lineage, effect)
             case effects.DropGradients():
                 engine.discard()
             case effects.AllReduce():
@@ -539,17 +513,18 @@ class ReplicatedCoordinator:
         result = self.collectives.reduce(effect, self._plan, self._overlaps)
         if isinstance(result, Failed):
             return result
-        if not self._warnings.warned_of_exchange:  # without this group's time, a restarted peer doesn't warn again
-            self._protocol.exchange_us = round(1e6 * seconds_since(began_at))
-        self.totals, self._previous_lineage, by_tensor = result, self.lineage, dict[str, str]()
+        # Without this group's time, a restarted peer doesn't warn again.
+        took_us = 0 if self._warnings.warned_of_exchange else round(1e6 * seconds_since(began_at))
+        self.totals, self._previous_lineage, by_tensor = result, self._protocol.lineage, dict[str, str]()
         self.engine.checkpoints.awaits_peers = self.replica is not None and self.replica.needs_verification
-        settled = effects.AllReduced(*self.recovery.hash_step(self._protocol.step, result.hash, result.seal, by_tensor))
-        self._gradient_hash = mean_gradient_hash(settled.gradient_hash.split()[::2])  # the others hash the state
+        seal, step_hash = self.recovery.hash_step(self._protocol.step, result.hash, result.seal, by_tensor)
+        self._gradient_hash = mean_gradient_hash(step_hash.split()[::2])  # the others hash the state
         if not has_custom_update(self.engine):  # which `report_update` hashes
             self._publish_tensor_hashes(by_tensor)
-        if isinstance(result, RoundTotals) and (mean := result.fragment_mean):
-            return replace(settled, outliers=tuple(compress(self._plan.active, mean.verdict.reasons)))
-        return settled
+        reasons = (
+            result.fragment_mean.verdict.reasons if isinstance(result, RoundTotals) and result.fragment_mean else ()
+        )
+        return effects.AllReduced(seal, step_hash, tuple(compress(self._plan.active, reasons)), took_us)
 
     def _hash_state(self) -> str:
         by_tensor: dict[str, str] = {}
@@ -558,7 +533,7 @@ class ReplicatedCoordinator:
         return state_hash
 
     def _publish_tensor_hashes(self, by_tensor: Mapping[str, str]) -> None:
-        """Sum the ranks' hashes of each tensor for the next quorum, so that an error can name a diverged tensor."""
+        """Sum the ranks' hashes of each tensor, and pass the result to the protocol."""
         if not self._protocol.rules.exact:
             return
         sums = {name: 1 + int(text, 16) for name, text in by_tensor.items()}
@@ -573,7 +548,7 @@ class ReplicatedCoordinator:
             by_rank = self.ranks.all([*sums, *self.engine.replicated_tensors()])
             self._hashed_names = dict.fromkeys(sorted(chain.from_iterable(by_rank)))
         # A prime, so that equal terms lose no bits.
-        self._protocol.tensor_hashes = {name: f"{total % 65521:04x}" for name, total in sums.items()}
+        self._protocol.record_tensor_hashes({name: f"{total % 65521:04x}" for name, total in sums.items()})
 
     def emit(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Write a protocol event to the run's event log, and log a line if it matters to the user."""
@@ -611,11 +586,6 @@ class ReplicatedCoordinator:
         return self.recovery
 
     @property
-    def lineage(self) -> str:
-        """The hash that identifies this group's history of committed steps."""
-        return self._protocol.window[self._protocol.step]
-
-    @property
     def _attempt(self) -> Attempt | None:
         """The plan for the current attempt at a step, or None between attempts."""
         return self._protocol.plan if self.replica else None
@@ -645,7 +615,7 @@ class ReplicatedCoordinator:
         self._away = ExitStack()
         set_hang_limits(engine, self.name, self.heartbeat, timeouts)
 
-        window = dict(self._loaded_window)
+        window = dict(self._history.window)
         if window == {0: ROOT_LINEAGE}:  # heterogeneous hosts may initialize differently
             if isinstance(engine.sync, SemiSync):
                 window = {0: engine.sync.outer.hash()}
@@ -655,8 +625,8 @@ class ReplicatedCoordinator:
         compares_updates = has_custom_update(engine)
         protocol = StepStateMachine(rules, max(window), window, work=engine.sync.work, custom_loop=compares_updates)
         logged = {entry.machine: entry.step for entry in rollback_log.read_all(engine.run_dir)}
-        self._rollbacks |= engine.checkpoints.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
-        self._restore_host_history(protocol)
+        logged = engine.checkpoints.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
+        protocol.load_history(self._history, self._changed_at, logged)
         self.replica = replica = Replica(protocol, timeouts.quorum_request)
         if (step := max(engine.step, rules.floor)) < engine.total_steps:
             self._warm_up(step + 1)

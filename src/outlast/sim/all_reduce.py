@@ -148,7 +148,7 @@ class SimAllReduce:
 
     def is_sealed(self, counters: StepCounters) -> bool:
         """Return whether all groups are in the same attempt, with the same items' results and no failed recheck."""
-        return counters.seal == self.replica.protocol.seal * len(counters.reports)
+        return counters.seal == self.replica.protocol.expected_seal
 
     def gather_counters(self, is_complete: bool, risk: float = 1.0) -> SimCoroutine:
         """All-reduce the counters, and check that each microbatch is counted once. Return them, or `Failed`."""

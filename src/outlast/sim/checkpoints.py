@@ -29,8 +29,8 @@ class SimCheckpoints:
         if not self._is_valid(snapshot):
             return
         self.by_step[snapshot.step] = snapshot
-        steps, hosts = [*self.by_step], snapshot.hosts
-        for step in superseded(steps, steps, snapshot.step, 1, trusted=hosts.trusted, retained=hosts.retained_ranges):
+        steps, trusted, retained = [*self.by_step], snapshot.history.trusted, snapshot.history.retained_ranges
+        for step in superseded(steps, steps, snapshot.step, 1, trusted=trusted, retained=retained):
             del self.by_step[step]
 
     def log_rollback(self, key: str, step: int) -> None:
@@ -39,5 +39,5 @@ class SimCheckpoints:
         self.by_step = {step: snapshot for step, snapshot in self.by_step.items() if self._is_valid(snapshot)}
 
     def _is_valid(self, snapshot: Snapshot) -> bool:
-        metadata = {"step": snapshot.step, "barred": snapshot.hosts.rollbacks}
+        metadata = {"step": snapshot.step, "barred": snapshot.history.rollbacks}
         return not discarded_by(metadata, [Rollback(key, step) for key, step in self.rollbacks.items()])

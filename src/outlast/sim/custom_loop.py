@@ -32,7 +32,7 @@ class CustomLoopReplica(SimReplica):
             return effects.UpdateApplied(self.unit_s, update_hash=update_hash)
         self.replica.record_update_outcome(update_hash, {})
         if not hidden:  # a corrupt update isn't recorded: only its effect on the peers is checked
-            w.has_committed(self, replace(effect, lineage=self.protocol.window[self.step]))
+            w.has_committed(self, replace(effect, lineage=self.protocol.lineage))
         yield from self.save_if_due()
         self.cache_update(replace(update, after=self.make_snapshot()))
         return effects.UpdateApplied(self.unit_s, self.cached_from)

@@ -15,14 +15,7 @@ from outlast.replication.protocol.replica import Replica
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner
-from outlast.sim.model import (
-    FRESH,
-    CachedUpdate,
-    HostHistory,
-    Snapshot,
-    add_partial_sums,
-    mix,
-)
+from outlast.sim.model import FRESH, CachedUpdate, Snapshot, add_partial_sums, mix
 from outlast.sim.process import ProcessExit, SimCoroutine
 from outlast.sim.scenario import draw
 
@@ -47,7 +40,7 @@ class SimReplica(SimGroup):
         w, c = self.world, self.world.scenario
         floor = w.committed if c.shared_run_dir else 0
         yield w.between(0.02, 0.5)
-        saved, self.logged_rollbacks = w.saved or FRESH, dict(w.checkpoints.rollbacks)
+        saved, logged = w.saved or FRESH, dict(w.checkpoints.rollbacks)
         self.saving = False
         self.install(saved)
         self.unit_s = c.unit_s * c.speed[self.group]
@@ -77,9 +70,9 @@ class SimReplica(SimGroup):
             nondeterminism="" if c.is_reproducible else "its items have other results each time",
             mixed_hardware=c.mixed_hardware,
         )
-        window = dict(saved.window)
+        window = dict(saved.history.window)
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)
-        self.load_host_history(saved.hosts)
+        self.protocol.load_history(saved.history, logged=logged)
         self.replica = Replica(self.protocol, w.times.ask)
         self.microbatches = MicrobatchRunner(self)
         self.reducer = SimAllReduce(self)
@@ -182,12 +175,6 @@ class SimReplica(SimGroup):
         error = yield from self.microbatches.compute(effect)
         return error or effects.Computed(effect.units, (1e6 * self.unit_s,) * len(effect.units))
 
-    def load_host_history(self, hosts: HostHistory) -> None:
-        """Load what a checkpoint or a peer's state records about the machines that computed it."""
-        p = self.protocol
-        p.verified_steps, p.unchecked, p.step_us = dict(hosts.verified_steps), dict(hosts.unchecked), hosts.step_us
-        p.rollbacks = {**self.logged_rollbacks, **p.rollbacks, **hosts.rollbacks}
-
     def all_reduce(self, effect: effects.AllReduce) -> SimCoroutine:
         """Simulate the all-reduce of a step's gradient, and check that each microbatch is counted exactly once."""
         w, plan = self.world, self.protocol.plan
@@ -253,10 +240,7 @@ class SimReplica(SimGroup):
 
     def make_snapshot(self) -> Snapshot:
         """Return a copy of the simulated training state, for a checkpoint or a peer."""
-        p = self.protocol
-        records = dict(p.verified_steps), dict(p.rollbacks), dict(p.unchecked)
-        hosts = HostHistory(*records, p.step_us, p.trusted, p.retained_ranges)
-        return Snapshot(self.step, self.state, tuple(p.window.items()), corrupt=self.corrupt, hosts=hosts)
+        return Snapshot(self.step, self.state, self.protocol.history, corrupt=self.corrupt)
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the simulated training state with a snapshot, and drop the accumulated gradients."""
@@ -289,8 +273,8 @@ class SimReplica(SimGroup):
             return result
         self.cached_from = None
         self.install(result)
-        self.load_host_history(result.hosts)
-        return effects.FetchResult(dict(result.window), took_s=w.now - began, work=self.work)
+        self.protocol.load_history(result.history)
+        return effects.FetchResult(result.history.window, took_s=w.now - began, work=self.work)
 
     def receive_update(self, effect: effects.FetchUpdate) -> SimCoroutine:
         """Fetch from peers an update that this group missed, and keep it for `update` to apply."""
@@ -300,5 +284,5 @@ class SimReplica(SimGroup):
         if isinstance(result, Failed):
             return result
         self.cached_from, self.reduced = None, result
-        self.load_host_history(result.after.hosts)
-        return effects.FetchResult(dict(result.after.window), f"{result.bits:x}", w.now - began)
+        self.protocol.load_history(result.after.history)
+        return effects.FetchResult(result.after.history.window, f"{result.bits:x}", w.now - began)

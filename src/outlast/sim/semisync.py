@@ -189,7 +189,7 @@ class SemiSyncReplica(SimReplica):
             w.fail("mean", f"{self.name} replays round {self.step + 1} on another state than its peers had")
         self.cached_from = None
         self.install(update.after)
-        return effects.FetchResult(dict(update.after.window), took_s=w.now - began, work=self.work)
+        return effects.FetchResult(update.after.history.window, took_s=w.now - began, work=self.work)
 
     # Checks ----------------------------------------------------------------------------------------
 

@@ -258,11 +258,14 @@ class AllReduced:
     Attributes:
         seal: The sum of the groups' `AllReduce.seal` values.
         gradient_hash: A hash of the summed gradient, which must be equal on all groups.
+        outliers: The members whose updates were excluded from a round's mean.
+        took_us: The duration to report in the next quorum, or 0.
     """
 
     seal: int
     gradient_hash: str
-    outliers: tuple[str, ...] = ()  # the members whose updates were excluded from a round's mean
+    outliers: tuple[str, ...] = ()
+    took_us: int = 0
 
 
 @dataclass(frozen=True)

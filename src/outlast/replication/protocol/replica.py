@@ -288,6 +288,7 @@ class Replica:
         result: effects.AllReduced | Failed = yield action
         if isinstance(result, Failed):
             return (yield from self._retry(result))
+        self.protocol.exchange_us = result.took_us
         next_action = self.protocol.on_all_reduced(result.seal, result.gradient_hash)
         if not isinstance(next_action, effects.ApplyUpdate):
             yield effects.Disconnect()
@@ -355,7 +356,7 @@ class Replica:
         Call this before the step is checkpointed or reported in a quorum request.
         """
         p = self.protocol
-        p.record_update_outcome(_with_outcome(p.window[p.step], update_hash), values)
+        p.record_update_outcome(_with_outcome(p.lineage, update_hash), values)
         self.is_leader &= not p.first_update  # no peer has verified its update yet, so it must not be checkpointed
 
     def record_copy(self, state_hash: str, has_failed: bool) -> None:
@@ -364,7 +365,7 @@ class Replica:
         A group whose copy has failed heals, however many others it agrees with. If all have, the majority continues.
         """
         p = self.protocol
-        p.window[p.step], self._must_heal = next_lineage(p.window[p.step], state_hash), has_failed
+        p.window[p.step], self._must_heal = next_lineage(p.lineage, state_hash), has_failed
 
     def _retry(self, failed: Failed) -> EffectGenerator:
         """Leave the process group after a failure, and return the action that retries the step."""

@@ -12,6 +12,7 @@ from outlast.events import to_ranges
 from outlast.events.suspect_steps import StepRange, merge
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.divergence import has_diverged_host
+from outlast.replication.protocol.history import ROOT_LINEAGE, History
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.member_info import (
     LINEAGE_WINDOW,
@@ -44,7 +45,6 @@ MAX_FAILURES = 30  # consecutive failed attempts after which a group gives up
 MAX_DETAILED = 8  # groups that send what all have in common, so that a quorum doesn't repeat it for each member
 LONG_PAUSE_S = 0.5  # seconds between quorum requests while a group waits for peers
 SEAL_MISMATCH = "the all-reduce mixed two attempts, or two groups have different results for a microbatch or an item"
-ROOT_LINEAGE = "0" * 16  # lineage of the initial weights
 
 
 @dataclass(frozen=True)
@@ -130,6 +130,30 @@ class StepStateMachine:
 
     def __post_init__(self) -> None:
         self.verified = self.step
+        self._loaded_rollbacks: dict[str, int] = {}
+
+    @property
+    def lineage(self) -> str:
+        """The hash that identifies this group's history of committed steps."""
+        return self.window[self.step]
+
+    @property
+    def history(self) -> History:
+        """A copy of what is stored with the weights."""
+        records = dict(self.window), dict(self.verified_steps), dict(self.rollbacks), dict(self.unchecked)
+        return History(*records, self.step_us, self.trusted, self.retained_ranges)
+
+    def load_history(self, history: History, changed_at: int = 0, logged: Mapping[str, int] = {}) -> None:
+        """Adopt what a loaded state records about the machines that computed it. `on_healed` takes its lineages.
+
+        Args:
+            history: From a checkpoint, a peer's state or a replayed update.
+            changed_at: The last step at which a setting was changed on purpose.
+            logged: The rollbacks in the run directory's log.
+        """
+        self._loaded_rollbacks |= {**history.rollbacks, **logged}
+        self.verified_steps, self.rollbacks = dict(history.verified_steps), dict(self._loaded_rollbacks)
+        self.unchecked, self.step_us, self.changed_at = dict(history.unchecked), history.step_us, changed_at
 
     def begin(self) -> Action:
         """Return the first action of the next step, which is a quorum request."""
@@ -318,6 +342,19 @@ class StepStateMachine:
         for unit, gradient_hash in hashes.items():
             self.gradient_hashes[unit] = (*self.gradient_hashes.get(unit, ()), gradient_hash)
 
+    def record_items(self, items_hash: str) -> None:
+        """Record the hash of the results of this step's items, before its first microbatch."""
+        self.items_hash = items_hash
+
+    def record_tensor_hashes(self, hashes: Mapping[str, str]) -> None:
+        """Record a short hash of each tensor for the next quorum, so that an error can name one that has diverged."""
+        self.tensor_hashes = hashes
+
+    def record_nondeterminism(self, reason: str) -> None:
+        """Record why this group has found that the run isn't reproducible, unless `reason` is empty."""
+        if reason:
+            self.rules = self.rules.with_nondeterminism(reason)
+
     def record_update_outcome(self, lineage: str, values: Mapping[str, str]) -> None:
         """Replace the last commit's history hash with `lineage`, which also covers a user loop's update."""
         self.window[self.step], self.values = lineage, values
@@ -367,6 +404,11 @@ class StepStateMachine:
         """
         return int.from_bytes(hashlib.sha256(f"{self.key}{self.items_hash or ''}".encode()).digest()[:4], "big")
 
+    @property
+    def expected_seal(self) -> int | None:
+        """The sum of all groups' seals if they share the attempt and all rechecks pass. None between attempts."""
+        return self.seal * len(self.plan.active) if self.plan else None
+
     def _recheck_checksum(self) -> int:
         """Return a signed sum of the gradient hashes of microbatches that this group and a peer both computed.
 
@@ -380,7 +422,7 @@ class StepStateMachine:
     def on_all_reduced(self, seal: int, commit_hash: str) -> Action:
         """Return the action after an all-reduce: apply the update, or retry if the summed checksum `seal` is wrong."""
         assert self.plan is not None
-        if seal != self.seal * len(self.plan.active):
+        if seal != self.expected_seal:
             return self.on_failure(SEAL_MISMATCH)
         checked = {name for check in self.plan.checks for name in (check.owner, check.checker)}
         for name, machine in self.plan.machines.items():
@@ -389,7 +431,7 @@ class StepStateMachine:
                 self.verified_steps[machine] = self.step + 1
         if self.work:  # the hash doesn't cover unsent local progress
             commit_hash = f"{self.key} {commit_hash}"
-        return effects.ApplyUpdate(next_lineage(self.window[self.step], commit_hash), self.key, self.plan.assignment)
+        return effects.ApplyUpdate(next_lineage(self.lineage, commit_hash), self.key, self.plan.assignment)
 
     def on_committed(self, lineage: str) -> None:
         """Advance to the next step after a commit."""
