@@ -28,7 +28,6 @@ from outlast.events import NullEventLog
 from outlast.gradients import side_values
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.numerics.microbatch_check import module_hashes
-from outlast.semisync.strategy import SemiSync
 
 _calls = Counter[str]()
 
@@ -120,7 +119,7 @@ class DataCheck:
         if not beginning or plan.is_replay:
             return
         count, by_slot = loop.spec.microbatches, loop.accumulator.mean_losses()
-        indices = sorted(sync.leased)[:count] if isinstance(sync, SemiSync) else range(count)
+        indices = range(count) if sync.is_synchronous else sorted(sync.leased)[:count]
         losses = {str(loop.microbatch_number(i)): repr(by_slot[sync.slot(i)]) for i in indices[:MAX_MICROBATCHES]}
         losses = {} if loop.has_unreproducible_items else losses
         origin = {"command": self._command, "machine": self._machine(), "step": plan.number, "losses": losses}

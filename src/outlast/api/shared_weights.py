@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import xxhash
@@ -11,9 +11,11 @@ from outlast.api.loop_state import CustomLoopState
 from outlast.engine.core import Engine
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.parallel.parallelize import local
-from outlast.semisync.strategy import SemiSync
 from outlast.state.stateful_objects import UserValues, display_name
 from outlast.state.tracking.ownership import differing_names
+
+if TYPE_CHECKING:
+    from outlast.semisync.strategy import SemiSync
 
 _HASHED_NUMEL = 256
 
@@ -23,7 +25,7 @@ class SharedWeights:
 
     def __init__(self, engine: Engine, state: CustomLoopState, log_once: Callable[[str], None]) -> None:
         self._engine, self._state, self._log_once = engine, state, log_once
-        self._sync = engine.sync if isinstance(engine.sync, SemiSync) else None
+        self._sync = None if engine.sync.is_synchronous else cast("SemiSync", engine.sync)
         self._evaluated_at = (-1, -1)
 
     def expect_evaluation(self) -> None:

@@ -9,8 +9,6 @@ from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.synchronous import Synchronous
-from outlast.semisync.outer_state import OuterState
-from outlast.semisync.strategy import SemiSync
 from outlast.state.forward_buffers import running_statistics
 
 
@@ -41,6 +39,9 @@ def make_strategy(
     """
     if not engine.config.fault_tolerance.semi_sync_method:
         return Synchronous(engine)
+    from outlast.semisync.outer_state import OuterState  # a synchronous rank never loads this package
+    from outlast.semisync.strategy import SemiSync
+
     parameters = trained()
     roots = {key: m for key, m in (modules or {}).items() if any(name.startswith(f"{key}.") for name in parameters)}
     return SemiSync(engine, OuterState(model, engine.config, engine.ranks, parameters, running_statistics(roots)))

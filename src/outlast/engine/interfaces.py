@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol, TypeVar
+from typing import Any, Self, TypeVar
 
 from torch import Tensor
 
@@ -15,70 +15,57 @@ from outlast.replication.protocol.leases import LeaseTable
 T = TypeVar("T")
 
 
-class Coordinator(Protocol):
+class Coordinator:
     """Decides which microbatches this group computes, and connects it to its peers.
 
-    As a context manager it encloses the whole run, from before the resume until after the last checkpoint.
+    As a context manager it encloses the whole run, from before the resume until after the last checkpoint. The defaults
+    are those of a group without peers.
     """
 
-    @property
-    def is_leader(self) -> bool:
-        """Whether this group writes the run's checkpoints and metrics."""
-        ...
+    is_leader = True
+    """Whether this group writes the run's checkpoints and metrics."""
+    is_directory_leader = False
+    """Whether this group writes the final checkpoint to its run directory, because the leader uses another one."""
+    num_groups = 1
+    """The number of groups that take part in the current step."""
+    num_exchanging_ranks: int
+    """How many of this group's ranks communicate with peers: all, or only rank 0 if group sizes differ."""
+    position = (0, 1)
+    """This group's index among the groups that committed the current step, and the number of those groups."""
 
-    @property
-    def is_directory_leader(self) -> bool:
-        """Whether this group writes the final checkpoint to its run directory, because the leader uses another one."""
-        ...
+    def __enter__(self) -> Self:
+        return self
 
-    @property
-    def num_groups(self) -> int:
-        """The number of groups that take part in the current step."""
-        ...
+    def __exit__(self, *error: object) -> None:
+        pass
 
-    @property
-    def num_exchanging_ranks(self) -> int:
-        """How many of this group's ranks communicate with peers: all, or only rank 0 if group sizes differ."""
-        ...
-
-    @property
-    def position(self) -> tuple[int, int]:
-        """This group's index among the groups that committed the current step, and the number of those groups."""
-        ...
-
-    def __enter__(self) -> "Coordinator": ...
-
-    def __exit__(self, *error: object) -> None: ...
-
+    @abstractmethod
     def __iter__(self) -> Iterator[StepPlan]:
         """Yield steps until the run is finished or this process has to stop."""
-        ...
 
     def report_update(self, plan: StepPlan) -> None:
         """Add `plan.update_hash` to the hash chain with which groups verify that they have the same history.
 
         Call this before the step's state is checkpointed.
         """
-        ...
 
     def copy_leader_state(self, values: str) -> bool:
         """Replace the updated tensors by the leader's. Return False if that has failed, so that this group heals.
 
         It also fails if the groups differ in `values`, which describes the rest of the state.
         """
-        ...
+        return True
 
     def end_run(self) -> None:
         """End the run with the step that was just committed. All groups call this in the same step."""
-        ...
 
     def will_heal(self) -> bool:
         """Return whether a peer's state is certain to replace this group's initial weights."""
-        ...
+        return False
 
     def has_live_peers(self) -> bool:
         """Return whether live groups hold the run's newest state. Call this on rank 0."""
-        ...
+        return False
 
     def divide(self, name: str, count: int, results: dict[int, bytes]) -> Generator[int | None]:
         """Yield the items of the current step that this group computes, and None from time to time while it waits.
@@ -88,33 +75,32 @@ class Coordinator(Protocol):
             count: The number of items.
             results: The caller stores each yielded item's result here. In the end it has those of all items.
         """
-        ...
+        yield from range(count)
 
     def exchange(self, work: Callable[[Exchange], T], microbatches: int) -> T | None:
         """Run `work`, which communicates with the groups of `position`, between two steps. Return None if that fails.
 
         `microbatches` is how many a peer may have to compute first, which sets the timeout.
         """
-        ...
+        return None
 
     def submit(self, work: Callable[[Exchange], T]) -> Future[T] | None:
         """Run a function that communicates with peers in the background. Return its future, or None without peers."""
-        ...
+        return None
 
     def busy(self, reason: str = "", timeout_s: float | None = None) -> AbstractContextManager[Any]:
         """Return a context manager for slow work that must not be mistaken for a hang.
 
         Peers wait for it. If a reason is given, they continue without this group after `timeout_s`.
         """
-        ...
+        return nullcontext()
 
     def metadata(self) -> dict[str, Any]:
         """Return the coordinator's state as JSON, for checkpoints and recovering peers."""
-        ...
+        return {}
 
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the coordinator's state from a checkpoint's or a peer's metadata."""
-        ...
 
 
 class SyncStrategy:
@@ -130,6 +116,8 @@ class SyncStrategy:
     """Whether several groups may compute the microbatches of one step, which then must not depend on each other."""
     work: LeaseTable | None = None
     """The table of microbatches still to be assigned to groups. None if each step has a fixed set of them."""
+    leased: Mapping[int, int]
+    """In a round, the run-wide microbatch number for each index that was assigned to this group."""
     step_shape: tuple[int, int]
     """The number of microbatches in a step and of samples in a microbatch, as events count them."""
     last_commit_samples: int

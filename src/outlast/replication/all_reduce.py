@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.gradients.accumulator import Exchange, IncompleteStepError, Totals, Wait
+from outlast.gradients.accumulator import Exchange, IncompleteStepError, Totals
 from outlast.gradients.numerics.fixed_point_ranges import OutOfRangeError
 from outlast.gradients.overlap import Background
 from outlast.parallel import RankZeroFailedError
@@ -23,49 +23,12 @@ from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.quorum import Attempt
-from outlast.replication.transport.bucket import BucketExchange, BucketTransport
-from outlast.replication.transport.cross_group import CrossGroupTransport, TransportError
-from outlast.utils.sockets import TrafficCounter
+from outlast.replication.transport.cross_group import CrossGroupTransport, TimedExchange, TransportError
+
+if TYPE_CHECKING:
+    from outlast.replication.transport.bucket import BucketExchange, BucketTransport
 
 T = TypeVar("T")
-
-
-class TimedExchange:
-    """An `Exchange` (collectives between replica groups) that applies the timeouts of one attempt at a step.
-
-    Args:
-        transport: The connected transport.
-        heartbeat: Its watchdog is told how long each operation may take. None for a background exchange.
-        timeouts: The job's timeouts.
-        arrival_s: How long to wait for the slowest peer. Once all have arrived, `timeouts.exchange` applies.
-        overlaps: Whether peers may still be computing after they have arrived, so that `arrival_s` always applies.
-    """
-
-    def __init__(
-        self,
-        transport: CrossGroupTransport,
-        heartbeat: Heartbeat | None,
-        timeouts: Timeouts,
-        arrival_s: float,
-        overlaps: bool = False,
-    ) -> None:
-        self._transport, self.heartbeat, self._timeouts, self._arrival_s = transport, heartbeat, timeouts, arrival_s
-        self._swap_s = arrival_s if overlaps else timeouts.exchange
-        self.rank, self.size = transport.rank, transport.size
-
-    def add(self, tensor: torch.Tensor) -> None:
-        self._transport.add(tensor, self._announce(self._arrival_s))
-
-    def start_add(self, tensor: torch.Tensor) -> Wait:
-        return self._transport.start_add(tensor, self._announce(self._arrival_s))
-
-    def swap(self, give: Sequence[torch.Tensor], take: Sequence[torch.Tensor]) -> Wait:
-        return self._transport.swap(give, take, self._announce(self._swap_s))
-
-    def _announce(self, timeout_s: float) -> float:
-        if heartbeat := self.heartbeat:
-            heartbeat.expect(timeout_s + 2 * self._timeouts.exchange, stuck=self._timeouts.exchange)
-        return timeout_s
 
 
 class PeerCollectives:
@@ -83,7 +46,7 @@ class PeerCollectives:
     def __init__(
         self,
         engine: Engine,
-        transport: CrossGroupTransport | BucketTransport,
+        transport: "CrossGroupTransport | BucketTransport",
         membership: MembershipWatcher,
         heartbeat: Heartbeat,
         timeouts: Timeouts,
@@ -102,7 +65,6 @@ class PeerCollectives:
         """The exchange of an all-reduce that has started during the backward pass."""
         self._submitted: TimedExchange | BucketExchange | None = None
         """The exchange of a fragment that has started during the inner steps."""
-        self._traffic = transport.store.traffic if isinstance(transport, BucketTransport) else TrafficCounter().total
         self._last_traffic = (0, 0)
 
     @property
@@ -147,7 +109,9 @@ class PeerCollectives:
                     raise TransportError(gone)
                 if not overlapped and self._transport.size != size:
                     raise TransportError(f"{self._transport.size} of {size} groups are connected")
-                totals = engine.sync.reduce(self._exchange(self._heartbeat, arrival_s, overlaps), request.seal)
+                totals = engine.sync.reduce(
+                    self._transport.exchange(self._heartbeat, arrival_s, overlaps), request.seal
+                )
             except OutOfRangeError as e:
                 totals = e.with_traceback(None)
             except (TransportError, IncompleteStepError, RankZeroFailedError) as e:
@@ -172,7 +136,7 @@ class PeerCollectives:
         timeouts, arrival_s, result = self._timeouts, self.deadlines.arrival_s(microbatches), None
         with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
             try:
-                result = work(self._exchange(self._heartbeat, arrival_s))
+                result = work(self._transport.exchange(self._heartbeat, arrival_s))
             except OutOfRangeError as e:
                 result = e.with_traceback(None)
             except (TransportError, IncompleteStepError):
@@ -187,7 +151,7 @@ class PeerCollectives:
         if self._transport.size > 1:
             timeout_s = min(self._arrival_s(plan), self._timeouts.exchange)
             with self._heartbeat.phase(timeout_s + self._timeouts.exchange), suppress(TransportError):
-                self._exchange(None, timeout_s).add(torch.zeros(1, dtype=torch.int64, device="cpu"))
+                self._transport.exchange(None, timeout_s).add(torch.zeros(1, dtype=torch.int64, device="cpu"))
 
     def submit(self, work: Callable[[Exchange], T], plan: Attempt) -> Future[T] | None:
         """Run `work`, which communicates with peers, in a background thread. Return None unless all are connected.
@@ -196,7 +160,7 @@ class PeerCollectives:
         """
         if not 1 < self._transport.size == len(plan.active) or self._is_single_threaded:
             return None
-        self._submitted = self._exchange(None, self._arrival_s(plan))
+        self._submitted = self._transport.exchange(None, self._arrival_s(plan))
         return self._run_in_background(work, self._submitted)
 
     def background(self, plan: Attempt) -> Background:
@@ -210,7 +174,7 @@ class PeerCollectives:
                 or self._membership.missing(plan.active)
             ):
                 return None
-            self._overlapped = self._exchange(None, arrival_s, overlaps=True)
+            self._overlapped = self._transport.exchange(None, arrival_s, overlaps=True)
             return self._run_in_background(work, self._overlapped)
 
         return Background(submit, arrival_s)
@@ -218,13 +182,6 @@ class PeerCollectives:
     def link_rate(self) -> float:
         """Return the bytes per second at which gradients have reached the peers; see `CrossGroupTransport.rate`."""
         return self._transport.rate()
-
-    def _exchange(
-        self, heartbeat: Heartbeat | None, arrival_s: float, overlaps: bool = False
-    ) -> TimedExchange | BucketExchange:
-        if isinstance(self._transport, BucketTransport):
-            return BucketExchange(self._transport, heartbeat, self._timeouts, arrival_s)
-        return TimedExchange(self._transport, heartbeat, self._timeouts, arrival_s, overlaps)
 
     def _run_in_background(self, work: Callable[[Exchange], T], exchange: Exchange) -> Future[T]:
         if self._stream is not None:
@@ -242,7 +199,7 @@ class PeerCollectives:
 
     def take_traffic(self) -> tuple[int, int]:
         """Return the bytes that all ranks have sent and received since the last call."""
-        before, self._last_traffic = self._last_traffic, self._traffic()
+        before, self._last_traffic = self._last_traffic, self._transport.traffic()
         by_rank = self._ranks.all([now - then for now, then in zip(self._last_traffic, before, strict=True)])
         sent, received = (sum(column) for column in zip(*by_rank, strict=True))
         return sent, received

@@ -14,7 +14,6 @@ import torch
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.events import seconds_since
-from outlast.gradients.accumulator import Totals
 from outlast.parallel.full_tensors import gather
 from outlast.replication import round_log
 from outlast.replication.lighthouse.heartbeat import Heartbeat
@@ -29,7 +28,6 @@ from outlast.replication.transport.bucket import BucketTransport, directory_of, 
 from outlast.replication.transport.bucket_store import PART_BYTES, Check, Part, part_in, pause
 from outlast.replication.transport.cross_group import TransportError
 from outlast.semisync.fragment_sync import FragmentMean
-from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.state.checkpoint.host_buffer import allocate_buffer, shard_bytes
 
 BUCKET = "the bucket"
@@ -136,17 +134,16 @@ class BucketRecovery(StateLoader):
         for chunk in chunks:  # one at a time, which leaves the rounds most of the link
             self._store.put_part(directory, bytes(chunk), _never)
 
-    def before_round(self, sync: SemiSync, totals: Totals) -> None:
+    def before_round(self, mean: FragmentMean) -> None:
         """Note which objects the round that is being committed consists of."""
-        assert isinstance(totals, RoundTotals)
-        self._mean = totals.fragment_mean
+        self._mean = mean
 
-    def keep_round(self, sync: SemiSync, previous_step: int, previous_lineage: str) -> None:
+    def keep_round(self, previous_step: int, previous_lineage: str) -> None:
         """Add the round that was just committed to the log, and let the leader delete expired rounds."""
         engine, mean, self._mean, self._num_commits = self._engine, self._mean, None, previous_step + 1
         assert mean is not None
         with self._heartbeat.phase(self._timeouts.phase):
-            record = {**engine.coordinator.metadata(), **sync.metadata(), "result": sync.outer.hash()}
+            record = self._sync.replay_metadata()
         lanes, rank = engine.coordinator.num_exchanging_ranks, self._ranks.rank
         commit = Commit(previous_step, previous_lineage, record["window"][str(previous_step + 1)], lanes)
         contributions = [each for each in mean.contributions if each.weight]

@@ -4,6 +4,8 @@ Every rank drives its own copy of the protocol with the same inputs: rank 0 talk
 ranks agree on each outcome before the protocol sees it.
 """
 
+# pyright: reportIncompatibleVariableOverride=false
+
 import math
 import threading
 import time
@@ -11,7 +13,7 @@ from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import chain, compress
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 import xxhash
@@ -19,6 +21,7 @@ import xxhash
 from outlast.config import lighthouse_address
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
+from outlast.engine.interfaces import Coordinator
 from outlast.engine.rescaling import reduce_in_range
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
@@ -43,10 +46,12 @@ from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
 from outlast.replication.recovery import Recovery, has_custom_update
 from outlast.replication.transfer.client import FetchedPayload
-from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.state.checkpoint.state_dict import copy_state, fast_digest
 from outlast.state.storage.checkpoint_files import checkpoints_dir, is_complete
 from outlast.utils.atomic_fs import writer_progress
+
+if TYPE_CHECKING:
+    from outlast.semisync.strategy import RoundTotals, SemiSync
 
 T = TypeVar("T")
 
@@ -54,7 +59,7 @@ MAX_VALUES = 50
 """How many plain values of the state a quorum request quotes, for error messages. It has short hashes of the others."""
 
 
-class ReplicatedCoordinator:
+class ReplicatedCoordinator(Coordinator):
     """A `Coordinator` that shares each training step with other replica groups, and recovers from their failures.
 
     Attributes:
@@ -234,8 +239,8 @@ class ReplicatedCoordinator:
         self._effects, engine = self.join().run(), self.engine
         while self._advance_protocol():
             self._step_began_at = self._step_began_at or time.perf_counter()
-            if isinstance(engine.sync, SemiSync):
-                yield from self._continue_round(engine.sync)
+            if not engine.sync.is_synchronous:
+                yield from self._continue_round(cast("SemiSync", engine.sync))
                 continue
             plan = StepPlan(self.tasks, engine.step + 1, is_replay=isinstance(self.effect, effects.ApplyUpdate))
             self._step_lineage = self._step_lineage if plan.is_replay else self._protocol.lineage
@@ -365,7 +370,7 @@ class ReplicatedCoordinator:
 
     # A semi-synchronous round ----------------------------------------------------------------------
 
-    def _continue_round(self, sync: SemiSync) -> Iterator[StepPlan]:
+    def _continue_round(self, sync: "SemiSync") -> Iterator[StepPlan]:
         """Yield this group's local steps of a semi-synchronous round, or commit the round once it is all-reduced."""
         effect = self.effect
         if isinstance(effect, effects.Compute):
@@ -378,14 +383,14 @@ class ReplicatedCoordinator:
             self._result = effects.Computed(effect.units[:computed], (mean_us,) * computed)
             return
         assert isinstance(effect, effects.ApplyUpdate)
-        self.recovery.before_round(sync, self.totals)
+        self.recovery.before_round(cast("RoundTotals", self.totals).fragment_mean)
         sent, received = self.collectives.take_traffic()
         fields = {"key": effect.key, "lineage": effect.lineage, "previous": self._previous_lineage}
         by = {name: to_ranges(indices) for name, indices in effect.assignment.items()}
         sync.commit(
             self.totals, by=by, machines=self._plan.machines, **fields, sent_bytes=sent, received_bytes=received
         )
-        self.recovery.keep_round(sync, self._protocol.step - 1, self._previous_lineage)
+        self.recovery.keep_round(self._protocol.step - 1, self._previous_lineage)
         self._warn_of_long_round()
         seconds, self._step_began_at = seconds_since(self._step_began_at), 0.0
         self._result = effects.UpdateApplied(seconds, self.recovery.first_kept_step, sync.work)
@@ -521,9 +526,7 @@ class ReplicatedCoordinator:
         self._gradient_hash = mean_gradient_hash(step_hash.split()[::2])  # the others hash the state
         if not has_custom_update(self.engine):  # which `report_update` hashes
             self._publish_tensor_hashes(by_tensor)
-        reasons = (
-            result.fragment_mean.verdict.reasons if isinstance(result, RoundTotals) and result.fragment_mean else ()
-        )
+        reasons = () if self.engine.sync.is_synchronous else cast("RoundTotals", result).fragment_mean.verdict.reasons
         return effects.AllReduced(seal, step_hash, tuple(compress(self._plan.active, reasons)), took_us)
 
     def _hash_state(self) -> str:
@@ -617,8 +620,8 @@ class ReplicatedCoordinator:
 
         window = dict(self._history.window)
         if window == {0: ROOT_LINEAGE}:  # heterogeneous hosts may initialize differently
-            if isinstance(engine.sync, SemiSync):
-                window = {0: engine.sync.outer.hash()}
+            if not engine.sync.is_synchronous:
+                window = {0: cast("SemiSync", engine.sync).outer.hash()}
             elif engine.config.fault_tolerance.mixed_hardware:
                 window = {0: fast_digest(engine.replicated_tensors(), self.ranks)}
         rules = make_rules(engine, self.name, links.address, links.store_address)

@@ -1,10 +1,11 @@
-"""Sets up how a group reaches its peers: over direct connections, or through a bucket."""
+"""Sets up how a group reaches its peers: over direct connections, or through a bucket, whose code loads on use."""
 
 import json
 import os
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from outlast.config import host_and_port, host_port, job_token, lighthouse_address
 from outlast.config.timeouts import Timeouts
@@ -12,16 +13,17 @@ from outlast.engine.core import Engine
 from outlast.errors import ConfigError
 from outlast.events import describe_outage
 from outlast.replication.all_reduce import PeerCollectives
-from outlast.replication.bucket_recovery import BucketRecovery
 from outlast.replication.item_sharing import ItemSharing
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer.server import PayloadServer
-from outlast.replication.transport.bucket import BucketTransport
-from outlast.replication.transport.bucket_store import BucketStore
 from outlast.replication.transport.cross_group import CrossGroupTransport
 from outlast.utils.sockets import address_of, is_loopback, listen, serve_store
+
+if TYPE_CHECKING:
+    from outlast.replication.bucket_recovery import BucketRecovery
+    from outlast.replication.transport.bucket_store import BucketStore
 
 
 @dataclass(frozen=True)
@@ -40,7 +42,7 @@ class PeerLinks:
 
     membership: MembershipWatcher
     collectives: PeerCollectives
-    recovery: Recovery | BucketRecovery
+    recovery: "Recovery | BucketRecovery"
     items: ItemSharing
     address: str = ""
     store_address: str = ""
@@ -71,12 +73,14 @@ def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Time
     return PeerLinks(membership, collectives, recovery, items, address, store_address, store)
 
 
-def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> BucketStore:
+def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> "BucketStore":
     """Return the objects of `fault_tolerance.bucket`, after checking access to it. All ranks call this together.
 
     Raises:
         UserError: The bucket can't be used, or a remote lighthouse is used without a token.
     """
+    from outlast.replication.transport.bucket_store import BucketStore
+
     ft = engine.config.fault_tolerance
     if not job_token() and not is_loopback(host_and_port(lighthouse_address(ft))[0]):
         raise ConfigError(
@@ -96,12 +100,15 @@ def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> BucketStore:
 
 
 def bucket_links(
-    engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts, store: BucketStore, step: Callable[[], int]
+    engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts, store: "BucketStore", step: Callable[[], int]
 ) -> PeerLinks:
     """Return links that go through a bucket, and listen on no port. `step` returns the number of commits."""
+    from outlast.replication.bucket_recovery import BucketRecovery
+    from outlast.replication.transport.bucket import BucketTransport
+
     lighthouse = lighthouse_address(engine.config.fault_tolerance)
     membership = MembershipWatcher(lighthouse, name, "", timeouts.heartbeat_interval, lambda _: None)
-    transport = BucketTransport(store, step, engine.stop.must_abandon_step)
+    transport = BucketTransport(store, timeouts, step, engine.stop.must_abandon_step)
     recovery = BucketRecovery(engine, heartbeat, timeouts, transport, name, membership.missing)
     collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, set())
     return PeerLinks(membership, collectives, recovery, ItemSharing(name, timeouts, step, membership.has_left))

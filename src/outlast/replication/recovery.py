@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -21,9 +21,10 @@ from outlast.replication.state_loader import StateLoader
 from outlast.replication.transfer.client import Donor, FetchedPayload, fetch
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
-from outlast.semisync.replay import pack_update
-from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.state.checkpoint.host_buffer import HostBuffer, allocate_buffer, shard_bytes
+
+if TYPE_CHECKING:
+    from outlast.semisync.fragment_sync import FragmentMean
 
 USER_PROGRAM_COPY_S = 1.0
 """How long a custom loop waits while its state is copied for peers, as its next step may edit tensors in place."""
@@ -93,8 +94,8 @@ class Recovery(StateLoader):
                 self._cache.wait_for_copy(USER_PROGRAM_COPY_S)
         if request.behind or request.replaying:
             self._serves_unsharded = request.unsharded
-        if isinstance(engine.sync, SemiSync):
-            engine.sync.exchanger.records = self._cache.has_lagging_peers
+        if not engine.sync.is_synchronous:
+            self._sync.exchanger.records = self._cache.has_lagging_peers
         return self.first_kept_step
 
     def before_update(self, totals: Totals) -> None:
@@ -120,22 +121,21 @@ class Recovery(StateLoader):
         metadata = {**engine.metadata(), **engine.state.replay_metadata(), **update}
         self._cache.add_update(engine.step - 1, previous_lineage, metadata)
 
-    def before_round(self, sync: SemiSync, totals: Totals) -> None:
+    def before_round(self, mean: "FragmentMean") -> None:
         """Prepare for an outer update: finish copying the state for peers, and copy the update for them to replay."""
-        assert isinstance(totals, RoundTotals) and totals.fragment_mean is not None
         self._cache.wait_for_copy()
         self._keeps_round = self._ranks.first(self._cache.has_lagging_peers)
         if self._keeps_round:
             gathers = self._serves_unsharded and self._ranks.size > 1
             with self._heartbeat.phase(self._timeouts.phase):
-                tensors, metadata = pack_update(sync.outer, sync.fragment, totals.fragment_mean, gathers)
+                tensors, metadata = self._sync.pack_update(mean, gathers)
                 self._cache.stage(tensors, **metadata)
 
-    def keep_round(self, sync: SemiSync, previous_step: int, previous_lineage: str) -> None:
+    def keep_round(self, previous_step: int, previous_lineage: str) -> None:
         """Offer the outer update that was just applied to peers that have missed it."""
         if self._keeps_round:
             with self._heartbeat.phase(self._timeouts.phase):
-                metadata = {**self._engine.coordinator.metadata(), **sync.metadata(), "result": sync.outer.hash()}
+                metadata = self._sync.replay_metadata()
             self._cache.add_update(previous_step, previous_lineage, metadata, self._serves_unsharded)
 
     # As a joiner -----------------------------------------------------------------------------------

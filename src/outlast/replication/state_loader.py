@@ -5,12 +5,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING, cast
 
 from torch import Tensor
 
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.errors import StorageError
 from outlast.events import seconds_since
 from outlast.parallel import RankZeroFailedError
 from outlast.parallel.full_tensors import distribute_
@@ -18,9 +18,10 @@ from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.transfer.client import FetchedPayload, TransferError
-from outlast.semisync.replay import unpack_update
-from outlast.semisync.strategy import SemiSync
 from outlast.state.checkpoint.state_dict import StoredState, slice_digest
+
+if TYPE_CHECKING:
+    from outlast.semisync.strategy import SemiSync
 
 
 class StateLoader(ABC):
@@ -34,6 +35,11 @@ class StateLoader(ABC):
 
     def __init__(self, engine: Engine, heartbeat: Heartbeat, timeouts: Timeouts) -> None:
         self._engine, self._ranks, self._heartbeat, self._timeouts = engine, engine.ranks, heartbeat, timeouts
+
+    @property
+    def _sync(self) -> "SemiSync":
+        """The strategy, in semi-synchronous training."""
+        return cast("SemiSync", self._engine.sync)
 
     @abstractmethod
     def fetch_state(self, request: effects.FetchState) -> tuple[FetchedPayload, float] | Failed:
@@ -73,25 +79,8 @@ class StateLoader(ABC):
     def _apply_round(
         self, request: effects.ReplayRound, fetched: FetchedPayload, began_at: float
     ) -> effects.FetchResult:
-        engine, sync = self._engine, self._engine.sync
-        assert isinstance(sync, SemiSync)
-        metadata, mean = fetched.metadata, None
-        scatters = request.unsharded and self._ranks.size > 1
         with self._heartbeat.phase(self._timeouts.phase):
-            if metadata["weights"] and not (scatters and self._ranks.rank):
-                mean = unpack_update(
-                    fetched.tensors, metadata, sync.outer.segments(sync.fragment, scatters), self._ranks
-                )
-            if metadata["weights"] and scatters:
-                mean = sync.outer.scatter(sync.fragment, mean)
-            engine.discard()
-            sync.replay(mean, metadata)
-            engine.coordinator.load_metadata(metadata)
-            if sync.outer.hash() != metadata["result"]:
-                raise StorageError(
-                    f"round {sync.round}: replaying a missed update gave this group different weights than its peer; "
-                    "if this recurs after the restart, test the hardware with `outlast check`"
-                )
+            self._sync.replay(fetched.tensors, fetched.metadata, request.unsharded and self._ranks.size > 1)
         return self._result(fetched, began_at)
 
     def hash_step(

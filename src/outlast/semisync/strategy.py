@@ -25,7 +25,7 @@ from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
-from outlast.errors import UserError
+from outlast.errors import StorageError, UserError
 from outlast.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.replication.protocol.leases import LeaseTable
@@ -35,12 +35,13 @@ from outlast.semisync.codec import Segments
 from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.outliers import UpdateSize
+from outlast.semisync.replay import pack_update, unpack_update
 from outlast.semisync.step_clock import StepClock
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RoundTotals(Totals):
     """The all-reduced result of a semi-synchronous round. `grad` is the mean pseudo-gradient of the synced weights.
 
@@ -52,11 +53,11 @@ class RoundTotals(Totals):
         position: This group's index in the exchange. Only rank 0 is sure to know it.
     """
 
-    fragment_mean: FragmentMean | None = None
-    completed: tuple[int, ...] = ()
-    all_stopping: bool = False
-    any_ending: bool = False
-    position: int = 0
+    fragment_mean: FragmentMean
+    completed: tuple[int, ...]
+    all_stopping: bool
+    any_ending: bool
+    position: int
 
 
 class SemiSync(SyncStrategy):
@@ -74,7 +75,6 @@ class SemiSync(SyncStrategy):
     Attributes:
         round: The number of committed rounds.
         num_computed: The microbatches of the current round that this group has trained on.
-        leased: The run-wide microbatch number for each index of the current lease.
     """
 
     is_synchronous = False
@@ -310,7 +310,7 @@ class SemiSync(SyncStrategy):
             machines: Each group's host.
             fields: Additional fields of the event.
         """
-        assert isinstance(totals, RoundTotals) and totals.fragment_mean is not None
+        assert isinstance(totals, RoundTotals)
         engine, mean, fragment = self._engine, totals.fragment_mean, self.fragment
         leases = [sorted(from_ranges(ranges)) for ranges in by.values()] if by else [sorted(self.leased)]
         trained = [indices[:count] for indices, count in zip(leases, totals.completed, strict=True)]
@@ -369,18 +369,42 @@ class SemiSync(SyncStrategy):
     def has_ended_early(self) -> bool:
         return self.work.done and self.work.last_step > 0
 
-    def replay(self, mean: Tensor | None, metadata: Mapping[str, Any]) -> None:
+    def pack_update(self, mean: FragmentMean, gathers: bool) -> tuple[dict[str, Tensor], dict[str, Any]]:
+        """Return the current round's outer update for a group that has missed it; see `replay.pack_update`."""
+        return pack_update(self.outer, self.fragment, mean, gathers)
+
+    def replay_metadata(self) -> dict[str, Any]:
+        """Return the state after the round that was just committed, for a group that replays that round."""
+        return {**self._engine.coordinator.metadata(), **self.metadata(), "result": self.outer.hash()}
+
+    def replay(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], scatters: bool) -> None:
         """Apply the next round's outer update, which the peers committed without this group.
 
         Args:
-            mean: This rank's shards of the round's mean pseudo-gradient, or None if no group contributed.
-            metadata: A peer's `metadata()` after the round.
+            tensors: From a peer's `pack_update`.
+            metadata: From that, and from its `replay_metadata`.
+            scatters: Whether only rank 0 has the tensors, which are unsharded.
+
+        Raises:
+            StorageError: The update gives other weights here than on the peer.
         """
+        mean = None
+        if metadata["weights"] and not (scatters and self._ranks.rank):
+            mean = unpack_update(tensors, metadata, self.outer.segments(self.fragment, scatters), self._ranks)
+        if metadata["weights"] and scatters:
+            mean = self.outer.scatter(self.fragment, mean)
+        self._engine.discard()
         if mean is not None:
             self.outer.apply_update(self.fragment, mean, self.round, self.work)
         self.load_metadata({**metadata, **self._clock_metadata()})  # the loop's schedulers haven't advanced
         if self.has_ended_early:
             self._engine.end_run()
+        self._engine.coordinator.load_metadata(metadata)
+        if self.outer.hash() != metadata["result"]:
+            raise StorageError(
+                f"round {self.round}: replaying a missed update gave this group different weights than its peer; "
+                "if this recurs after the restart, test the hardware with `outlast check`"
+            )
 
     # State -----------------------------------------------------------------------------------------
 

@@ -77,14 +77,18 @@ class BucketTransport:
 
     Args:
         store: The bucket's objects.
+        timeouts: The job's timeouts.
         step: Returns the number of commits so far.
         is_out_of_time: Returns whether this group was asked to stop, and can't wait any longer.
     """
 
     uses_nccl = False
 
-    def __init__(self, store: BucketStore, step: Callable[[], int], is_out_of_time: Callable[[], bool]) -> None:
+    def __init__(
+        self, store: BucketStore, timeouts: Timeouts, step: Callable[[], int], is_out_of_time: Callable[[], bool]
+    ) -> None:
         self.store, self.step, self.is_out_of_time = store, step, is_out_of_time
+        self._timeouts, self.traffic = timeouts, store.traffic
         self.session: _Session | None = None
         self.rank, self.size = 0, 1
 
@@ -110,6 +114,10 @@ class BucketTransport:
 
         if session.size > 1:
             threading.Thread(target=tell_peers, name="bucket", daemon=True).start()
+
+    def exchange(self, heartbeat: Heartbeat | None, arrival_s: float, overlaps: bool = False) -> "BucketExchange":
+        """Return the `Exchange` of one attempt at a round."""
+        return BucketExchange(self, heartbeat, self._timeouts, arrival_s)
 
     def rate(self) -> float:
         """Return infinity, because only synchronous training adapts to the link's rate."""

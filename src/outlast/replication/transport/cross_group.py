@@ -21,9 +21,11 @@ from outlast.config.timeouts import Timeouts
 from outlast.gradients.accumulator import Wait
 from outlast.parallel import first_line
 from outlast.parallel.devices import set_thread_device
+from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.transport.process_groups import Gloo, Nccl, PinnedCopies, connect_store
 from outlast.utils.cpu_cores import deprioritize_gloo_threads
 from outlast.utils.sockets import (
+    TrafficCounter,
     all_open,
     any_open,
     count_unanswered,
@@ -81,6 +83,8 @@ class CrossGroupTransport:
         self._connected = futures.Future[None]()
         self._pending: list[futures.Future[None]] = []
         self._swaps, self._rates = 0, deque[int](maxlen=3)
+        self.traffic = TrafficCounter().total
+        """Returns the bytes that this process has sent and received."""
         self.rank, self.size = 0, 1
 
     def connect(
@@ -157,6 +161,10 @@ class CrossGroupTransport:
 
         threading.Thread(target=rendezvous, name=f"rendezvous of {self._name}", daemon=True).start()
         return future
+
+    def exchange(self, heartbeat: Heartbeat | None, arrival_s: float, overlaps: bool = False) -> "TimedExchange":
+        """Return the `Exchange` of one attempt at a step."""
+        return TimedExchange(self, heartbeat, self._times, arrival_s, overlaps)
 
     def add(self, tensor: torch.Tensor, timeout_s: float) -> None:
         """All-reduce a tensor in place, summing it over the connected replica groups."""
@@ -291,6 +299,44 @@ class CrossGroupTransport:
             pass
         self._pending, self._sockets, self._group, self._nccl = [], {}, None, None
         self.rank, self.size = 0, 1
+
+
+class TimedExchange:
+    """An `Exchange` (collectives between replica groups) that applies the timeouts of one attempt at a step.
+
+    Args:
+        transport: The connected transport.
+        heartbeat: Its watchdog is told how long each operation may take. None for a background exchange.
+        timeouts: The job's timeouts.
+        arrival_s: How long to wait for the slowest peer. Once all have arrived, `timeouts.exchange` applies.
+        overlaps: Whether peers may still be computing after they have arrived, so that `arrival_s` always applies.
+    """
+
+    def __init__(
+        self,
+        transport: CrossGroupTransport,
+        heartbeat: Heartbeat | None,
+        timeouts: Timeouts,
+        arrival_s: float,
+        overlaps: bool = False,
+    ) -> None:
+        self._transport, self.heartbeat, self._timeouts, self._arrival_s = transport, heartbeat, timeouts, arrival_s
+        self._swap_s = arrival_s if overlaps else timeouts.exchange
+        self.rank, self.size = transport.rank, transport.size
+
+    def add(self, tensor: torch.Tensor) -> None:
+        self._transport.add(tensor, self._announce(self._arrival_s))
+
+    def start_add(self, tensor: torch.Tensor) -> Wait:
+        return self._transport.start_add(tensor, self._announce(self._arrival_s))
+
+    def swap(self, give: Sequence[torch.Tensor], take: Sequence[torch.Tensor]) -> Wait:
+        return self._transport.swap(give, take, self._announce(self._swap_s))
+
+    def _announce(self, timeout_s: float) -> float:
+        if heartbeat := self.heartbeat:
+            heartbeat.expect(timeout_s + 2 * self._timeouts.exchange, stuck=self._timeouts.exchange)
+        return timeout_s
 
 
 class _PendingOperations:

@@ -44,7 +44,7 @@ def open_store(location: str | Path, token: str = "secret", lines: list[str] | N
 
 
 def join(store: BucketStore, rank: int, size: int, missing: Callable[[], str] = str) -> BucketTransport:
-    transport = BucketTransport(store, lambda: 3, lambda: False)
+    transport = BucketTransport(store, TIMEOUTS, lambda: 3, lambda: False)
     transport.connect("", "1.2.3/r0", rank, size, set(), missing)
     return transport
 
