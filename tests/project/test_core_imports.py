@@ -1,4 +1,4 @@
-"""A custom loop and its launcher need nothing of the built-in language-model trainer."""
+"""A custom loop and its launcher need nothing of the built-in trainer, semi-synchronous training or the bucket."""
 
 import os
 import subprocess
@@ -12,6 +12,8 @@ from outlast.events import read_events
 
 ABSENT = ("tokenizers", "datasets", "pyarrow", "grain", "transformers", "matplotlib", "plotly", "torchft")
 ABSENT += ("outlast.trainer.models", "outlast.trainer", "outlast.trainer.corpus")
+ABSENT += ("outlast.semisync", "outlast.replication.bucket_recovery", "outlast.replication.round_log")
+ABSENT += ("outlast.replication.transport.bucket", "outlast.replication.transport.bucket_store")
 SCRIPT = """
 import os, signal, sys, torch
 from outlast import Microbatch, Run, Step, run as start

@@ -36,7 +36,7 @@ class Coordinator:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *error: object) -> None:
+    def __exit__(self, error: object, *_: object) -> None:
         pass
 
     @abstractmethod
