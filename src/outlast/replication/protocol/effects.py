@@ -259,7 +259,7 @@ class AllReduced:
         seal: The sum of the groups' `AllReduce.seal` values.
         gradient_hash: A hash of the summed gradient, which must be equal on all groups.
         outliers: The members whose updates were excluded from a round's mean.
-        took_us: The duration to report in the next quorum, or 0.
+        took_us: The duration to report in the next quorum, or 0. It is only sent to peers, so ranks may differ in it.
     """
 
     seal: int
