@@ -92,9 +92,8 @@ class Session:
         """Wrap the trainer's DataLoader in a `StepLoader`, which yields training steps instead of batches."""
         args, self.wants_loader = self._trainer.args, False
         loader = loader if self._was_streamed else indexed_loader(loader)
-        ranks = (
-            Ranks() if launch_context.is_semi_sync else self.ranks
-        )  # semi-synchronous ranks may be in different epochs
+        # Semi-synchronous ranks may be in different epochs.
+        ranks = Ranks() if launch_context.is_semi_sync else self.ranks
         is_custom = isinstance(plain := PreparedLoader(loader).plain, DataLoader) and overrides(plain)
         was_indexed = self.ranks.first(is_custom and was_read_by_index(self._starting_point.run_dir, self._store))
         self.steps = StepLoader(

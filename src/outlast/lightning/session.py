@@ -90,10 +90,9 @@ class Session:
             )
         )
         record_program()
-        if (
-            launch_context.is_semi_sync and trainer.enable_validation
-        ):  # a checkpoint has the weights that its metrics describe
+        if launch_context.is_semi_sync and trainer.enable_validation:
             (shared := self._run.shared_weights).expect_evaluation()
+            # A checkpoint has the weights that its metrics describe.
             for owner, name in ((loop.epoch_loop.val_loop, "run"), (trainer, "save_checkpoint")):
                 method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
                 cleanup.enter_context(replaced(owner, name, method))

@@ -85,9 +85,8 @@ class OutputDirs:
         caller, directory, may_exist = sys._getframe(1), Path(os.fsdecode(path)), False
         while caller.f_back and caller.f_globals.get("__name__", "").partition(".")[0] in ("os", "pathlib"):
             caller, may_exist = caller.f_back, may_exist or caller.f_locals.get("exist_ok")
-        if (
-            launch_context.has_begun or dir_fd is not None or caller.f_globals.get("__name__") == "tempfile"
-        ):  # it can't remove a link
+        is_temporary = caller.f_globals.get("__name__") == "tempfile"  # which can't remove a link
+        if launch_context.has_begun or dir_fd is not None or is_temporary:
             return self._mkdir(path, mode, dir_fd=dir_fd)
         with suppress(OSError):
             if not directory.exists():
