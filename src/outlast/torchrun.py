@@ -24,7 +24,7 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 from torch.distributed.elastic.rendezvous.api import RendezvousError
 
-from outlast.config import last_value, take_config_file, value_in_file
+from outlast.config.parser import last_value, take_config_file, value_in_file
 from outlast.config.settings import CheckpointSettings
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
 from outlast.utils import bounded_json

@@ -1,48 +1,81 @@
-"""A custom loop and its launcher need nothing of the built-in trainer, semi-synchronous training or the bucket."""
+"""The README's loop survives a kill with few libraries installed, and its ranks import only a part of outlast."""
 
-import os
+import json
+import re
 import subprocess
-import sys
+import sysconfig
+import textwrap
+import venv
+from importlib.metadata import distribution
 from pathlib import Path
 
-import pytest
+from packaging.requirements import Requirement
+from paths import ROOT
 
 from outlast.audit import audit
 from outlast.events import read_events
 
-ABSENT = ("tokenizers", "datasets", "pyarrow", "grain", "transformers", "matplotlib", "plotly", "torchft")
-ABSENT += ("outlast.trainer.models", "outlast.trainer", "outlast.trainer.corpus")
-ABSENT += ("outlast.semisync", "outlast.replication.bucket_recovery", "outlast.replication.round_log")
-ABSENT += ("outlast.replication.transport.bucket", "outlast.replication.transport.bucket_store")
+LIBRARIES = ("torch", "numpy", "safetensors", "xxhash", "tyro", "rich", "grpcio", "protobuf", "h2")
+MAX_LINES = 36_000
+"""The most lines of outlast that a rank may import."""
+UNUSED = re.compile(
+    r"outlast\.(trainer|semisync|hf|lightning|titan\.trainer|tools|audit|sim)\b"
+    r"|outlast\.replication\.(bucket_recovery|round_log|transport\.bucket|lighthouse\.server)"
+)
+"""The modules that a synchronous custom loop with direct links has no use for."""
 SCRIPT = """
-import os, signal, sys, torch
-from outlast import Microbatch, Run, Step, run as start
+import json, os, signal, sys, torch
+import torch.nn.functional as F
 
-assert sys.modules["grain"] is sys.modules["outlast.trainer.models"] is None
 torch.manual_seed(0)
-model = torch.nn.Linear(4, 1)
+model = torch.nn.Linear(4, 2)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-with start("plain", model, optimizer, steps=6, microbatches=2) as run:
-    for step in run:
-        if sys.argv[1:] and step == 3 and run.group == 1 and not os.path.exists("killed"):
-            open("killed", "w").close()
-            os.kill(os.getpid(), signal.SIGKILL)
-        for microbatch in step:
-            assert isinstance(run, Run) and isinstance(step, Step) and isinstance(microbatch, Microbatch)
-            microbatch.backward(model(torch.randn(2, 4)).square().mean(), 2)
-        optimizer.step()
-        optimizer.zero_grad()
+scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
+loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.randn(8, 4), torch.arange(8) % 2), 4, True)
+
+def kill_once(*_):
+    if os.environ.get("OUTLAST_GROUP") == "1" and run.step == 3 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+optimizer.register_step_pre_hook(kill_once)
+{loop}
+files = {{name: module.__file__ for name, module in sys.modules.items() if name.partition(".")[0] == "outlast"}}
+files["the fork server"] = outlast.__file__.replace("__init__", "launch/forkserver")
+json.dump(files, open(f"modules-{{os.environ.get('OUTLAST_GROUP', 'plain')}}.json", "w"))
 """
 
 
-@pytest.mark.full
-def test_the_launcher_and_its_ranks_survive_a_kill_without_those_packages(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules.update(dict.fromkeys({ABSENT}))")
-    (tmp_path / "train.py").write_text(SCRIPT)
-    env = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
-    launch = "-m", "outlast.cli", "launch", "train.py", "--run-dir=launched", "--groups=2", "--page=off", "--", "kill"
-    for words in (["train.py"], launch):
-        done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=env, capture_output=True, timeout=300)
-        assert done.returncode == 0, (done.stdout + done.stderr).decode()
-    plain, launched = (audit(read_events(tmp_path / name)) for name in ("plain", "launched"))
+def minimal_python(directory: Path) -> Path:
+    """Return the interpreter of a new environment with outlast, `LIBRARIES` and their requirements, as links."""
+    venv.create(directory, symlinks=True)
+    site = Path(sysconfig.get_path("purelib", "venv", vars={"base": directory}))
+    (site / "outlast.pth").write_text(str(ROOT / "src"))
+    pending, entries = [(name, "") for name in LIBRARIES], set[Path]()
+    for name, extra in pending:
+        found = distribution(name)
+        entries |= {Path(str(found.locate_file(file.parts[0]))) for file in found.files or () if file.parts[0] != ".."}
+        for each in map(Requirement, found.requires or ()):
+            if not each.marker or each.marker.evaluate({"extra": extra}):
+                pending += {(each.name, option) for option in ("", *each.extras)} - {*pending}
+    for entry in entries:
+        (site / entry.name).symlink_to(entry)
+    return directory / "bin/python"
+
+
+def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Path) -> None:
+    python = minimal_python(tmp_path / "venv")
+    assert subprocess.run([python, "-c", "import pyarrow"], capture_output=True).returncode
+    loop = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
+    (tmp_path / "train.py").write_text(SCRIPT.format(loop=textwrap.dedent(loop)))
+    launch = ["-m", "outlast.cli", "launch", "train.py", "--run-dir=launched", "--groups=2", "--page=off"]
+    for words in (["train.py"], [*launch, "--fault_tolerance.min_replica_size=2"]):  # so the killed group must heal
+        done = subprocess.run([python, *words], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+        assert done.returncode == 0, done.stdout + done.stderr
+    plain, launched = (audit(read_events(tmp_path / name)) for name in ("runs/mine", "launched"))
     assert (tmp_path / "killed").exists() and launched.finished and launched.final_digest == plain.final_digest
+
+    for group in (0, 1):
+        files = json.loads((tmp_path / f"modules-{group}.json").read_text())
+        assert "outlast.replication.coordinator" in files and not [*filter(UNUSED.match, files)]
+        assert sum(Path(file).read_text().count("\n") for file in {*files.values()}) <= MAX_LINES

@@ -10,8 +10,8 @@ from paths import ROOT
 
 import outlast
 from outlast.cli import main
-from outlast.config import take_config_file
 from outlast.config.bundled_files import bundled_configs, bundled_docs, resolve_config_file
+from outlast.config.parser import take_config_file
 from outlast.config.toml_writer import field_descriptions
 from outlast.launch.options import LaunchConfig
 from outlast.trainer.config import Config

@@ -37,6 +37,7 @@ LAYERS = (
     ("api.integrations",),
     ("launch", "hf", "lightning", "titan"),
     ("launch.unmodified",),
+    ("launch.script_rank",),
     ("script", "torchrun", "sim", "audit"),
     ("tools",),
     ("trainer",),

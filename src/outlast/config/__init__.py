@@ -1,6 +1,7 @@
 """The settings of a run: their definition in `settings.py`, parsing and validation. Imports no torch.
 
-`__all__` also lists the built-in trainer's `Config` and its sections, which `aliases.txt` redirects on demand.
+`__all__` also lists names that `aliases.txt` redirects on demand: the built-in trainer's `Config` and its sections, and
+the functions that read a command line.
 """
 # pyright: reportUnsupportedDunderAll=false
 
@@ -8,11 +9,10 @@ from outlast.config.alerts import Alerts, is_address
 from outlast.config.fault_tolerance import MAX_LEASED, MAX_UNITS, METHODS, FaultToleranceSettings, OuterOptimizer
 from outlast.config.field_metadata import TRAJECTORY, trajectory
 from outlast.config.lighthouse_endpoint import host_and_port, host_port, job_token, lighthouse_address, lighthouse_ca
-from outlast.config.parser import last_value, new_run_dir, take_config_file, value_in_file, with_long_names
 from outlast.config.settings import Settings, leaf_values, with_run_dir
 from outlast.config.store_urls import is_folder
 from outlast.config.toml_writer import kept_toml, to_toml
-from outlast.config.trainer_entry_points import DEFAULT_TRAINER, asked_trainer
+from outlast.config.trainer_entry_points import DEFAULT_TRAINER
 
 __all__ = [
     "DEFAULT_TRAINER",

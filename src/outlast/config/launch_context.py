@@ -12,7 +12,7 @@ from outlast.config.settings import Settings
 class LaunchContext:
     """The context in which this process trains. The defaults describe a process that plain `python` has started.
 
-    The code around a user's program sets the fields: `outlast.script`, `outlast replay` and `outlast rehearse`.
+    The code around a user's program sets the fields: the launcher's ranks, `outlast replay` and `outlast rehearse`.
     Nothing can be passed through that program, so `outlast.run` and the integrations read them from `launch_context`.
     """
 

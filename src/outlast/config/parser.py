@@ -21,6 +21,7 @@ from outlast.config import bounded_toml
 from outlast.config.bundled_files import config_name, missing_config_hint, resolve_config_file
 from outlast.config.field_metadata import union_members
 from outlast.config.settings import S
+from outlast.config.trainer_entry_points import DEFAULT_TRAINER
 from outlast.errors import ConfigError
 from outlast.utils.bounded_json import LimitError
 from outlast.utils.text_io import NotTextError
@@ -346,6 +347,12 @@ def value_in_file(file: str | Path | None, section: str, key: str) -> Any:
         return bounded_toml.load(Path(file))[section][key] if file is not None else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def asked_trainer(file: str | Path | None, args: Sequence[str]) -> str:
+    """Return `job.trainer` before the config is parsed, because the trainer determines which settings exist."""
+    value = last_value(args, "job.trainer") or value_in_file(file, "job", "trainer")
+    return value if isinstance(value, str) else DEFAULT_TRAINER
 
 
 def new_run_dir(file: str | Path | None, shared: bool = False) -> str:

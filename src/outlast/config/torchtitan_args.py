@@ -5,10 +5,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from outlast.config.parser import take_config_file
-from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.errors import ConfigError
-from outlast.utils.log import logger
 from outlast.utils.user_program import Program
 
 TORCHTITAN_TRAIN = "torchtitan.train"
@@ -18,11 +15,6 @@ TORCHFT_TRAINER = f"{TORCHFT_EXPERIMENT}.trainer"
 FRAGMENTS = "module_fqns_per_model_fragment"
 _SECTION, _PREFIX = "--fault_tolerance.", "--outlast."
 _SWITCHES = ("enable", "should_quantize", "use_async_quorum", "error_feedback")
-_SHARD_DEGREE = "parallelism.data_parallel_shard_degree"
-_SHARED_SETTINGS = tuple(
-    f"checkpoint.{key}" for key in ("enable", "interval", "async_mode", "keep_latest_k", "load_step")
-)
-"""The settings that both programs have, and that take effect in either."""
 
 
 @dataclass(frozen=True)
@@ -91,31 +83,3 @@ def _take_value(key: str, words: list[str], pending: list[str]) -> tuple[str, st
 def format_fragments(fragments: Sequence[Sequence[str]]) -> str:
     """Return each fragment's module names as a value of outlast's flag, or "" if there are no fragments."""
     return json.dumps([" ".join(modules) for modules in fragments]) if fragments else ""
-
-
-def check_outlast_options(options: Sequence[str]) -> None:
-    """Reject options before `--` that are meant for torchtitan, and log which program gets an ambiguous one.
-
-    Raises:
-        ConfigError: An option is torchtitan's, or a setting that only the built-in trainer would use.
-    """
-    ambiguous = list[str]()
-    for flag in (option.partition("=")[0] for option in options if option.startswith("--")):
-        name = flag[2:].replace("-", "_").replace(".no_", ".")
-        if name in ("module", _SHARD_DEGREE, *IGNORED_SETTINGS):
-            raise _misplaced(flag)
-        ambiguous += [flag] * (name in _SHARED_SETTINGS)
-    if (file := take_config_file(options)[0]) and not file.endswith(".toml"):
-        raise _misplaced("--config")
-    if ambiguous:
-        logger.info(
-            f"outlast: applying {', '.join(ambiguous)} to outlast's checkpoints; the flags for torchtitan's own "
-            "checkpoints go after `--`"
-        )
-
-
-def _misplaced(flag: str) -> ConfigError:
-    return ConfigError(
-        f"{flag} is among outlast's options, but torchtitan has to read it: put torchtitan's arguments after `--`, as "
-        f"in `outlast launch -m {TORCHTITAN_TRAIN} --groups 2 -- --module llama3 --config llama3_debugmodel`"
-    )

@@ -17,7 +17,6 @@ from outlast.data.streams import is_hf_stream
 from outlast.errors import DataError
 from outlast.parallel import Ranks
 from outlast.state.storage.checkpoint_files import checkpoint_steps, read_metadata
-from outlast.state.storage.checkpoint_store import CheckpointStore
 
 
 def open_source(
@@ -69,6 +68,8 @@ def stored_metadata(run_dir: str | Path, store: str = "") -> Mapping[str, Any] |
     """Return the metadata of a checkpoint in a run directory, or else in a store, if there is one."""
     metadata = next(filter(None, (read_metadata(run_dir, step) for step in checkpoint_steps(run_dir))), None)
     if store and not metadata:
+        from outlast.state.storage.checkpoint_store import CheckpointStore  # only a run with a store loads its code
+
         with suppress(Exception):  # each driver has its own types; the run reports an unusable store
             metadata = next(filter(None, CheckpointStore(store).steps().values()), None)
     return metadata

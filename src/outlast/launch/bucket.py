@@ -9,15 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from outlast.config import (
-    DEFAULT_TRAINER,
-    Settings,
-    host_and_port,
-    is_folder,
-    job_token,
-    last_value,
-    value_in_file,
-)
+from outlast.config import DEFAULT_TRAINER, Settings, host_and_port, is_folder, job_token
+from outlast.config.parser import last_value, value_in_file
 from outlast.config.store_urls import check_store
 from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError

@@ -8,18 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from outlast.config import (
-    Alerts,
-    FaultToleranceSettings,
-    Settings,
-    host_and_port,
-    last_value,
-    take_config_file,
-    value_in_file,
-    with_long_names,
-    with_run_dir,
-)
+from outlast.config import Alerts, FaultToleranceSettings, Settings, host_and_port, with_run_dir
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
+from outlast.config.parser import last_value, take_config_file, value_in_file, with_long_names
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule as chaos
 from outlast.launch.alerts import resolve_destinations

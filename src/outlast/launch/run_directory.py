@@ -22,7 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from outlast.config import Settings, kept_toml, new_run_dir
+from outlast.config import Settings, kept_toml
+from outlast.config.parser import new_run_dir
 from outlast.errors import StorageError
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import CONFIG

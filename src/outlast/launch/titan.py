@@ -10,10 +10,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from outlast.config import last_value
-from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, check_outlast_options, is_torchtitan_train
+from outlast.config.parser import last_value, take_config_file
+from outlast.config.script_settings import IGNORED_SETTINGS
+from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, is_torchtitan_train
 from outlast.errors import EXIT_OK, EXIT_REFUSED, ConfigError
 from outlast.launch.helper_process import module_command
+from outlast.utils.log import logger
 from outlast.utils.user_program import Program
 
 PRELOAD_TITAN = (
@@ -25,6 +27,11 @@ PRELOAD_TITAN = (
 )
 """Additional modules that the fork server preloads for torchtitan, which saves seconds per restart."""
 RESOLVE_TIMEOUT_S = 600.0
+_SHARD_DEGREE = "parallelism.data_parallel_shard_degree"
+_SHARED_SETTINGS = tuple(
+    f"checkpoint.{key}" for key in ("enable", "interval", "async_mode", "keep_latest_k", "load_step")
+)
+"""The settings that both programs have, and that take effect in either."""
 
 
 def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, list[str]]:
@@ -84,3 +91,31 @@ def _imports(script: Path) -> list[str]:
                 prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
                 names |= {prefix + alias.name for alias in node.names}
     return sorted(names)
+
+
+def check_outlast_options(options: Sequence[str]) -> None:
+    """Reject options before `--` that are meant for torchtitan, and log which program gets an ambiguous one.
+
+    Raises:
+        ConfigError: An option is torchtitan's, or a setting that only the built-in trainer would use.
+    """
+    ambiguous = list[str]()
+    for flag in (option.partition("=")[0] for option in options if option.startswith("--")):
+        name = flag[2:].replace("-", "_").replace(".no_", ".")
+        if name in ("module", _SHARD_DEGREE, *IGNORED_SETTINGS):
+            raise _misplaced(flag)
+        ambiguous += [flag] * (name in _SHARED_SETTINGS)
+    if (file := take_config_file(options)[0]) and not file.endswith(".toml"):
+        raise _misplaced("--config")
+    if ambiguous:
+        logger.info(
+            f"outlast: applying {', '.join(ambiguous)} to outlast's checkpoints; the flags for torchtitan's own "
+            "checkpoints go after `--`"
+        )
+
+
+def _misplaced(flag: str) -> ConfigError:
+    return ConfigError(
+        f"{flag} is among outlast's options, but torchtitan has to read it: put torchtitan's arguments after `--`, as "
+        f"in `outlast launch -m {TORCHTITAN_TRAIN} --groups 2 -- --module llama3 --config llama3_debugmodel`"
+    )

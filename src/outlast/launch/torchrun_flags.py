@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from outlast.config import last_value
+from outlast.config.parser import last_value
 from outlast.errors import ConfigError
 from outlast.utils.gpus import count_gpus
 

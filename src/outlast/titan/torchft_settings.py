@@ -16,7 +16,8 @@ from typing import Any
 
 import torch
 
-from outlast.config import FaultToleranceSettings, host_and_port, last_value, lighthouse_address
+from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_address
+from outlast.config.parser import last_value
 from outlast.config.timeouts import Timeouts
 from outlast.config.torchtitan_args import FRAGMENTS, format_fragments, split_arguments
 from outlast.errors import ConfigError

@@ -3,7 +3,8 @@
 import dataclasses
 from pathlib import Path
 
-from outlast.config import DEFAULT_TRAINER, asked_trainer
+from outlast.config import DEFAULT_TRAINER
+from outlast.config.parser import asked_trainer
 from outlast.config.settings import with_values
 from outlast.errors import UserError
 from outlast.events import event_files, newest_event

@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from outlast.config import DEFAULT_TRAINER, is_folder, last_value
+from outlast.config import DEFAULT_TRAINER, is_folder
+from outlast.config.parser import last_value
 from outlast.errors import ConfigError
 from outlast.launch.front_end import LauncherFrontEnd
 from outlast.launch.inspector import Inspector

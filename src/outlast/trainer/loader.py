@@ -7,8 +7,9 @@ import inspect
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from outlast.config import DEFAULT_TRAINER, asked_trainer
+from outlast.config import DEFAULT_TRAINER
 from outlast.config.class_loader import load_class
+from outlast.config.parser import asked_trainer
 from outlast.config.settings import config_from_dict
 from outlast.errors import ConfigError
 from outlast.trainer.config import Config, load_config

@@ -9,8 +9,9 @@ from typing import Any
 
 from torch import nn
 
-from outlast.config import asked_trainer, kept_toml
+from outlast.config import kept_toml
 from outlast.config.launch_context import launch_context
+from outlast.config.parser import asked_trainer
 from outlast.config.settings import with_values
 from outlast.engine.core import Engine
 from outlast.state.storage.run_identity import UNSAID

@@ -6,8 +6,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from outlast.utils.text_io import open_text
-
 MAX_BYTES = 64 << 20
 """Default size limit of a document."""
 MAX_DEPTH = 100
@@ -87,6 +85,8 @@ def read_user_text(file: Path, max_chars: int = MAX_TEXT_CHARS, newline: str | N
         OSError: The file can't be read.
         ValueError: The file is not text (`NotTextError`), or has more than `max_chars` characters (`LimitError`).
     """
+    from outlast.utils.text_io import open_text  # most ranks read no such file
+
     blocks, size = [], 0
     with open_text(file, newline=newline) as f:
         while block := f.read(1 << 20):

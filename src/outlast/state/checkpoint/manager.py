@@ -23,7 +23,6 @@ from outlast.state.checkpoint.between_hosts import local_copy
 from outlast.state.checkpoint.host_buffer import HostBuffer
 from outlast.state.checkpoint.resume import ResumeRequest
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
-from outlast.state.checkpoint.store_sync import StoreSync
 from outlast.state.checkpoint.suspect_log import SuspectLog
 from outlast.state.checkpoint.tensor_files import CheckpointTensors
 from outlast.state.checkpoint.writer import WriterThread, error_message, free_bytes
@@ -106,8 +105,11 @@ class CheckpointManager:
         self._write: WriterThread | None = None
         # Created now: this needs torchrun's store, which may be gone by the first checkpoint.
         self._writer_ranks = ranks.apart()
-        syncs_store = self.settings.store and ranks.rank == 0
-        self._store = StoreSync(config, self._damaged, self.emit_event, log) if syncs_store else None
+        self._store = None
+        if self.settings.store and ranks.rank == 0:
+            from outlast.state.checkpoint.store_sync import StoreSync  # only a run with a store loads its code
+
+            self._store = StoreSync(config, self._damaged, self.emit_event, log)
 
     def resume(
         self,

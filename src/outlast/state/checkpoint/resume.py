@@ -4,15 +4,17 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from outlast.config import Settings
 from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog, rollback_log
-from outlast.state.checkpoint.store_sync import StoreSync
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.state.storage.run_identity import NUMERICS_KEY, Metadata, numerics_version
+
+if TYPE_CHECKING:
+    from outlast.state.checkpoint.store_sync import StoreSync
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,7 @@ class ResumeRequest:
             check_skip_change(changed, metadata["step"])
         return changed
 
-    def prepare(self, store: StoreSync | None, has_live_peers: Callable[[], bool]) -> None:
+    def prepare(self, store: "StoreSync | None", has_live_peers: Callable[[], bool]) -> None:
         """Prepare the run directory so that its newest checkpoint is the one to resume from.
 
         This downloads a checkpoint from the remote store if needed, and applies the rollback that

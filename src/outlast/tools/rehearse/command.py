@@ -10,7 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from outlast.config import DEFAULT_TRAINER, asked_trainer, last_value, take_config_file, with_long_names
+from outlast.config import DEFAULT_TRAINER
+from outlast.config.parser import asked_trainer, last_value, take_config_file, with_long_names
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
 from outlast.launch import torchrun_flags
 from outlast.tools.rehearse.launcher import launch

@@ -12,7 +12,7 @@ from typing import Any
 
 from outlast.config.launch_context import launch_context
 from outlast.config.trainer_entry_points import RANK_ENTRY
-from outlast.script import run_script
+from outlast.launch.script_rank import run_script
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.request import REQUEST, RehearsalRequest
 from outlast.tools.replay.mirror import Mirror

@@ -17,9 +17,9 @@ from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.config.script_settings import load_script_settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
+from outlast.launch.script_rank import run_program
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.supervision import prepare_script
-from outlast.script import run_program
 from outlast.state.fingerprint.random_init import first_seed
 from outlast.tools.replay.coordinator import INCARNATION, ReplayCoordinator, on_this_host, recorded_fault_tolerance
 from outlast.tools.replay.inspection import ScriptInspector

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from outlast.config import DEFAULT_TRAINER, asked_trainer
+from outlast.config import DEFAULT_TRAINER
 from outlast.config.bundled_files import bundled_configs, resolve_config_file
-from outlast.config.parser import take_config_file, with_long_names
+from outlast.config.parser import asked_trainer, take_config_file, with_long_names
 from outlast.config.toml_writer import to_toml
 from outlast.errors import DataError
 from outlast.trainer.config import default_lr, load_config

@@ -14,7 +14,7 @@ from typing import Any
 from rich.console import Console
 
 from outlast.audit import Audit, audit, compare, incident_table
-from outlast.config import new_run_dir
+from outlast.config.parser import new_run_dir
 from outlast.errors import EXIT_FAILED, EXIT_OK, ConfigError
 from outlast.events import read_events
 from outlast.trainer.commands.terminal_plot import loss_curve

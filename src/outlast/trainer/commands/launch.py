@@ -6,8 +6,8 @@ import json
 import shutil
 from collections.abc import Sequence
 
-from outlast.config import DEFAULT_TRAINER, asked_trainer
-from outlast.config.parser import UnknownArgumentError
+from outlast.config import DEFAULT_TRAINER
+from outlast.config.parser import UnknownArgumentError, asked_trainer
 from outlast.config.trainer_entry_points import RANK_ENTRY
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import forkserver_client

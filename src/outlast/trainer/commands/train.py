@@ -8,15 +8,8 @@ import shlex
 from collections.abc import Sequence
 from contextlib import nullcontext
 
-from outlast.config import (
-    DEFAULT_TRAINER,
-    asked_trainer,
-    last_value,
-    new_run_dir,
-    take_config_file,
-    with_long_names,
-    with_run_dir,
-)
+from outlast.config import DEFAULT_TRAINER, with_run_dir
+from outlast.config.parser import asked_trainer, last_value, new_run_dir, take_config_file, with_long_names
 from outlast.errors import EXIT_STOPPED, EXIT_UNSAVED
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_lock import RunLock, lock_holder_for

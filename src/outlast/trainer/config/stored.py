@@ -9,7 +9,8 @@ import tomllib
 from pathlib import Path
 from typing import Any, TypeVar
 
-from outlast.config import asked_trainer, bounded_toml, kept_toml
+from outlast.config import bounded_toml, kept_toml
+from outlast.config.parser import asked_trainer
 from outlast.events import last_commit
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import CONFIG

@@ -1,0 +1,229 @@
+"""Runs a user's training script or module as one rank of a replica group, the way that `python` would run it."""
+
+import functools
+import json
+import os
+import signal
+import socket
+import threading
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from outlast.api.integrations.resume_check import stored_fingerprint
+from outlast.config import Settings
+from outlast.config.launch_context import launch_context
+from outlast.config.script_options import ScriptOptions
+from outlast.config.settings import config_from_dict
+from outlast.errors import (
+    EXIT_FAILED,
+    EXIT_FAILED_AFTER_TRAINING,
+    EXIT_OK,
+    EXIT_STOPPED,
+    StorageError,
+    UserError,
+    report_exit,
+)
+from outlast.launch.rank_setup import (
+    configure_network,
+    is_collective_error,
+    start_heartbeat,
+    uses_nccl,
+)
+from outlast.launch.unmodified.after_training import AfterTraining
+from outlast.launch.unmodified.supervision import prepare_script
+from outlast.parallel import first_line
+from outlast.parallel.determinism import nondeterminism_message
+from outlast.parallel.devices import pick_device, restrict_visible_gpu
+from outlast.state.storage import checkpoint_files
+from outlast.utils.import_hooks import when_imported
+from outlast.utils.log import logger
+from outlast.utils.memory import retain_freed_memory
+from outlast.utils.rank_env import STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, torchrun_variables
+from outlast.utils.shutdown import shut_down
+from outlast.utils.signals import SignalRelay
+from outlast.utils.sockets import listen, serve_store
+from outlast.utils.user_program import PROGRAM, Program
+
+_stores: list[object] = []
+"""The rendezvous store, which serves for as long as it is referenced."""
+
+
+def run_script(values: dict[str, Any], incarnation: str) -> int:
+    """Run the launcher's program, given its settings as JSON, and return the exit code. `SystemExit` propagates."""
+    config = config_from_dict(Settings, values)
+    launch_context.holds_run_lock = True
+    try:
+        return run_rank(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
+    except SystemExit as e:
+        if launch_context.has_finished and e.code == EXIT_STOPPED:
+            return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script
+        raise
+
+
+def run_rank(config: Settings, incarnation: str, program: Program) -> int:
+    """Run a program as one rank of a replica group, and return the exit code."""
+    start_heartbeat(config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
+    prepare = functools.partial(prepare_script, program, config, ScriptOptions.from_env())
+    return run_program(config, incarnation, program, prepare)
+
+
+def run_program(config: Settings, incarnation: str, program: Program, prepare: Callable[[], AfterTraining]) -> int:
+    """Set up this process as a rank, call `prepare`, run the program, and return the exit code."""
+    rank_env = RankEnv.from_env()
+    os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
+    torch.set_num_threads(config.training.threads or 1)
+    retain_freed_memory()
+    launch_context.config, launch_context.incarnation = configure_network(config, rank_env), incarnation
+    if UNDER_TORCHRUN not in os.environ:
+        num_gpus = ScriptOptions.from_env().gpus_per_rank or 1
+        if rank_env.size == 1:
+            restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance), num_gpus)
+        elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
+            pick_device("auto", rank_env.local_rank, count=num_gpus)
+        _set_up_rendezvous(rank_env, config)
+    try:
+        code = _complete(program, prepare(), config.checkpoint.stop_grace_s)
+    except (Exception, SystemExit) as e:
+        is_explained = isinstance(e.__context__ or e, UserError) or getattr(e, "code", None) == EXIT_STOPPED
+        if (
+            not (launch_context.has_begun or is_explained)
+            and config.job.run_dir
+            and stored_fingerprint(Path(config.job.run_dir))
+        ):
+            logger.warning(
+                f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
+                "at each restart, so it must accept what it has written, such as a non-empty output directory"
+            )
+            if isinstance(e, SystemExit) and not e.code:
+                if checkpoint_files.done_marker(config.job.run_dir):
+                    raise
+                raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
+        if launch_context.has_begun or not isinstance(e, SystemExit) or e.code:
+            raise
+        code = EXIT_OK
+    if not launch_context.has_begun:
+        raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
+    return code
+
+
+def _complete(program: Program, after_training: AfterTraining, grace_s: float) -> int:
+    """Run a program, and return the exit code, which tells a failure after training from one during it."""
+    code = EXIT_OK
+    try:
+        run_with_threads(program)
+    except SystemExit as e:
+        if not after_training.is_chosen or e.code == EXIT_STOPPED:
+            raise
+        if isinstance(e.code, str):
+            report_exit(e.code)
+        code = EXIT_FAILED_AFTER_TRAINING if e.code else EXIT_OK
+    except Exception as e:
+        if not launch_context.has_finished:
+            if isinstance(e, RuntimeError) and is_collective_error(e):
+                raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
+            if message := nondeterminism_message(e):
+                raise UserError(message) from None
+            if isinstance(e, RuntimeError) and "invalid device ordinal" in str(e):
+                raise UserError(
+                    f"{program.target} uses a GPU that its rank doesn't have (CUDA_VISIBLE_DEVICES="
+                    f'{os.environ.get("CUDA_VISIBLE_DEVICES")}): use "cuda" without an index, or pass --gpus-per-rank N'
+                ) from None
+            raise
+        traceback.print_exc()
+        if message := nondeterminism_message(e):
+            report_exit(message)
+        code = EXIT_FAILED_AFTER_TRAINING
+    if after_training.is_chosen:
+        shut_down(code, grace_s)  # first, so that another group takes over if this one dies while a thread saves
+        after_training.finish()
+    return code
+
+
+def run_with_threads(program: Program) -> None:
+    """Run a program whose training loop may be in any thread, and propagate that loop's exception or exit code.
+
+    Python discards what a thread raises, so a failed or stopped run would otherwise exit with 0 and count as finished.
+    """
+    relay, errors = SignalRelay(lambda: launch_context.has_finished), list[BaseException]()
+    relay.install()
+    print_error = threading.excepthook
+
+    def record_error(args: threading.ExceptHookArgs) -> None:
+        error = args.exc_value
+        if error and args.thread is relay.thread:
+            errors.append(error)
+            return
+        print_error(args)
+        if not relay.thread:  # the thread may have failed before reaching `outlast.run`
+            code = error.code if isinstance(error, SystemExit) else EXIT_FAILED
+            errors.extend([SystemExit(code)] if code else [])
+
+    threading.excepthook = record_error
+    early_exit = None
+    try:
+        program.run()
+    except SystemExit as e:
+        if e.code:
+            raise
+        early_exit = e
+    if relay.thread or not launch_context.has_finished:
+        _wait_for_threads()
+    if errors and (relay.thread or not launch_context.has_finished):
+        raise errors[-1]
+    if relay.thread and not launch_context.has_finished:  # the program dropped the error, as an unread future does
+        if relay.has_relayed:
+            raise SystemExit(EXIT_STOPPED)
+        report_exit(f"{program.target} ended, but its run in thread {relay.thread.name} didn't finish", EXIT_FAILED)
+        raise SystemExit(EXIT_FAILED)
+    if early_exit:
+        raise early_exit
+
+
+def _wait_for_threads() -> None:
+    """Wait for the program's non-daemon threads, as Python does after the main module."""
+
+    def is_awaited(thread: threading.Thread) -> bool:
+        module = getattr(getattr(thread, "_target", None) or thread, "__module__", None) or ""
+        return not (thread.daemon or thread is threading.current_thread() or module.startswith("concurrent.futures"))
+
+    while thread := next(filter(is_awaited, threading.enumerate()), None):
+        logger.info(f"outlast: the main module has ended; waiting for thread {thread.name}")
+        thread.join()
+    # Executors' workers end only here. It comes last because it makes all executors reject work, the run's too.
+    getattr(threading, "_shutdown")()  # noqa: B009
+
+
+def _set_up_rendezvous(rank_env: RankEnv, config: Settings) -> None:
+    """Give the program torchrun's environment, so that `init_process_group()` finds the ranks of this group."""
+    if rank_env.rank == 0:
+        store_fd = os.environ.pop(STORE_FD, "")
+        store = serve_store(socket.socket(fileno=int(store_fd)) if store_fd else listen(config.fault_tolerance.host))
+        _stores.append(store)
+        local_rank = rank_env.local_rank if rank_env.size > 1 else 0  # a single rank sees only its own GPU
+        os.environ |= torchrun_variables(0, rank_env.size, local_rank, store.host, store.port, rank_env.nodes)
+    os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
+    os.environ[STORE] = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
+    # Without it, accelerate changes the number of CPU threads, and with that the rounding of sums.
+    os.environ.setdefault("OMP_NUM_THREADS", str(torch.get_num_threads()))
+    if rank_env.size == 1:
+        when_imported("accelerate.state", _keep_accelerate_single_process)
+
+
+def _keep_accelerate_single_process(module: Any) -> None:
+    """Hide `LOCAL_RANK` from accelerate, which would wrap the model of a single rank in `DistributedDataParallel`."""
+    initialize = module.PartialState.__init__
+
+    @functools.wraps(initialize)
+    def initialize_without_local_rank(*args: Any, **kwargs: Any) -> None:
+        local_rank = os.environ.pop("LOCAL_RANK", None)
+        try:
+            initialize(*args, **kwargs)
+        finally:
+            if local_rank is not None:
+                os.environ["LOCAL_RANK"] = local_rank
+
+    module.PartialState.__init__ = initialize_without_local_rank
