@@ -3,8 +3,6 @@
 import dataclasses
 from pathlib import Path
 
-from outlast.config import DEFAULT_TRAINER
-from outlast.config.parser import asked_trainer
 from outlast.config.settings import with_values
 from outlast.errors import UserError
 from outlast.events import event_files, newest_event
@@ -12,7 +10,7 @@ from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
 from outlast.state.storage.run_identity import UNSAID
 from outlast.tools.branch_plan import BranchPlan
-from outlast.trainer.config import Config, FaultTolerance, load_config
+from outlast.trainer.config import Config, FaultTolerance
 from outlast.trainer.config.stored import with_moved_inputs
 from outlast.trainer.loader import load_run_config
 from outlast.utils.sockets import is_local_host
@@ -27,9 +25,9 @@ def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
     Raises:
         UserError: The parent's config or trainer can't be loaded.
     """
-    config = _load(run_dir / CONFIG if (run_dir / CONFIG).exists() else trained_config_file(run_dir))
+    config = load_run_config(run_dir / CONFIG if (run_dir / CONFIG).exists() else trained_config_file(run_dir))
     if any(key in _DATA_KEYS for key in plan.later_changes):
-        earlier = with_moved_inputs(_load(_config_with_same_data(run_dir, plan)), run_dir)
+        earlier = with_moved_inputs(load_run_config(_config_with_same_data(run_dir, plan)), run_dir)
         config = dataclasses.replace(config, data=earlier.data, validation=earlier.validation)
     recorded, host = {**UNSAID, **plan.fingerprint}, config.fault_tolerance.host
     is_launched = plan.is_replicated or plan.ranks > 1
@@ -46,10 +44,6 @@ def branch_config(run_dir: Path, plan: BranchPlan) -> Config:
         "parallelism.data_parallel_shard_degree": plan.ranks if is_launched else -1,
     }
     return with_values(config, values)
-
-
-def _load(file: Path) -> Config:
-    return load_config(file, check=False) if asked_trainer(file, ()) == DEFAULT_TRAINER else load_run_config(file)
 
 
 def _config_with_same_data(run_dir: Path, plan: BranchPlan) -> Path:

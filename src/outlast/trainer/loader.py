@@ -50,18 +50,23 @@ def config_class(trainer: "type[Trainer]") -> type[Config]:
         raise ConfigError(f"{trainer.__module__}.{trainer.__name__}: {e}") from None
 
 
+def load_config_class(spec: str) -> type[Config]:
+    """Return the config class of the trainer given as `module:Class`. Imports torch only for a custom trainer."""
+    return Config if spec == DEFAULT_TRAINER else config_class(load_trainer(spec))
+
+
 def load_run_config(file: str | Path) -> Config:
     """Load a config stored in a run directory, with its trainer's custom sections and for any number of ranks.
 
     Raises:
         ConfigError: The file is unreadable, or its trainer can no longer be imported.
     """
-    return load_config(file, cls=config_class(load_trainer(asked_trainer(file, ()))), check=False)
+    return load_config(file, cls=load_config_class(asked_trainer(file, ())), check=False)
 
 
 def config_from_json(values: dict[str, Any]) -> Config:
     """Rebuild a config from `dataclasses.asdict` output, using the config class of its trainer."""
-    return config_from_dict(config_class(load_trainer(values["job"]["trainer"])), values)
+    return config_from_dict(load_config_class(values["job"]["trainer"]), values)
 
 
 def replaces_hook(cls: "type[Trainer]", hook: str) -> bool:

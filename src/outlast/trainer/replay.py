@@ -23,7 +23,7 @@ from outlast.trainer import marks
 from outlast.trainer.base import Trainer
 from outlast.trainer.config import Profiling, load_config
 from outlast.trainer.config.stored import with_moved_inputs
-from outlast.trainer.loader import config_class, load_trainer
+from outlast.trainer.loader import load_config_class
 from outlast.trainer.worker import run_rank
 from outlast.trainer.workload import TrainerWorkload
 
@@ -34,7 +34,7 @@ _NEVER = 2**31 - 1
 def replay_rank(request: ReplayRequest) -> int:
     """Recompute the requested steps with the recorded config, and without its side effects."""
     (file := Path(request.scratch, f"config.{os.getpid()}.toml")).write_text(request.config_text, encoding="utf-8")
-    cls = config_class(load_trainer(asked_trainer(file, ())))
+    cls = load_config_class(asked_trainer(file, ()))
     stored = load_config(file, request.overrides, cls=cls, check=False)
     recorded = with_values(with_moved_inputs(stored, Path(request.run_dir)), UNSAID | request.trajectory)
     saved = replace(recorded, checkpoint=replace(recorded.checkpoint, store=""))  # the store belongs to the run

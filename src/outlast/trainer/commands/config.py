@@ -12,6 +12,7 @@ from outlast.trainer.config import default_lr, load_config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.trainer.config.sections import Config
 from outlast.trainer.config.validation import check_config
+from outlast.trainer.loader import load_config_class
 from outlast.utils.formatting import pluralize
 from outlast.utils.os_support import require_posix
 
@@ -39,7 +40,10 @@ def config_command(args: Sequence[str]) -> int:
         file = resolve_config_file(flags.pop(0))
     if file and Path(file).is_dir():
         file = str(Path(file) / "config.toml")
-    config = load_config(file, flags, _config_class_for(file, flags), "outlast config", check=False)
+    trainer = asked_trainer(file, flags)
+    if trainer != DEFAULT_TRAINER:
+        require_posix("A custom trainer")
+    config = load_config(file, flags, load_config_class(trainer), "outlast config", check=False)
     ranks = max(1, config.parallelism.data_parallel_shard_degree)
     check_config(config, ranks)
     if "--print" in args:
@@ -47,16 +51,6 @@ def config_command(args: Sequence[str]) -> int:
     else:
         print("\n  ".join([f"{file or 'the defaults'}: valid", *_summarize(config, ranks)]))
     return 0
-
-
-def _config_class_for(file: str | None, flags: Sequence[str]) -> type[Config]:
-    trainer = asked_trainer(file, flags)
-    if trainer == DEFAULT_TRAINER:
-        return Config
-    require_posix("A custom trainer")
-    from outlast.trainer.loader import config_class, load_trainer
-
-    return config_class(load_trainer(trainer))
 
 
 def _summarize(c: Config, ranks: int) -> list[str]:

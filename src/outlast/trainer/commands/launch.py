@@ -22,7 +22,7 @@ from outlast.trainer.config import Config
 from outlast.trainer.config.stored import check_stored_config
 from outlast.trainer.front_end import TrainerFrontEnd
 from outlast.trainer.hf_hub import with_downloads
-from outlast.trainer.loader import config_class, load_trainer
+from outlast.trainer.loader import load_config_class
 from outlast.utils.plain_text import single_line
 from outlast.utils.safe_stdout import ignore_output_errors
 from outlast.utils.signals import exit_on_stop_signal, ignore_stop_signals
@@ -49,7 +49,7 @@ def read_options(args: Sequence[str]) -> LaunchOptions:
     command = read_command(args)
     spec = asked_trainer(command.file, command.args)
     if spec != DEFAULT_TRAINER and {"-h", "--help", "--help-all"} & set(args):
-        exit_if_help(["--help-all"], config_class(load_trainer(spec)))
+        exit_if_help(["--help-all"], load_config_class(spec))
     exit_if_help(args, Config)
     with contextlib.closing(Inspector()) as inspector:
         return build_options(command, TrainerFrontEnd(spec, inspector))
