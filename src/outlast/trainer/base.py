@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.engine.core import Engine
-from outlast.engine.factory import make_coordinator, make_strategy
+from outlast.engine.factory import make_strategy
 from outlast.engine.step_plan import MicrobatchResult
 from outlast.engine.tasks import TaskKind
 from outlast.errors import UserError
@@ -91,7 +91,7 @@ class Trainer(ReleasedTrainerApi):
         training, cls = config.training, type(self)
         self.ranks = ranks or Ranks(device=pick_device(training.device, RankEnv().local_rank))
         self.device, self.run_dir = self.ranks.device, Path(config.job.run_dir)
-        self._outlast_engine = engine = TrainerEngine(self, config, events, self.ranks, make_coordinator)
+        self._outlast_engine = engine = TrainerEngine(self, config, events, self.ranks)
         self.units = config.own_units(self.ranks.size)
         self.unit_size = training.local_batch_size * self.ranks.size
         self.validation_samples: Sequence[Any] = ()

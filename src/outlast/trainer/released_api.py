@@ -4,7 +4,7 @@ Subclasses may call or override any of them. Each one forwards to the engine or 
 routes the engine's own calls back through them, so that an override takes effect everywhere.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from operator import attrgetter
 from typing import Any, Generic, TypeVar
@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 from torch import Tensor
 
 from outlast.engine.core import Engine
-from outlast.engine.interfaces import Coordinator
+from outlast.engine.factory import make_coordinator
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import EventLog
@@ -63,14 +63,7 @@ class TrainerEngine(Engine):
     identifies_corpus = False
     """Whether the default `data_facts` has been called."""
 
-    def __init__(
-        self,
-        trainer: AnyTrainer,
-        config: Config,
-        events: EventLog,
-        ranks: Ranks,
-        make_coordinator: Callable[[Engine], Coordinator],
-    ) -> None:
+    def __init__(self, trainer: AnyTrainer, config: Config, events: EventLog, ranks: Ranks) -> None:
         self._trainer, self.backward = trainer, BackwardPass(trainer)
         super().__init__(config, events, ranks, make_coordinator)
 
