@@ -1,10 +1,11 @@
 """Construction of a run's training samples and validation set from its config."""
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
+from outlast.config.validation import changed_fields
 from outlast.errors import DataError
 from outlast.trainer.config import Config, Data
 from outlast.trainer.corpus import Corpus, corpus_tokenizer, is_same_tokenizer, open_corpus
@@ -62,11 +63,7 @@ def open_data(config: Config) -> RunData:
             f"validation.path = {val_config.path!r} contains the training text, so its loss doesn't measure "
             "generalization; use a corpus of held-out text"
         )
-    overrides = [
-        f"{f.name} = {getattr(val_config, f.name)!r}"
-        for f in fields(val_config)
-        if getattr(val_config, f.name) != f.default
-    ]
+    overrides = [f"{f.name} = {value!r}" for f, value in changed_fields(val_config)]
     if overrides and not val_config.enable:
         notes.append(
             f"[validation] sets {', '.join(overrides)}, which has no effect: validation.enable is false; set it to "
