@@ -72,8 +72,7 @@ def _summarize(c: Config, ranks: int) -> list[str]:
     ]
     if c.job.trainer != DEFAULT_TRAINER:  # a custom trainer defines the model and data
         return lines
-    from outlast.trainer.corpus.build import describe_epochs
-    from outlast.trainer.corpus.preflight import check_inputs
+    from outlast.trainer.corpus.build import check_inputs, describe_epochs
     from outlast.trainer.corpus.tokenizer.vocabulary import ByteVocabulary
     from outlast.trainer.models import from_seed, make_model, num_parameters
 

@@ -75,7 +75,7 @@ def launch_command(args: Sequence[str], preload: Sequence[str] = PRELOAD, entry:
             raise
         raise ConfigError(f"{e}, or put the command first: outlast launch {e.argument} [OPTIONS] -- ARGS") from None
     check_gpus(options, shards=True)
-    from outlast.trainer.corpus.preflight import check_inputs  # imports numpy, which `--help` doesn't need
+    from outlast.trainer.corpus.build import check_inputs  # imports numpy, which `--help` doesn't need
 
     front_end, config = options.front_end, options.config
     assert isinstance(front_end, TrainerFrontEnd) and isinstance(config, Config)

@@ -53,7 +53,7 @@ def train_command(args: Sequence[str]) -> int:
 
         load_callbacks(config.job.callbacks)
     if reads_corpus:
-        from outlast.trainer.corpus.preflight import check_inputs  # imports numpy, which `--help` doesn't need
+        from outlast.trainer.corpus.build import check_inputs  # imports numpy, which `--help` doesn't need
 
         check_inputs(config)
     config = with_downloads(config)

@@ -1,10 +1,11 @@
-"""Construction of a run's training samples and validation set from its config."""
+"""Construction of a run's training samples and validation set from its config. Imports no torch."""
 
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
+from outlast.config import DEFAULT_TRAINER
 from outlast.config.validation import changed_fields
 from outlast.errors import DataError
 from outlast.trainer.config import Config, Data
@@ -18,6 +19,7 @@ from outlast.trainer.corpus.sequences import (
     apportion,
     evenly_spaced,
 )
+from outlast.trainer.corpus.tokenizer.hf_format import check_pretrained_tokenizer
 
 _USUAL_EPOCHS, _TOO_MANY_EPOCHS = 4, 20
 
@@ -96,6 +98,23 @@ def open_data(config: Config) -> RunData:
         notes=notes,
         epochs=epochs,
     )
+
+
+def check_inputs(config: Config) -> RunData:
+    """Open the corpora that a config names, and check that their tokenizer matches any pretrained weights.
+
+    Args:
+        config: The config of a trainer that reads the corpus at `data.path`.
+
+    Raises:
+        ConfigError: The model doesn't exist.
+        DataError: A corpus is unusable, or its tokenizer differs from that of the weights.
+        StorageError: The default corpus couldn't be written to its cache.
+    """
+    data = open_data(config)
+    if config.job.trainer == DEFAULT_TRAINER:  # A custom trainer may build a different model.
+        check_pretrained_tokenizer(config.model, data.corpus)
+    return data
 
 
 def count_epochs(config: Config, sizes: list[int], weights: list[float]) -> float:
