@@ -3,6 +3,8 @@
 import datetime
 import functools
 import hashlib
+import itertools
+import json
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -14,6 +16,7 @@ from outlast.errors import ConfigError, DataError
 from outlast.trainer.config import Data
 from outlast.trainer.corpus import token_store
 from outlast.trainer.corpus.chat_template import DEFAULT_DATE
+from outlast.trainer.corpus.readers.row_schemas import piece_texts
 from outlast.trainer.corpus.readers.sources import Sources, stdlib_cache_key, stdlib_name
 from outlast.trainer.corpus.remote_cache import cache_dir, local_corpus_dir, prepare_remote
 from outlast.trainer.corpus.sft import ExampleEncoder
@@ -21,13 +24,13 @@ from outlast.trainer.corpus.token_store import Manifest
 from outlast.trainer.corpus.token_writer import log_note, write_tokens
 from outlast.trainer.corpus.tokenizer.load import TokenizerFile, load_tokenizer
 from outlast.trainer.corpus.tokenizer.special_tokens import CHAT_FILES
-from outlast.trainer.corpus.tokenizer.train import train_on_sources
 from outlast.trainer.corpus.tokenizer.vocabulary import (
     ByteVocabulary,
     HFVocabulary,
     Vocabulary,
     byte_tokenizer,
     read_tokenizer,
+    train_tokenizer,
 )
 from outlast.trainer.marks import LAST, is_last
 from outlast.utils import bounded_json
@@ -36,6 +39,8 @@ from outlast.utils.cli_args import Parser
 
 _SCAN_TOKENS = 1 << 22
 """Number of tokens scanned at a time when locating document boundaries."""
+_TOKENIZER_BYTES = 1 << 30
+"""Larger sources are subsampled to about this size: more text changes few tokens and takes hours."""
 
 
 class Corpus:
@@ -313,6 +318,23 @@ def prepare(
     except OSError as e:
         raise token_store.write_error(out, e) from None
     return manifest
+
+
+def train_on_sources(reader: Sources, vocab_size: int) -> bytes:
+    """Train a tokenizer on a reader's text, and warn if it has fewer tokens than requested.
+
+    See `train_tokenizer` for the return value and errors.
+    """
+    stride = -(-reader.total_bytes() // _TOKENIZER_BYTES) or 1
+    pieces = itertools.islice(filter(None, reader.pieces()), 0, None, stride)
+    content = train_tokenizer((text for piece in pieces for text in piece_texts(piece)), vocab_size)
+    actual_size = len(json.loads(content)["model"]["vocab"])
+    if actual_size < vocab_size:
+        log_note(
+            f"the tokenizer has {actual_size:,} tokens, not {vocab_size:,}: every pair that occurs twice in the text "
+            "is already merged; use more text for a larger vocabulary"
+        )
+    return content
 
 
 def _log_warnings(manifest: Manifest, encoder: ExampleEncoder) -> None:
