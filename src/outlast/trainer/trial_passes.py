@@ -11,10 +11,13 @@ from outlast.engine.core import Engine
 from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.parallel.determinism import nondeterministic_operation
+from outlast.parallel.parallelize import local
 from outlast.state.checkpoint.state_dict import digest
 from outlast.trainer.callbacks import preserve_global_state
-from outlast.trainer.models.probe_weights import use_probe_weights
 from outlast.trainer.trainer_type import AnyTrainer
+
+_PERIOD = 65521
+"""Period of the fixed weight pattern; a prime, so that no two rows of a matrix are equal."""
 
 
 def warm_up(trainer: AnyTrainer, engine: Engine, step: int) -> None:
@@ -56,6 +59,32 @@ def probe_gradients(trainer: AnyTrainer) -> str:
     with discarded(trainer), use_probe_weights(trainer.model):
         trainer.gradients_of(trainer.samples_of(1, 0)[1])
         return digest({str(i): p.grad for i, p in enumerate(trainer.params) if p.grad is not None})[:16]
+
+
+@contextmanager
+def use_probe_weights(model: nn.Module) -> Iterator[None]:
+    """Temporarily overwrite a model's parameters with a fixed pattern, and restore them on exit.
+
+    Replica groups can then compare their gradients on equal weights, regardless of their training state.
+    """
+    parts = [local(p.detach()) for p in model.parameters() if p.is_floating_point()]
+    originals = [part.to("cpu", copy=True) for part in parts]
+    # At most 1/32 in magnitude, and exact on any device.
+    pattern = (torch.arange(_PERIOD) * 40503 % _PERIOD - _PERIOD // 2) * 2.0**-20
+    try:
+        for part in parts:
+            if part.dim() < 2:
+                part.fill_(1.0)
+                continue
+            device_pattern, flat = pattern.to(part.device, part.dtype), torch.empty_like(part).reshape(-1)
+            num_tiled = flat.numel() // _PERIOD * _PERIOD
+            flat[:num_tiled].view(-1, _PERIOD).copy_(device_pattern)
+            flat[num_tiled:].copy_(device_pattern[: flat.numel() - num_tiled])
+            part.copy_(flat.view_as(part))
+        yield
+    finally:
+        for part, original in zip(parts, originals, strict=True):
+            part.copy_(original)
 
 
 def recheck(trainer: AnyTrainer, engine: Engine, index: int) -> None:
