@@ -10,7 +10,7 @@ from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import ipc, restart_policy
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.options import MAX_GROUPS, LaunchOptions, read_join_options, read_kill_options, read_leave_options
+from outlast.launch.options import MAX_GROUPS, read_join_options, read_kill_options, read_leave_options
 from outlast.launch.replica_pool import ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
 from outlast.launch.run_directory import ControlSocket, control_sockets
@@ -30,23 +30,15 @@ class ControlServer:
     Args:
         loop: The launcher's event loop.
         pool: The launcher's groups.
-        options: The launch options.
-        grace_s: Time that a leaving group has to exit.
         closed: Returns the reason why the launcher is shutting down, or "" if it isn't.
         kill: Kills processes by name.
     """
 
     def __init__(
-        self,
-        loop: EventLoop,
-        pool: ReplicaPool,
-        options: LaunchOptions,
-        grace_s: float,
-        closed: Callable[[], str],
-        kill: Callable[[list[str]], None],
+        self, loop: EventLoop, pool: ReplicaPool, closed: Callable[[], str], kill: Callable[[list[str]], None]
     ) -> None:
-        self._loop, self._pool, self._options = loop, pool, options
-        self._grace_s, self._closed, self._kill = grace_s, closed, kill
+        self._loop, self._pool, self._options = loop, pool, pool.options
+        self._closed, self._kill = closed, kill
         self._listener: socket.socket | None = None
         self._waiting: list[tuple[socket.socket, list[ReplicaGroup]]] = []
         """Clients of `leave`, each with the groups whose exit it is waiting for."""
@@ -149,7 +141,7 @@ class ControlServer:
         if reason and not force:
             raise ConfigError(reason)
         self._loop.emit("leave", groups=[g.number for g in leaving])
-        self._pool.leave(leaving, self._grace_s)
+        self._pool.leave(leaving)
         self._loop.log(f"asked to leave: {_format_names([g.name for g in leaving])}")
         return leaving
 

@@ -9,7 +9,6 @@ from outlast.launch import chaos_schedule
 from outlast.launch.control import ControlServer
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.lighthouse_monitor import LighthouseMonitor
-from outlast.launch.options import LaunchOptions
 from outlast.launch.replica_pool import ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
 
@@ -24,19 +23,11 @@ class FaultInjector:
         pool: The launcher's groups.
         monitor: The lighthouse monitor.
         control: Executes `join` and `leave` statements.
-        options: The launch options, including the schedule.
     """
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        pool: ReplicaPool,
-        monitor: LighthouseMonitor,
-        control: ControlServer,
-        options: LaunchOptions,
-    ) -> None:
-        self._loop, self._pool, self._monitor, self._control, self._options = loop, pool, monitor, control, options
-        self._state = chaos_schedule.initial_state(options.schedule)
+    def __init__(self, loop: EventLoop, pool: ReplicaPool, monitor: LighthouseMonitor, control: ControlServer) -> None:
+        self._loop, self._pool, self._monitor, self._control, self._options = loop, pool, monitor, control, pool.options
+        self._state = chaos_schedule.initial_state(pool.options.schedule)
         self._started_s = time.monotonic()
 
     def start(self) -> None:

@@ -28,6 +28,7 @@ from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.log import logger
+from outlast.utils.signals import AFTER_GRACE_S
 from outlast.utils.sockets import is_local_host
 
 DEFAULT_GROUPS = 3
@@ -142,6 +143,11 @@ class LaunchOptions:
     def local_ranks(self) -> int:
         """The number of ranks that start on this host."""
         return self.groups * self.ranks if self.nodes == 1 else self.ranks // self.nodes
+
+    @property
+    def stop_s(self) -> float:
+        """The time that ranks have to exit after they were asked to stop."""
+        return self.config.checkpoint.stop_grace_s + AFTER_GRACE_S
 
     def audit_target(self, run_dir: Path) -> str:
         """Return where `outlast audit` finds the events of all hosts, as far as one place has them."""

@@ -14,13 +14,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from outlast.config import Settings
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED
 from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.exit_notifier import ExitNotifier
 from outlast.launch.forkserver_client import ForkServerClient
-from outlast.launch.options import group_config
+from outlast.launch.options import LaunchOptions, group_config, threads_per_rank
 from outlast.launch.replica_process import ProcessOutput, RankProcess, ReplicaGroup
 from outlast.launch.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
@@ -36,23 +35,23 @@ MAX_PENDING_FORKS = 32
 
 @dataclass(frozen=True)
 class JobSpec:
-    """The settings shared by all groups of a launch.
+    """What all groups of a launch share.
 
     Attributes:
-        config: The run's config.
+        options: The launch options.
+        run_dir: The run directory.
         lighthouse: The lighthouse's URL.
-        ranks: Number of ranks per group.
-        threads: Number of CPU threads per rank.
         first: Number of this launcher's first group.
-        groups: Number of groups to start with.
+        fork_server: A fork server that hasn't been started.
+        exit_notifier: Reports each group's exit to the lighthouse.
     """
 
-    config: Settings
+    options: LaunchOptions
+    run_dir: RunDirectory
     lighthouse: str
-    ranks: int
-    threads: int
-    first: int = 0
-    groups: int = 1
+    first: int
+    fork_server: ForkServerClient
+    exit_notifier: ExitNotifier
 
 
 class ReplicaPool:
@@ -60,31 +59,23 @@ class ReplicaPool:
 
     Args:
         loop: The launcher's event loop.
-        run_dir: The run directory.
-        job: The settings shared by all groups.
-        fork_server: A fork server that hasn't been started.
-        exit_notifier: Reports each group's exit to the lighthouse.
+        job: What all groups share.
     """
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        run_dir: RunDirectory,
-        job: JobSpec,
-        fork_server: ForkServerClient,
-        exit_notifier: ExitNotifier,
-    ) -> None:
+    def __init__(self, loop: EventLoop, job: JobSpec) -> None:
+        self.options = job.options
         self.groups: list[ReplicaGroup] = []
         self.fatal_error: LaunchResult | None = None
         """The launch's result if the fork server keeps failing, so that no group can be started. Otherwise None."""
         self.ending = False
         """Whether the launcher is shutting down, so that nothing is started or restarted."""
-        self._loop, self._run_dir, self._job = loop, run_dir, job
-        self._fork_server, self._exit_notifier = fork_server, exit_notifier
+        self._loop, self._run_dir, self._job = loop, job.run_dir, job
+        self._fork_server, self._exit_notifier = job.fork_server, job.exit_notifier
+        self._threads = threads_per_rank(job.options.config, job.options.local_ranks)
         self._shown_errors: list[ExceptionInfo] = []
         self._shown_notices: set[str] = set()
         self._fork_server_output = ProcessOutput(
-            "forkserver", run_dir.log_path("template"), loop.screen.print_line, self._shown_errors
+            "forkserver", job.run_dir.log_path("template"), loop.screen.print_line, self._shown_errors
         )
         self._fork_server_due_s: float | None = 0.0
         self._fork_server_failures = 0
@@ -121,17 +112,17 @@ class ReplicaPool:
 
     def start(self) -> None:
         """Add the groups that the launch starts with."""
-        self.add(range(self._job.first, self._job.first + self._job.groups))
+        self.add(range(self._job.first, self._job.first + self.options.groups))
 
     def add(self, numbers: Sequence[int]) -> None:
         """Add groups with these numbers, replacing any earlier groups that had them."""
         for number in numbers:
             index = number - self._job.first
             self._replaced_restarts += sum(g.restarts for g in self.groups[index : index + 1])
-            self.groups[index : index + 1] = [self._new_group(number, range(self._job.ranks))]
+            self.groups[index : index + 1] = [self._new_group(number, range(self.options.ranks))]
 
-    def leave(self, groups: Sequence[ReplicaGroup], grace_s: float) -> None:
-        """Ask groups to exit after the current step, and kill those that haven't after `grace_s`."""
+    def leave(self, groups: Sequence[ReplicaGroup]) -> None:
+        """Ask groups to exit after the current step, and kill those that haven't after `options.stop_s`."""
         for group in groups:
             group.leaving = True
             if group.state == "waiting":
@@ -139,7 +130,7 @@ class ReplicaPool:
                 self._exits.append("stopped")
             else:
                 self._terminate(group)
-                group.kill_at_s = time.monotonic() + grace_s
+                group.kill_at_s = time.monotonic() + self.options.stop_s
 
     def poll(self, now_s: float) -> None:
         """Kill the groups that didn't exit within their grace period, and start those whose (re)start is due."""
@@ -224,14 +215,18 @@ class ReplicaPool:
 
     def _new_group(self, number: int, ranks: range) -> ReplicaGroup:
         """Return the record of a group, with the ranks that run on this host."""
-        job, members = self._job, list[RankProcess]()
+        members = list[RankProcess]()
         for rank in ranks:
             name = f"g{number}.{rank}" if rank else f"g{number}"
             printer = None if rank else self._loop.screen.print_line  # only rank 0 prints to the console
             output = ProcessOutput(name, self._run_dir.log_path(name), printer, self._shown_errors, self._shown_notices)
             members.append(RankProcess(rank, output))
         config = group_config(
-            job.config, number, run_dir=self._run_dir.path, lighthouse=job.lighthouse, threads=job.threads
+            self.options.config,
+            number,
+            run_dir=self._run_dir.path,
+            lighthouse=self._job.lighthouse,
+            threads=self._threads,
         )
         return ReplicaGroup(number, config, members)
 
@@ -249,7 +244,7 @@ class ReplicaPool:
         group.begin_incarnation(secrets.token_hex(4))
         size = len(group.members)
         first_gpu = (group.number - self._job.first) * size
-        with listen(self._job.config.fault_tolerance.host) as store:
+        with listen(self.options.config.fault_tolerance.host) as store:
             host, port = store.getsockname()[:2]
             self._fork_ranks(group, store, lambda rank: torchrun_variables(rank, size, first_gpu + rank, host, port))
 

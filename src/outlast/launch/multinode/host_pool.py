@@ -10,8 +10,6 @@ from functools import partial
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, StorageError
 from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.exit_notifier import ExitNotifier
-from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.multinode import roster as transitions
 from outlast.launch.multinode.liveness import MIN_LOST_S, LivenessMonitor
 from outlast.launch.multinode.roster import Ending, Group, Host, HostExit, Layout, Roster
@@ -19,7 +17,6 @@ from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.launch.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
-from outlast.launch.run_directory import RunDirectory
 from outlast.state.storage import checkpoint_files
 from outlast.utils.rank_env import RENDEZVOUS_ID, torchrun_variables
 from outlast.utils.sockets import address_of, listen
@@ -40,28 +37,14 @@ class HostPool(ReplicaPool):
 
     Args:
         loop: The launcher's event loop.
-        run_dir: The run directory.
-        job: The settings shared by all groups.
-        fork_server: A fork server that hasn't been started.
-        exit_notifier: Reports each group's exit to the lighthouse.
-        layout: The numbers of hosts, ranks and groups.
-        grace_s: Time that the ranks have to exit after another host of their group was asked to stop.
+        job: What all groups share.
         files: The files that all launchers share.
     """
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        run_dir: RunDirectory,
-        job: JobSpec,
-        fork_server: ForkServerClient,
-        exit_notifier: ExitNotifier,
-        layout: Layout,
-        grace_s: float,
-        files: SharedFiles,
-    ) -> None:
-        super().__init__(loop, run_dir, job, fork_server, exit_notifier)
-        ft, self._id, self._grace_s = job.config.fault_tolerance, loop.events.path.stem, grace_s
+    def __init__(self, loop: EventLoop, job: JobSpec, files: SharedFiles) -> None:
+        super().__init__(loop, job)
+        ft, self._id = self.options.config.fault_tolerance, loop.events.path.stem
+        layout = Layout(self.options.nodes, self.options.ranks, self.options.groups)
         self._lost_s = max(MIN_LOST_S, 2 * ft.detection_s)
         address = address_of(ft.interface) if ft.interface else ft.host
         try:
@@ -191,7 +174,7 @@ class HostPool(ReplicaPool):
             self._loop.log(reason + hint * (len(roster.hosts) == 1 and not self.groups and not self._files.is_remote))
         self._status = reason
         if not roster.groups and now_s > self._idle_since_s + FINISHED_WAIT_S:
-            done, steps = checkpoint_files.done_marker(self._run_dir.path), self._job.config.training.steps
+            done, steps = checkpoint_files.done_marker(self._run_dir.path), self.options.config.training.steps
             if done and steps in (done.get("step"), None):  # a script sets its own
                 self._loop.log(f"the run has finished, and no group has formed within {FINISHED_WAIT_S:g} s")
                 self._dismiss(restart_policy.LaunchResult(EXIT_OK, "finished"))
@@ -261,7 +244,7 @@ class HostPool(ReplicaPool):
     def _follow_peers(self, group: ReplicaGroup, placed: Group, now_s: float) -> None:
         if placed.is_draining and not group.terminate:
             self._terminate(group)
-            group.kill_by(now_s + self._grace_s)
+            group.kill_by(now_s + self.options.stop_s)
         for report in placed.exits:
             if (grace_s := restart_policy.peer_grace_s(report.code)) is not None:
                 group.kill_by(now_s + grace_s)

@@ -14,15 +14,11 @@ from ray.exceptions import RayActorError, RayError
 
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED, EXIT_STOPPED, ConfigError
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.exit_notifier import ExitNotifier
-from outlast.launch.forkserver_client import ForkServerClient
-from outlast.launch.options import LaunchOptions
 from outlast.launch.ray.actor import GroupActor, Message
 from outlast.launch.ray.driver import actor_spec
 from outlast.launch.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
 from outlast.launch.restart_policy import FailureStreak, LaunchResult
-from outlast.launch.run_directory import RunDirectory
 from outlast.utils.process_handle import ProcessHandle
 
 PENDING_NOTICE_S = 20.0
@@ -57,18 +53,11 @@ class _RemoteProcess(ProcessHandle):
 class RayPool(ReplicaPool):
     """Restarts a failed group in its actor, and requests another actor if that is lost. See `ReplicaPool`."""
 
-    def __init__(
-        self,
-        loop: EventLoop,
-        run_dir: RunDirectory,
-        job: JobSpec,
-        fork_server: ForkServerClient,
-        exit_notifier: ExitNotifier,
-        options: LaunchOptions,
-    ) -> None:
-        super().__init__(loop, run_dir, job, fork_server, exit_notifier)
+    def __init__(self, loop: EventLoop, job: JobSpec) -> None:
+        super().__init__(loop, job)
+        options = job.options
         assert options.ray
-        self._spec, self._actors = actor_spec(options, run_dir.path, fork_server), dict[int, _Actor]()
+        self._spec, self._actors = actor_spec(options, job.run_dir.path, job.fork_server), dict[int, _Actor]()
         self._fork_server_due_s = None  # each actor has its own
         resources = {name: amount for name, amount in options.ray.resources.items() if amount}
         self._needs = ",".join(f"{name}={amount:g}" for name, amount in resources.items())
