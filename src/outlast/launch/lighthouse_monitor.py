@@ -2,11 +2,13 @@
 
 import signal
 import time
+from pathlib import Path
 
+from outlast.config import FaultToleranceSettings
 from outlast.errors import EXIT_FAILED
 from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.lighthouse import LighthouseProcess
+from outlast.launch.lighthouse import LighthouseAddress, LighthouseProcess
 
 
 class LighthouseMonitor:
@@ -14,11 +16,14 @@ class LighthouseMonitor:
 
     Args:
         loop: The launcher's event loop.
-        lighthouse: A lighthouse that hasn't been started, or None if it runs elsewhere.
+        settings: See `LighthouseProcess`.
+        log: File for the lighthouse's output.
     """
 
-    def __init__(self, loop: EventLoop, lighthouse: LighthouseProcess | None) -> None:
-        self._loop, self.lighthouse = loop, lighthouse
+    def __init__(self, loop: EventLoop, settings: FaultToleranceSettings, log: Path) -> None:
+        self._loop, self._settings, self._log = loop, settings, log
+        self.lighthouse: LighthouseProcess | None = None
+        """The lighthouse, or None if it runs elsewhere."""
         self.fatal_error: restart_policy.LaunchResult | None = None
         """The launch's result if the lighthouse has failed too often to be restarted again. Otherwise None."""
         self._restart_at_s: float | None = None
@@ -30,25 +35,23 @@ class LighthouseMonitor:
         """The lighthouse's process id, or None if it has no process or was just killed on purpose."""
         return self.lighthouse.pid if self.lighthouse and not self._killed else None
 
-    def start(self) -> None:
-        """Start the lighthouse without waiting until it listens."""
-        if not self.lighthouse:
-            return
+    def start(self, address: LighthouseAddress, state_dir: Path) -> None:
+        """Stop the current lighthouse, if any, and start one at `address` without waiting until it listens."""
+        self.stop()
+        self.lighthouse = LighthouseProcess(address, self._settings, state_dir, self._log)
+        self._spawn()
+
+    def _spawn(self) -> None:
+        assert self.lighthouse
         self._restart_at_s, self._killed = None, False
         pid = self.lighthouse.start()
         self._loop.watch(self.lighthouse.exit_fd, self._on_exit)
         self._loop.emit("lighthouse", action="start", pid=pid, address=self.lighthouse.address.url)
 
-    def replace(self, lighthouse: LighthouseProcess | None) -> None:
-        """Stop the current lighthouse, and start and monitor `lighthouse` instead, if given."""
-        self.close()
-        self.lighthouse, self._failures, self._restart_at_s = lighthouse, 0, None
-        self.start()
-
     def poll(self, now_s: float) -> None:
         """Restart the lighthouse if a restart is due."""
         if self._restart_at_s is not None and now_s >= self._restart_at_s:
-            self.start()
+            self._spawn()
 
     def signal(self, number: signal.Signals, *, on_purpose: bool = False) -> None:
         """Send a signal to the lighthouse. With `on_purpose`, the resulting exit doesn't count as a failure."""
@@ -73,8 +76,9 @@ class LighthouseMonitor:
             reason = f"the lighthouse keeps failing: see {self.lighthouse.log}"
             self.fatal_error = restart_policy.LaunchResult(EXIT_FAILED, reason)
 
-    def close(self) -> None:
-        """Stop the lighthouse."""
+    def stop(self) -> None:
+        """Stop the lighthouse, and don't restart it."""
         if self.lighthouse:
             self._loop.unwatch(self.lighthouse.exit_fd)
             self.lighthouse.close()
+        self.lighthouse, self._failures, self._restart_at_s = None, 0, None

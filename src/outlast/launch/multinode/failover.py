@@ -12,7 +12,7 @@ from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
 from outlast.errors import StoppedError, StorageError
 from outlast.launch.bucket import share_settings
-from outlast.launch.lighthouse import LighthouseAddress, LighthouseProcess, free_port
+from outlast.launch.lighthouse import LighthouseAddress, free_port
 from outlast.launch.lighthouse_monitor import LighthouseMonitor
 from outlast.launch.multinode.discovery import POLL_INTERVAL_S, Discovery, LighthouseRecord, SharedDirDiscovery
 from outlast.launch.multinode.registration import Registration, register
@@ -68,17 +68,10 @@ class LighthouseFailover:
         discovery: This launcher's part in the election.
         port: The port of the local address.
         monitor: Monitors the lighthouse while it runs on this host.
-        make: Creates a local lighthouse from its address and state directory.
     """
 
-    def __init__(
-        self,
-        discovery: Discovery,
-        port: int,
-        monitor: LighthouseMonitor,
-        make: Callable[[LighthouseAddress, Path], LighthouseProcess],
-    ) -> None:
-        self._discovery, self._monitor, self._make = discovery, monitor, make
+    def __init__(self, discovery: Discovery, port: int, monitor: LighthouseMonitor) -> None:
+        self._discovery, self._monitor = discovery, monitor
         self._relay = Relay(port)
         self._record: LighthouseRecord | None = None
         self._state_dir = Path(tempfile.mkdtemp(prefix="outlast-"))  # SQLite isn't safe on a network file system
@@ -120,9 +113,9 @@ class LighthouseFailover:
         if record.number == self._discovery.serving:
             url = f"http://{host_port(record.host, record.port)}"
             address = LighthouseAddress(url, record.host, record.port, is_managed=True)
-            self._monitor.replace(self._make(address, self._state_dir))
-        elif self._monitor.lighthouse:
-            self._monitor.replace(None)
+            self._monitor.start(address, self._state_dir)
+        else:
+            self._monitor.stop()
 
     def __str__(self) -> str:
         record = self._record
