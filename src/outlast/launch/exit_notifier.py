@@ -56,8 +56,8 @@ class ExitNotifier:
             deadline = time.monotonic() + timeout_s
             while (remaining_s := deadline - time.monotonic()) > 0:
                 try:
-                    if self._registration:
-                        self._registration.renew(client, remaining_s)
+                    if self._registration:  # register the same numbers again, in case the lighthouse has lost its state
+                        client.reserve_ids(self._registration.name, self._registration.first, remaining_s)
                     else:
                         client.check(remaining_s)
                     return False

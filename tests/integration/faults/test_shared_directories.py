@@ -27,7 +27,8 @@ from outlast.errors import ConfigError
 from outlast.launch import ipc
 from outlast.launch.control import join_command, kill_command, leave_command
 from outlast.launch.multinode import discovery
-from outlast.launch.multinode.discovery import LighthouseRecord, SharedDirDiscovery
+from outlast.launch.multinode.discovery import Discovery, LighthouseRecord
+from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.run_directory import RunDirectory
 from outlast.replication.lighthouse.persistence import StateStore
 from outlast.state.storage import run_lock
@@ -363,9 +364,9 @@ def test_lighthouses_on_two_hosts_do_not_share_a_state_file(tmp_path: Path, expi
 # --- Launches with --with-others -------------------------------------------------------------------
 
 
-def join_run(run_dir: Path, port: int = 1) -> SharedDirDiscovery:
+def join_run(run_dir: Path, port: int = 1) -> Discovery:
     """Return a new launcher's view of the other launchers."""
-    return SharedDirDiscovery(run_dir, "127.0.0.1", lambda _: port)
+    return Discovery(DirectoryFiles(run_dir), "127.0.0.1", lambda _: port)
 
 
 def test_a_live_launch_with_a_late_clock_keeps_its_group_numbers(tmp_path: Path) -> None:

@@ -17,7 +17,8 @@ from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import ConfigError
 from outlast.events import read_events
 from outlast.launch.control import join_command, kill_command
-from outlast.launch.multinode.discovery import UNRESPONSIVE_S, LighthouseRecord, SharedDirDiscovery, decide_action
+from outlast.launch.multinode.discovery import UNRESPONSIVE_S, Discovery, LighthouseRecord, decide_action
+from outlast.launch.multinode.shared_files import DirectoryFiles
 
 STEPS = 24
 COMMAND = "outlast launch --run-dir ../run --groups 1 --with-others"
@@ -166,12 +167,12 @@ def test_concurrent_launchers_elect_exactly_one_lighthouse(tmp_path: Path) -> No
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(8)]
     ports = iter([listener.getsockname()[1] for listener in listeners])
 
-    def start(_: int) -> SharedDirDiscovery:
-        discovery = SharedDirDiscovery(tmp_path, "127.0.0.1", lambda _: next(ports))
+    def start(_: int) -> Discovery:
+        discovery = Discovery(DirectoryFiles(tmp_path), "127.0.0.1", lambda _: next(ports))
         discovery.watch(lambda _: None)
         return discovery
 
-    def has_converged(launches: list[SharedDirDiscovery]) -> bool:
+    def has_converged(launches: list[Discovery]) -> bool:
         """Return whether exactly one launcher runs the lighthouse and all follow it."""
         records = {launch.lighthouse for launch in launches}
         return None not in records and len(records) == 1 and sum(bool(launch.serving) for launch in launches) == 1

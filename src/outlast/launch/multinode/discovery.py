@@ -18,12 +18,11 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from itertools import count
-from pathlib import Path
 from typing import Literal
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import StorageError, UserError
-from outlast.launch.multinode.shared_files import DirectoryFiles, SharedFiles
+from outlast.launch.multinode.shared_files import SharedFiles
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import unique_suffix
 from outlast.utils.sockets import accepts_connections, address_towards
@@ -249,13 +248,6 @@ class Discovery:
                 self._publish(LighthouseRecord(self.serving, "", 0))
             if self.files.read(slot := f"place-{self._slot}") == self._holder:  # it may be taken after a long pause
                 self.files.remove(slot)
-
-
-class SharedDirDiscovery(Discovery):
-    """`Discovery` through a run directory that all hosts share."""
-
-    def __init__(self, run_dir: Path, host: str, free_port: Callable[[str], int]) -> None:
-        super().__init__(DirectoryFiles(run_dir), host, free_port)
 
 
 def _is_reachable(record: LighthouseRecord) -> bool:

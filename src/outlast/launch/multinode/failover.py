@@ -14,10 +14,10 @@ from outlast.errors import StoppedError, StorageError
 from outlast.launch.bucket import share_settings
 from outlast.launch.lighthouse import LighthouseAddress, free_port
 from outlast.launch.lighthouse_monitor import LighthouseMonitor
-from outlast.launch.multinode.discovery import POLL_INTERVAL_S, Discovery, LighthouseRecord, SharedDirDiscovery
+from outlast.launch.multinode.discovery import POLL_INTERVAL_S, Discovery, LighthouseRecord
 from outlast.launch.multinode.registration import Registration, register
 from outlast.launch.multinode.relay import Relay
-from outlast.launch.multinode.shared_files import StoreFiles
+from outlast.launch.multinode.shared_files import DirectoryFiles, StoreFiles
 from outlast.launch.options import LaunchOptions
 from outlast.launch.run_directory import RunDirectory
 from outlast.utils.background import run_cancellable
@@ -47,10 +47,8 @@ def discover_peers(
             return options, peers
         host = host or address_towards(host_and_port(options.lighthouse)[0])
     else:
-        if options.uses_store:
-            peers = Discovery(StoreFiles(options.config.checkpoint.store), host, free_port)
-        else:
-            peers = SharedDirDiscovery(run_dir.path, host, free_port)
+        files = StoreFiles(options.config.checkpoint.store) if options.uses_store else DirectoryFiles(run_dir.path)
+        peers = Discovery(files, host, free_port)
         run_dir.name_files(peers.first, owns_groups=options.nodes == 1)
         host = peers.host
     if not ft.interface:

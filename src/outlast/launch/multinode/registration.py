@@ -9,16 +9,12 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from outlast.config import job_token
 from outlast.errors import ConfigError, UserError
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.log import logger
-
-if TYPE_CHECKING:
-    from outlast.replication.lighthouse.client import LighthouseClient
 
 NUMBERS_FILE = "numbers.json"
 """File in the run directory that lets a restarted launcher keep its group numbers."""
@@ -41,14 +37,6 @@ class Registration:
     name: str
     first: int
     token: str
-
-    def renew(self, client: "LighthouseClient", timeout_s: float) -> None:
-        """Register the same group numbers again, in case the lighthouse has lost its state.
-
-        Raises:
-            LighthouseError: The lighthouse didn't respond.
-        """
-        client.reserve_ids(self.name, self.first, timeout_s)
 
 
 def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
