@@ -13,6 +13,7 @@ import sys
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 
@@ -56,6 +57,9 @@ from outlast.utils.cpu_cores import standalone_thread_count
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv
 
+RUN_CLASS = ContextVar[type[Run]]("run_class", default=Run)
+"""The class that `run` returns. `IntegrationRun.open` sets it; an argument would be part of the public signature."""
+
 
 def run(
     run_dir: str,
@@ -83,7 +87,6 @@ def run(
     untracked: Sequence[str] = (),
     units: int | None = None,
     save_every: int | None = None,
-    run_class: type[Run] = Run,
 ) -> Run:
     """Start or resume a fault-tolerant run of a custom training loop.
 
@@ -129,7 +132,6 @@ def run(
             names that the log shows, or `"*"` for all. Everything else that training changes is saved and restored.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
-        run_class: Set by `IntegrationRun.open`, for the trainer of a framework.
     """
     settings = ExitStack()
     try:
@@ -139,6 +141,7 @@ def run(
         check_model(model)
         check_flag("accumulate_in_backward", accumulate_in_backward)
         others = tuple(o for o in others if o is not None)
+        run_class = RUN_CLASS.get()
         front_end = run_class.front_end
         microbatches *= 1 if front_end.multiplies_batch_size else batch_multiplier()
         config, incarnation = _process_config(str(run_dir), settings)

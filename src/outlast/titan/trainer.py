@@ -94,7 +94,7 @@ def _disable_cuda_graphs(config: Any) -> bool:
 
 
 def _check_options(options: dict[str, Any]) -> None:
-    known = inspect.signature(outlast.run).parameters.keys() - _SET_BY_CONFIG - {"save_every", "run_class"}
+    known = inspect.signature(outlast.run).parameters.keys() - _SET_BY_CONFIG - {"save_every"}
     for name in sorted(options.keys() - known)[:1]:
         raise ConfigError(
             f"survive(…, {name}=…): expected data_shards or one of {', '.join(sorted(known))}; the model, steps, batch "

@@ -9,7 +9,7 @@ from torch import nn
 
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
 from outlast.api.microbatch_hook import MicrobatchHook
-from outlast.api.run import run
+from outlast.api.run import RUN_CLASS, run
 from outlast.api.shared_weights import SharedWeights
 from outlast.api.step import Microbatch, Step
 from outlast.api.training_run import Run
@@ -60,7 +60,11 @@ class IntegrationRun(Run):
         folding = FoldingPolicy(options.get(OPTION), model, options["microbatches"], find_obstacle)
         defaults = {"check": launch_context.is_launched or "buffers", "check_data": False}
         arguments: dict[str, Any] = {**defaults, **options, OPTION: folding.is_enabled}
-        opened = cast(Self, run(str(run_dir), model, *objects, **arguments, run_class=cls))
+        token = RUN_CLASS.set(cls)
+        try:
+            opened = cast(Self, run(str(run_dir), model, *objects, **arguments))
+        finally:
+            RUN_CLASS.reset(token)
         opened._folding = folding
         return opened
 

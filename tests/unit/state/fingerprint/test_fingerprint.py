@@ -9,6 +9,7 @@ import uuid
 from argparse import Namespace
 from collections import UserDict
 from collections.abc import Callable
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from torch.optim import lr_scheduler
 
 import outlast
 from outlast.api.integrations.resume_check import Experiment
+from outlast.api.run import RUN_CLASS
 from outlast.api.training_run import Run
 from outlast.audit import audit, compare
 from outlast.config import FaultToleranceSettings, Settings
@@ -93,7 +95,9 @@ def fingerprint(objects: list[Any], **fault_tolerance: Any) -> dict[str, Any]:
 def train(run_dir: Path, objects: list[Any], **options: Any) -> None:
     model, optimizer = objects[:2]
     options = {"steps": 6, "microbatches": 2, "checkpoint_every": 3} | options
-    with outlast.run(str(run_dir), *objects, **options, run_class=run_class(objects)) as run:
+    context = copy_context()
+    context.run(RUN_CLASS.set, run_class(objects))
+    with context.run(lambda: outlast.run(str(run_dir), *objects, **options)) as run:
         for step in run:
             for unit in step:
                 unit.backward(model(torch.randn(4, 4)).square().mean(), 4)
