@@ -12,7 +12,7 @@ with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatc
 import sys
 import uuid
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
@@ -45,7 +45,7 @@ from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
 from outlast.config.validation import check_checkpoint
 from outlast.data.open_source import was_read_by_index
-from outlast.errors import ConfigError, UserError, exit_for_error
+from outlast.errors import ConfigError, exit_on_user_error
 from outlast.events import EventLog, NullEventLog
 from outlast.parallel import Ranks
 from outlast.parallel.devices import use_script_device
@@ -133,8 +133,7 @@ def run(
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """
-    settings = ExitStack()
-    try:
+    with closing(ExitStack()) as settings, exit_on_user_error():
         microbatches = either("microbatches", microbatches, "units", units, default=1)
         seed, notices = (0, unused_seed_notices()) if seed is None else (seed, [])
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
@@ -214,10 +213,6 @@ def run(
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
             loop.tracker.program.scope.package = caller
         return run_class(loop, built_in, check, check_data, epochs, settings)
-    except UserError as e:
-        raise exit_for_error(e) from None
-    finally:
-        settings.close()
 
 
 def _process_config(run_dir: str, settings: ExitStack) -> tuple[Settings, str]:

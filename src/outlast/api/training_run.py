@@ -77,7 +77,7 @@ class Run:
         for each in (o for o in built_in.in_order if isinstance(o, ScriptVariables)):
             each.on_copies = self._warn_of_copies
             runner.hooks.append(each)
-        self._driver = driver = StepDriver(loop, runner, built_in)
+        driver = StepDriver(loop, runner, built_in)
         data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._items = driver.map = ItemMapper(loop, sequence, checks=check is True)

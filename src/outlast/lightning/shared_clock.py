@@ -25,7 +25,6 @@ class SharedClock:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
         self.timers = [callback for callback in trainer.callbacks if inherits(callback, ["Timer"])]
         self._intervals: dict[str, tuple[float, Any, str]] = {
             callback.state_key: (interval.total_seconds(), callback, "_last_time_checked")
