@@ -174,7 +174,7 @@ class BatchFeed:
         return self.source.read(span.epoch, span.start + offset, self._record)
 
     @contextmanager
-    def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:
+    def recording(self, record: dict[str, Any], slot: int) -> Iterator[None]:
         self._record = record
         yield
 

@@ -50,7 +50,7 @@ class LossScaling:
                 )
 
     @contextmanager
-    def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:
+    def recording(self, record: dict[str, Any], slot: int) -> Iterator[None]:
         yield
         if not self._scalers or self._loop.accumulator.scatters_in_backward:
             return  # FSDP2 has already sent the gradients, so an overflow flags the entire microbatch

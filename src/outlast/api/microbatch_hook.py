@@ -14,7 +14,7 @@ class MicrobatchHook(Protocol):
 
     key: str
 
-    def recording(self, slot: int, record: dict[str, Any]) -> AbstractContextManager[Any]:
+    def recording(self, record: dict[str, Any], slot: int) -> AbstractContextManager[Any]:
         """Return a context manager for one computation of the step's microbatch number `slot`, counted from 0.
 
         It must leave the training state as it was, even while it is open, because peers may be copying that state. By

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.forward_buffers import ForwardBuffers
 from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
@@ -30,6 +29,7 @@ from outlast.gradients.numerics.microbatch_check import (
     module_hashes,
 )
 from outlast.parallel.determinism import nondeterministic_operation
+from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import batch_multiplier
 
@@ -64,7 +64,10 @@ class MicrobatchRunner:
         self._front_end = loop.objects.front_end
         self._user_values, self._unapplied, self.check = built_in.user_values, built_in.unapplied, check
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
-        self.buffers = buffers = ForwardBuffers(loop, is_checked=check is not False)
+        engine = loop.engine
+        self.buffers = buffers = BufferRecorder(loop.objects.named_modules, engine.ranks.size, engine.log)
+        # Unchecked microbatches may write buffers directly, if this process computes all those of its steps.
+        buffers.records_writes = check is not False or engine.sync.shares_steps or engine.ranks.size > 1
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]
         self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
@@ -250,7 +253,7 @@ class MicrobatchRunner:
             if not is_marked:  # an integration's callbacks may run while a microbatch is open, so it encloses less
                 stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
             for hook in self.hooks:
-                stack.enter_context(hook.recording(slot, records[hook.key]))
+                stack.enter_context(hook.recording(records[hook.key], slot))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
             with self.watcher.collecting() as losses, ExitStack() as folding:

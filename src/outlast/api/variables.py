@@ -122,7 +122,7 @@ class ScriptVariables:
         self._had_graph.clear()
 
     @contextmanager
-    def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:
+    def recording(self, record: dict[str, Any], slot: int) -> Iterator[None]:
         committed = self._namespace.read()
         copies = self._current_copies(committed)
         given = {name: copies.get(name, {}).get(slot, value) for name, value in committed.items()}

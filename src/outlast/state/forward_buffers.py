@@ -28,6 +28,9 @@ class BufferRecorder:
         watches_caches: Whether to warn about non-persistent buffers that keep changing.
     """
 
+    key = "outlast.buffers"
+    """For its use as a `MicrobatchHook`, like the `slot` of `recording`."""
+
     def __init__(self, roots: Mapping[str, nn.Module], num_ranks: int, log: Callable[[str], None]) -> None:
         self.roots, warn = roots, functools.cache(log)
         self._statistics, self._writes = RunningStatistics(num_ranks, warn), BufferWrites(warn)
@@ -35,7 +38,7 @@ class BufferRecorder:
         self.records_writes = self.watches_caches = True
 
     @contextmanager
-    def recording(self, record: dict[str, Any]) -> Iterator[None]:
+    def recording(self, record: dict[str, Any], slot: int = 0) -> Iterator[None]:
         """Context manager for one microbatch, which leaves the persistent buffers as they were and fills `record`.
 
         Raises:

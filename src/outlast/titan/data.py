@@ -158,7 +158,7 @@ class TrainingData:
             self._end(f"Ran out of data; the run ends with step {step}.")
 
     @contextmanager
-    def recording(self, slot: int, record: dict[str, Any]) -> Iterator[None]:
+    def recording(self, record: dict[str, Any], slot: int) -> Iterator[None]:
         self._record = record
         yield
 

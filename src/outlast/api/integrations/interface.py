@@ -158,7 +158,7 @@ class IntegrationRun(Run):
     def take_buffer_recorder(self) -> BufferRecorder:
         """Return the recorder of the buffers that a forward pass writes, which from now on only the caller drives."""
         self._runner.hooks.remove(self._runner.buffers)
-        return self._runner.buffers.recorder
+        return self._runner.buffers
 
     def discard_gradient(self) -> None:
         """Keep the step's all-reduced gradient, which won't be applied, from setting the fixed-point ranges."""
