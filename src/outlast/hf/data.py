@@ -153,7 +153,7 @@ class StepLoader:
 
     @property
     def _epochs(self) -> EpochLayout:
-        return EpochLayout(self.length, self.num_microbatches, self.length, self.prior_steps + self.offset)
+        return EpochLayout(self.length, self.num_microbatches, self.prior_steps + self.offset)
 
     # Batches -----------------------------------------------------------------------------------------
 

@@ -43,7 +43,9 @@ class TrainingData:
     @property
     def length(self) -> int:
         """The number of batches that this epoch trains on."""
-        return min(len(self), self._loop.max_batches)
+        if not self.source.is_indexed or self.source.length is None:
+            raise ConfigError("a training loader can only be read in order: expected a map-style dataset")
+        return min(self.source.length, self._loop.max_batches)
 
     def enter(self, epoch: int) -> None:
         """Make an epoch's batches and their order reflect what hooks have changed in the datasets or the samplers."""
@@ -54,18 +56,9 @@ class TrainingData:
         if self.source.is_indexed:
             self.source.available(epoch, 0, 1)
 
-    def load(self, epoch: int, index: int) -> Any:
-        """Return the batch of an indexed source at an epoch and index."""
-        return self.source.read(epoch, index, {})
-
-    def __len__(self) -> int:
-        if not self.source.is_indexed or self.source.length is None:
-            raise ConfigError("a training loader can only be read in order: expected a map-style dataset")
-        return self.source.length
-
-    def __getitem__(self, index: int) -> Any:
-        """Return a batch of the first epoch for the fingerprint, which omits the structure around a single loader."""
-        batch = self.load(0, index)
+    def first_batch(self) -> Any:
+        """Return the run's first batch for the fingerprint, which omits the structure around a single loader."""
+        batch = self.source.read(0, 0, {})
         return self._loop._combined_loader._spec.flatten_up_to(batch)[0] if len(self.loaders) == 1 else batch
 
     def close(self) -> None:

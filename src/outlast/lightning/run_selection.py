@@ -47,7 +47,7 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
         "batches in an epoch": data.length if data.source.is_indexed else str(trainer.num_training_batches),
         "scheduler intervals": [f"{c.frequency} {c.interval}" for c in trainer.lr_scheduler_configs],
     }
-    first_batch = data[0] if data.source.available(0, 0, 1) else None
+    first_batch = data.first_batch() if data.source.available(0, 0, 1) else None
     return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings)
 
 

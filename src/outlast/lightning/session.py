@@ -64,7 +64,7 @@ class Session:
         self._manual = None if trainer.lightning_module.automatic_optimization else ManualSteps(trainer)
         if launch_context.is_semi_sync:
             _check_semi_sync(trainer, self.reader)
-            self._epochs = EpochLayout(data.length, self._num_microbatches, len(data), self._first_step)
+            self._epochs = EpochLayout(data.length, self._num_microbatches, self._first_step)
         self._num_steps = count_steps(loop, self.reader.length)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         registered = [*trainer.optimizers, *schedulers, *callback_models(trainer), *_loss_scalers(trainer)]
@@ -320,9 +320,8 @@ class Session:
         return self.reader.load(self._trainer.current_epoch if epoch is None else epoch, index)
 
     def _load_leased(self, number: int) -> Any:
-        step, i = divmod(number, self._num_microbatches)
-        epoch, indices = self._epochs.locate(step + 1)
-        return self.data.load(epoch, indices[i]) if i < len(indices) else None
+        position = self._epochs.batch(number)
+        return self.data.source.read(*position, {}) if position else None
 
     def _notify(self, text: str) -> None:
         could_share = self._is_replicated and (self._num_microbatches * self._trainer.world_size > 1 or self._manual)

@@ -97,19 +97,16 @@ def test_an_unsupported_trainer_is_rejected_in_one_line(runs: Path, case: str) -
     assert REJECTED[case] in out.splitlines()[-1] and "Traceback" not in out
 
 
-@pytest.mark.parametrize("length, units, loaded, first", [(27, 4, 27, 0), (10, 4, 13, 5), (3, 8, 3, 0), (8, 4, 8, 2)])
-def test_each_batch_of_an_epoch_is_in_one_step(length: int, units: int, loaded: int, first: int) -> None:
-    epochs = EpochLayout(length, units, loaded, first)
+@pytest.mark.parametrize("length, units, first", [(27, 4, 0), (10, 4, 5), (3, 8, 0), (8, 4, 2)])
+def test_each_batch_of_an_epoch_is_in_one_step(length: int, units: int, first: int) -> None:
+    epochs = EpochLayout(length, units, first)
     places = list[tuple[int, int]]()
-    numbers = list[int]()
     for unit in range(6 * epochs.steps * units):
         step = unit // units + 1
         if (found := epochs.batch(unit)) is not None:
             epoch, of_step = epochs.locate(step)
-            assert found[1] in of_step
-            places.append((epoch, found[1]))
-            numbers.append(found[0])
+            assert found[0] == epoch and found[1] in of_step
+            places.append(found)
     all_batches = [(epoch, place) for epoch in range(20) for place in range(length)]
     begin = all_batches.index(places[0])
     assert places == all_batches[begin : begin + len(places)]
-    assert numbers == [epoch * loaded + place for epoch, place in places]

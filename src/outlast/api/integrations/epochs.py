@@ -10,14 +10,12 @@ class EpochLayout:
     Attributes:
         length: The number of batches that an epoch trains on.
         microbatches: The number of batches in a full step.
-        loader_length: The number of batches that the loader has per epoch, of which the first `length` are used.
         prior_steps: The optimizer steps made before the run's first one, as when it starts from a framework's
             checkpoint.
     """
 
     length: int
     microbatches: int
-    loader_length: int
     prior_steps: int = 0
 
     @property
@@ -32,7 +30,7 @@ class EpochLayout:
         return epoch, range(start, min(start + self.microbatches, self.length))
 
     def batch(self, microbatch: int) -> tuple[int, int] | None:
-        """Map a microbatch number to (batch number across epochs, index in its epoch); None past the epoch's end."""
+        """Return the epoch of a microbatch and its batch's index there, or None past the epoch's end."""
         step, i = divmod(microbatch, self.microbatches)
         epoch, indices = self.locate(step + 1)
-        return (epoch * self.loader_length + indices[i], indices[i]) if i < len(indices) else None
+        return (epoch, indices[i]) if i < len(indices) else None
