@@ -3,7 +3,7 @@
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -36,7 +36,7 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
         raise ConfigError(f"survive({type(t).__name__}): prompts_per_item={prompts!r}: expected a positive integer")
     if not is_from(t, "trl"):
         return
-    names = [*(ENTROPY_NAMES if AdaptiveEntropy.is_used(t) else ())]
+    names = [*(ENTROPY_NAMES if _adapts_entropy(t) else ())]
     names += ["_metrics", counter_name(t)] if generates_completions(t) else []
     if missing := [name for name in names if not hasattr(t, name)]:
         raise ConfigError(f"TRL's {type(t).__name__} has no {missing[0]}: expected a tested version, 1.16 or 1.20")
@@ -123,48 +123,15 @@ def keep_base_weights(trainer: Any, stack: ExitStack) -> None:
     stack.enter_context(replaced(owner, name, sync_and_restore))
 
 
-class AdaptiveEntropy:
-    """Adapts GRPO's entropy coefficient to the entropy of the entire step, across all replica groups."""
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-
-    @staticmethod
-    def is_used(trainer: Any) -> bool:
-        """Return whether a TRL trainer has `use_adaptive_entropy` enabled."""
-        return bool(getattr(trainer.args, "use_adaptive_entropy", False))
-
-    @contextmanager
-    def collecting(self, values: dict[str, Any]) -> Iterator[None]:
-        """Context manager that moves a microbatch's entropy sum and token count into `values`, which groups share."""
-        t = self._trainer
-        t.accelerator.sync_gradients, t._entropy_window_stats = False, None  # or TRL adapts to this microbatch alone
-        yield
-        if t._entropy_window_stats is not None:
-            values["entropy"], t._entropy_window_stats = t._entropy_window_stats.tolist(), None
-
-    def adapt(self, step_values: Sequence[Mapping[str, Any]]) -> None:
-        """Raise or lower the entropy coefficient by one increment, to move the step's entropy toward its target."""
-        t, args = self._trainer, self._trainer.args
-        if found := [values["entropy"] for values in step_values if "entropy" in values]:
-            entropy, tokens = map(math.fsum, zip(*found, strict=True))
-            t._last_world_entropy = entropy / max(tokens, 1.0)
-            if t._last_world_entropy <= args.entropy_target:
-                t.entropy_coef = min(t.entropy_coef + args.entropy_coef_delta, args.entropy_coef_max)
-            else:
-                t.entropy_coef = max(t.entropy_coef - args.entropy_coef_delta, args.entropy_coef_min)
-
-    def state_dict(self) -> dict[str, float]:
-        """Return the entropy coefficient and the last step's entropy."""
-        return {name: getattr(self._trainer, name) for name in ENTROPY_NAMES[:2]}
-
-    def load_state_dict(self, values: Mapping[str, float]) -> None:
-        """Restore the entropy coefficient and the last step's entropy."""
-        vars(self._trainer).update(values)
+def _adapts_entropy(trainer: Any) -> bool:
+    return bool(getattr(trainer.args, "use_adaptive_entropy", False))
 
 
 class TrlMetrics:
-    """Aggregates a TRL trainer's per-batch metrics over the microbatches of all groups."""
+    """Aggregates a TRL trainer's per-batch metrics over the microbatches of all groups.
+
+    GRPO's adaptive entropy coefficient follows one of them: the entropy of the entire step.
+    """
 
     _outlast_label = "TrlMetrics"
 
@@ -172,7 +139,7 @@ class TrlMetrics:
         self._trainer = t = trainer
         self._sums = dict[str, tuple[float, float]]()
         """Metric name -> sum and count since the last log line."""
-        self._entropy = AdaptiveEntropy(t) if AdaptiveEntropy.is_used(t) else None
+        self._adapts_entropy = _adapts_entropy(t)
         self.name = name = _trl_attribute(t, *NAMES)
         self._owner, self._key = (vars(t), name) if name == "stats" else (getattr(t, name), "train")
         """Where the lists of values are."""
@@ -195,8 +162,13 @@ class TrlMetrics:
     @contextmanager
     def collecting(self, values: dict[str, Any]) -> Iterator[None]:
         """Context manager that moves the metrics TRL records for a microbatch into `values`, which groups share."""
-        with self.recording(values), self._entropy.collecting(values) if self._entropy else nullcontext():
+        t = self._trainer
+        with self.recording(values):
+            if self._adapts_entropy:  # or TRL adapts to this microbatch alone
+                t.accelerator.sync_gradients, t._entropy_window_stats = False, None
             yield
+            if self._adapts_entropy and t._entropy_window_stats is not None:  # the entropy's sum and token count
+                values["entropy"], t._entropy_window_stats = t._entropy_window_stats.tolist(), None
 
     @contextmanager
     def recording(self, values: dict[str, Any]) -> Iterator[None]:
@@ -227,10 +199,18 @@ class TrlMetrics:
         self._publish()
 
     def end_step(self, step_values: Sequence[Mapping[str, Any]]) -> None:
-        """Update and record GRPO's adaptive entropy coefficient, if enabled, from all microbatches of a step."""
-        if self._entropy:
-            self._entropy.adapt(step_values)
-            self.add({"metrics": {"entropy_coef": [self._trainer.entropy_coef]}, "trained tokens": 0})
+        """Change an adaptive entropy coefficient by one increment, to move the step's entropy toward its target."""
+        if not self._adapts_entropy:
+            return
+        t, args = self._trainer, self._trainer.args
+        if found := [values["entropy"] for values in step_values if "entropy" in values]:
+            entropy, tokens = map(math.fsum, zip(*found, strict=True))
+            t._last_world_entropy = entropy / max(tokens, 1.0)
+            if t._last_world_entropy <= args.entropy_target:
+                t.entropy_coef = min(t.entropy_coef + args.entropy_coef_delta, args.entropy_coef_max)
+            else:
+                t.entropy_coef = max(t.entropy_coef - args.entropy_coef_delta, args.entropy_coef_min)
+        self.add({"metrics": {"entropy_coef": [t.entropy_coef]}, "trained tokens": 0})
 
     def _current_totals(self) -> dict[str, float]:
         return {name: getattr(self._trainer, name) for name in self._totals}
@@ -245,18 +225,19 @@ class TrlMetrics:
     def state_dict(self) -> dict[str, Any]:
         """Return the trained token count, the metric sums since the last log line, and any adaptive entropy state."""
         metrics = self._owner[self._key]  # a log line empties it
+        entropy = {name: getattr(self._trainer, name) for name in ENTROPY_NAMES[:2] if self._adapts_entropy}
         return {
             "tokens": self._tokens,
             "sums": {n: v for n, v in self._sums.items() if metrics.get(n)},
-            **({"entropy": self._entropy.state_dict()} if self._entropy else {}),
+            **({"entropy": entropy} if entropy else {}),
             **self._current_totals(),
         }
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the trained token count, the metric sums since the last log line, and any adaptive entropy state."""
         self._tokens, self._sums = values["tokens"], dict(values["sums"])
-        if self._entropy:
-            self._entropy.load_state_dict(values.get("entropy", {}))  # older checkpoints have none
+        if self._adapts_entropy:
+            vars(self._trainer).update(values.get("entropy", {}))  # older checkpoints have none
         vars(self._trainer).update({name: values.get(name, 0.0) for name in self._totals})
         self._owner[self._key].clear()
         self._publish()
