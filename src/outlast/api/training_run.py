@@ -12,11 +12,11 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from outlast.api.accelerate import without_accumulation
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.data_check import DataCheck
 from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
+from outlast.api.gradient_sync import without_accumulation
 from outlast.api.items import ItemMapper
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
 from outlast.api.rank_agreement import (

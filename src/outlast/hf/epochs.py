@@ -1,11 +1,12 @@
 """The start of a `Trainer`'s epochs, whose hooks a process repeats if it resumes or rejoins in mid-epoch."""
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import xxhash
+from torch import Tensor, nn
 from transformers import TrainerCallback
 
 from outlast.api.step import Step
@@ -14,7 +15,7 @@ from outlast.errors import DataError
 from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
-from outlast.hf.hook_replay import preserved
+from outlast.parallel.parallelize import local
 
 
 class EpochPosition:
@@ -92,7 +93,7 @@ class EpochHooks:
         """Return a context manager for rerunning a callback hook, which undoes its changes to the training state."""
         t = self._trainer
         others = [t.lr_scheduler, *self._counters]
-        return preserved(t.model, t.optimizer, others, num_groups) if self._has_hook(event) else nullcontext()
+        return _preserved(t.model, t.optimizer, others, num_groups) if self._has_hook(event) else nullcontext()
 
     def _has_hook(self, event: str) -> bool:
         """Return whether any user-defined callback overrides the hook named `event`."""
@@ -136,3 +137,36 @@ class EpochHooks:
         if may_change and steps.source.is_indexed and steps.available(epoch, range(1)):
             return batch_digest(steps.source.read(epoch, 0, {}))
         return None
+
+
+@contextmanager
+def _preserved(model: nn.Module, optimizer: Any, others: Sequence[Any], num_groups: int) -> Iterator[None]:
+    """Context manager that undoes all changes to the training state, from a copy that it keeps in host memory.
+
+    Args:
+        model: The model whose trained parameters, buffers and `requires_grad` flags are preserved.
+        optimizer: The model's optimizer.
+        others: Small objects with `state_dict` and `load_state_dict`.
+        num_groups: The number of parameter groups left within the block, so that a hook can add the others again.
+    """
+    flags = [(p, p.requires_grad) for p in model.parameters()]
+    groups = [(group, {**group, "params": [*group["params"]]}) for group in optimizer.param_groups]
+    state = {p: dict(values) for p, values in optimizer.state.items()}
+    tensors = [*(p for p, is_trained in flags if is_trained or p in state), *model.buffers()]
+    tensors += [value for values in state.values() for value in values.values() if isinstance(value, Tensor)]
+    copies = [local(t.detach()).to("cpu", copy=True) for t in tensors]
+    states = [copy.deepcopy(other.state_dict()) for other in others]
+    del optimizer.param_groups[num_groups:]
+    yield
+    for t, values in zip(tensors, copies, strict=True):
+        local(t.detach()).copy_(values)
+    for p, is_trained in flags:
+        p.requires_grad_(is_trained)
+    for group, values in groups:
+        group.clear()
+        group.update(values)
+    optimizer.param_groups[:] = [group for group, _ in groups]
+    optimizer.state.clear()
+    optimizer.state.update(state)
+    for other, values in zip(others, states, strict=True):
+        other.load_state_dict(values)

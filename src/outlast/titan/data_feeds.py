@@ -11,7 +11,7 @@ from outlast.data.streams.seekable import SavedPositions, SeekableStream
 from outlast.data.streams.sharded_source import ShardedSource
 from outlast.data.streams.source import StreamedSource
 from outlast.data.streams.worker import STATE_INTERVAL
-from outlast.titan.data_layout import RoundLayout, interleaved_offset
+from outlast.titan.data_layout import RoundLayout
 
 MAX_OPEN_SHARDS = 4
 """How many loaders a semi-synchronous rank keeps. While a group is missing, the others take turns on all shards."""
@@ -67,7 +67,9 @@ class StepFeed:
         self._source.close()
 
     def _offset(self, slot: int) -> int:
-        return interleaved_offset(slot, self._microbatches, self._shards)
+        """Return where a step's microbatch is among the step's items, in which the shards take turns."""
+        shard, offset = divmod(slot, self._microbatches // self._shards)
+        return offset * self._shards + shard
 
 
 class RoundFeed:

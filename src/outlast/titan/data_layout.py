@@ -3,12 +3,6 @@
 from dataclasses import dataclass
 
 
-def interleaved_offset(slot: int, microbatches: int, shards: int) -> int:
-    """Return where a synchronous step's microbatch is among the step's items, if the shards take turns."""
-    shard, offset = divmod(slot, microbatches // shards)
-    return offset * shards + shard
-
-
 @dataclass(frozen=True)
 class RoundLayout:
     """The shards of semi-synchronous microbatches: in an undisturbed run, each group reads one shard in order.
