@@ -8,7 +8,7 @@ import outlast
 SOURCE = Path(outlast.__file__).parent
 FACTORIES = {"arange", "as_tensor", "asarray", "empty", "empty_strided", "eye", "full", "linspace", "ones", "tensor"}
 FACTORIES |= {"rand", "randint", "randn", "randperm", "sparse_coo_tensor", "zeros"}
-WITHOUT_SCRIPT = ("examples/", "models/", "trainer/", "tools/export.py", "tools/healthcheck/")
+WITHOUT_SCRIPT = ("examples/", "trainer/", "tools/healthcheck/")
 
 
 def test_tensor_factories_name_their_device():

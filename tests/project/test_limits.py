@@ -6,15 +6,15 @@ import re
 from paths import ROOT
 
 CONSTANTS = {
-    "Microbatches per step of the built-in trainer, including validation": "config/validation.py:MAX_UNITS",
+    "Microbatches per step of the built-in trainer, including validation": "config/fault_tolerance.py:MAX_UNITS",
     "Microbatches per step of `outlast.run`": "api/arguments.py:MAX_MICROBATCHES",
-    "Microbatches per semi-synchronous round": "config/validation.py:MAX_LEASED",
+    "Microbatches per semi-synchronous round": "config/fault_tolerance.py:MAX_LEASED",
     "Microbatches of one `run.evaluation`": "api/training_run.py:MAX_EVALUATION_MICROBATCHES",
     "Epochs": "api/arguments.py:MAX_EPOCHS",
     "Items of one `step.map`": "api/items.py:MAX_ITEMS",
     "An item's result": "api/items.py:MAX_RESULT_BYTES",
-    "`model.n_layers`": "models/memory_check.py:MAX_LAYERS",
-    "`model.dim`": "models/memory_check.py:MAX_DIM",
+    "`model.n_layers`": "trainer/models/memory_check.py:MAX_LAYERS",
+    "`model.dim`": "trainer/models/memory_check.py:MAX_DIM",
     "`--groups`": "launch/options.py:MAX_GROUPS",
     "`--ranks-per-group`, `--nodes-per-group`": "launch/options.py:MAX_RANKS",
     "Characters in a config file": "config/bounded_toml.py:MAX_CHARS",
