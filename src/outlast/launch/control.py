@@ -1,7 +1,6 @@
 """`outlast join`, `leave` and `kill`, and the server that handles them on the control socket `RUN/launch.sock`."""
 
 import contextlib
-import re
 import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -10,15 +9,13 @@ from typing import Any, TypeVar
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import ipc, restart_policy
-from outlast.launch.chaos_schedule import LIGHTHOUSE
 from outlast.launch.event_loop import EventLoop
-from outlast.launch.options import MAX_GROUPS
+from outlast.launch.options import MAX_GROUPS, read_join_options, read_kill_options, read_leave_options
 from outlast.launch.replica_pool import ReplicaPool
 from outlast.launch.replica_process import ReplicaGroup
 from outlast.launch.run_directory import ControlSocket, control_sockets
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_lock import LockHolder, find_lock_holders
-from outlast.utils.cli_args import Parser
 from outlast.utils.plain_text import single_line
 
 RESPONSE_TIMEOUT_S = 30.0
@@ -184,28 +181,15 @@ def join_command(args: Sequence[str]) -> int:
     """Run `outlast join` and return the exit code.
 
     Raises:
-        UserError: The arguments are invalid, no launcher is running in the directory, or it rejected the request.
+        UserError: No launcher is running in the directory, or it rejected the request.
     """
-    parser = _make_parser("join", "Add replica groups to a running `outlast launch`.")
-    parser.add_argument(
-        "group", metavar="GROUP", nargs="*", help="group to restart after it left or failed permanently: g2 or 2"
-    )
-    parser.add_argument(
-        "--groups", type=int, metavar="N", help="number of groups to add (default: 1); free group numbers are reused"
-    )
-    parsed = parser.parse_args(args)
-    if parsed.group and parsed.groups is not None:
-        raise ConfigError(f"got both --groups {parsed.groups} and {' '.join(parsed.group)}: expected one of the two")
-    groups = 1 if parsed.groups is None else parsed.groups
-    if not 1 <= groups <= MAX_GROUPS:
-        raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
-    run_dir = _check_run_dir(parsed.run)
-    for sockets, numbers in _route(run_dir, _parse_group_numbers(parsed.group)):
-        response = _request_any(run_dir, sockets, {"join": numbers or groups}, RESPONSE_TIMEOUT_S)
+    options = read_join_options(args)
+    for sockets, numbers in _route(options.run_dir, options.numbers):
+        response = _request_any(options.run_dir, sockets, {"join": numbers or options.groups}, RESPONSE_TIMEOUT_S)
         names = [f"g{n}" for n in response["groups"]]
         count = response["spare"]
         spare = f"; {count} of the groups are spares: there are no microbatches for them" if count else ""
-        print(f"outlast join: added {', '.join(names)}{spare}; see {run_dir / 'logs' / names[0]}.log")
+        print(f"outlast join: added {', '.join(names)}{spare}; see {options.run_dir / 'logs' / names[0]}.log")
     return EXIT_OK
 
 
@@ -213,20 +197,11 @@ def leave_command(args: Sequence[str]) -> int:
     """Run `outlast leave`, wait until the groups have exited, and return the exit code.
 
     Raises:
-        UserError: The arguments are invalid, no launcher is running in the directory, or it rejected the request.
+        UserError: No launcher is running in the directory, or it rejected the request.
     """
-    parser = _make_parser(
-        "leave",
-        "Remove replica groups from a running `outlast launch` after their current step, and wait until they exit.",
-    )
-    parser.add_argument("group", metavar="GROUP", nargs="+", help="group to remove: g2 or 2")
-    parser.add_argument(
-        "--force", action="store_true", help="remove the groups even if training cannot continue without them"
-    )
-    parsed = parser.parse_args(args)
-    run_dir = _check_run_dir(parsed.run)
-    for sockets, numbers in _route(run_dir, _parse_group_numbers(parsed.group)):
-        response = _request_any(run_dir, sockets, {"leave": numbers, "force": parsed.force}, None)
+    options = read_leave_options(args)
+    for sockets, numbers in _route(options.run_dir, options.numbers):
+        response = _request_any(options.run_dir, sockets, {"leave": numbers, "force": options.force}, None)
         for name, reason in response["left"].items():
             print(f"outlast leave: {name} has left: {single_line(reason)}")
     return EXIT_OK
@@ -236,41 +211,13 @@ def kill_command(args: Sequence[str]) -> int:
     """Run `outlast kill` and return the exit code once the signals are sent.
 
     Raises:
-        UserError: The arguments are invalid, no launcher is running in the directory, or a target has no process.
+        UserError: No launcher is running in the directory, or a target has no process.
     """
-    parser = _make_parser(
-        "kill", "Test fault tolerance: send SIGKILL to processes of a running `outlast launch`, which restarts them."
-    )
-    # The launcher rejects an empty list, because only it knows the valid targets. A plain run has none.
-    parser.add_argument("target", metavar="TARGET", nargs="*", help="a group (g2 or 2), a rank (g2.0), or lighthouse")
-    parsed = parser.parse_args(args)
-    for target in parsed.target:
-        if not re.fullmatch(rf"g?[0-9]{{1,9}}(\.[0-9]{{1,9}})?|{LIGHTHOUSE}", target):
-            raise ConfigError(f"{target!r}: expected a group (g2), a rank (g2.0), or lighthouse")
-    run_dir = _check_run_dir(parsed.run)
-    for sockets, targets in _route(run_dir, [f"g{t}" if t[0].isdecimal() else t for t in parsed.target]):
-        _request_any(run_dir, sockets, {"kill": targets}, RESPONSE_TIMEOUT_S)
+    options = read_kill_options(args)
+    for sockets, targets in _route(options.run_dir, options.targets):
+        _request_any(options.run_dir, sockets, {"kill": targets}, RESPONSE_TIMEOUT_S)
         print(f"outlast kill: killed {', '.join(targets)}; the launcher restarts killed processes")
     return EXIT_OK
-
-
-def _make_parser(command: str, description: str) -> Parser:
-    parser = Parser(f"outlast {command}", description=description, allow_abbrev=False)
-    parser.add_argument("run", metavar="RUN", type=Path, help="run directory")
-    return parser
-
-
-def _check_run_dir(path: Path) -> Path:
-    if not path.is_dir():
-        raise ConfigError(f"{path}: no such run directory; give the one that `outlast launch` printed")
-    return path.absolute()
-
-
-def _parse_group_numbers(groups: Sequence[str]) -> list[int]:
-    for group in groups:
-        if not re.fullmatch(r"g?[0-9]{1,9}", group):
-            raise ConfigError(f"{group!r}: expected a group, like g2 or 2")
-    return [int(group.removeprefix("g")) for group in groups]
 
 
 def _route(run_dir: Path, targets: Sequence[Target]) -> list[tuple[list[ControlSocket], list[Target]]]:

@@ -1,6 +1,7 @@
-"""Command-line options of `outlast launch`."""
+"""Command-line options of `outlast launch`, `join`, `leave` and `kill`."""
 
 import dataclasses
+import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ from outlast.launch.multinode.shared_files import DirectoryFiles
 from outlast.launch.ray.settings import RaySettings, parse_settings
 from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
 from outlast.state.storage.shared_settings import SCRIPT
+from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.log import logger
@@ -411,3 +413,106 @@ def group_config(config: Settings, number: int, *, run_dir: Path, lighthouse: st
 def threads_per_rank(config: Settings, ranks: int) -> int:
     """Return `training.threads` if it is set, otherwise an equal share of the usable cores for each rank."""
     return config.training.threads or max(1, usable_cores() // ranks)
+
+
+@dataclass(frozen=True)
+class JoinOptions:
+    """Options of `outlast join`: either a number of groups to add, or specific group numbers."""
+
+    run_dir: Path
+    groups: int
+    numbers: list[int]
+
+
+@dataclass(frozen=True)
+class LeaveOptions:
+    """Options of `outlast leave`."""
+
+    run_dir: Path
+    numbers: list[int]
+    force: bool
+
+
+@dataclass(frozen=True)
+class KillOptions:
+    """Options of `outlast kill`. Targets are process names such as `g1`, `g1.0` or `lighthouse`."""
+
+    run_dir: Path
+    targets: list[str]
+
+
+def read_join_options(args: Sequence[str]) -> JoinOptions:
+    """Parse the arguments of `outlast join`.
+
+    Raises:
+        ConfigError: The arguments are invalid.
+    """
+    parser = _make_parser("join", "Add replica groups to a running `outlast launch`.")
+    parser.add_argument(
+        "group", metavar="GROUP", nargs="*", help="group to restart after it left or failed permanently: g2 or 2"
+    )
+    parser.add_argument(
+        "--groups", type=int, metavar="N", help="number of groups to add (default: 1); free group numbers are reused"
+    )
+    parsed = parser.parse_args(args)
+    if parsed.group and parsed.groups is not None:
+        raise ConfigError(f"got both --groups {parsed.groups} and {' '.join(parsed.group)}: expected one of the two")
+    groups = 1 if parsed.groups is None else parsed.groups
+    if not 1 <= groups <= MAX_GROUPS:
+        raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
+    return JoinOptions(_check_run_dir(parsed.run), groups, _parse_group_numbers(parsed.group))
+
+
+def read_leave_options(args: Sequence[str]) -> LeaveOptions:
+    """Parse the arguments of `outlast leave`.
+
+    Raises:
+        ConfigError: The arguments are invalid.
+    """
+    parser = _make_parser(
+        "leave",
+        "Remove replica groups from a running `outlast launch` after their current step, and wait until they exit.",
+    )
+    parser.add_argument("group", metavar="GROUP", nargs="+", help="group to remove: g2 or 2")
+    parser.add_argument(
+        "--force", action="store_true", help="remove the groups even if training cannot continue without them"
+    )
+    parsed = parser.parse_args(args)
+    return LeaveOptions(_check_run_dir(parsed.run), _parse_group_numbers(parsed.group), parsed.force)
+
+
+def read_kill_options(args: Sequence[str]) -> KillOptions:
+    """Parse the arguments of `outlast kill`.
+
+    Raises:
+        ConfigError: The arguments are invalid.
+    """
+    parser = _make_parser(
+        "kill", "Test fault tolerance: send SIGKILL to processes of a running `outlast launch`, which restarts them."
+    )
+    # The launcher rejects an empty list, because only it knows the valid targets. A plain run has none.
+    parser.add_argument("target", metavar="TARGET", nargs="*", help="a group (g2 or 2), a rank (g2.0), or lighthouse")
+    parsed = parser.parse_args(args)
+    for target in parsed.target:
+        if not re.fullmatch(rf"g?[0-9]{{1,9}}(\.[0-9]{{1,9}})?|{chaos.LIGHTHOUSE}", target):
+            raise ConfigError(f"{target!r}: expected a group (g2), a rank (g2.0), or lighthouse")
+    return KillOptions(_check_run_dir(parsed.run), [f"g{t}" if t[0].isdecimal() else t for t in parsed.target])
+
+
+def _make_parser(command: str, description: str) -> Parser:
+    parser = Parser(f"outlast {command}", description=description, allow_abbrev=False)
+    parser.add_argument("run", metavar="RUN", type=Path, help="run directory")
+    return parser
+
+
+def _check_run_dir(path: Path) -> Path:
+    if not path.is_dir():
+        raise ConfigError(f"{path}: no such run directory; give the one that `outlast launch` printed")
+    return path.absolute()
+
+
+def _parse_group_numbers(groups: Sequence[str]) -> list[int]:
+    for group in groups:
+        if not re.fullmatch(r"g?[0-9]{1,9}", group):
+            raise ConfigError(f"{group!r}: expected a group, like g2 or 2")
+    return [int(group.removeprefix("g")) for group in groups]

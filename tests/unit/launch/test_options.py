@@ -10,9 +10,8 @@ import pytest
 from outlast.config import kept_toml
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule
-from outlast.launch.control import join_command
 from outlast.launch.forkserver import config_from_dict
-from outlast.launch.options import group_config, threads_per_rank
+from outlast.launch.options import group_config, read_join_options, threads_per_rank
 from outlast.launch.script import launch_command
 from outlast.launch.script import read_options as read_script_options
 from outlast.trainer.commands.launch import read_options
@@ -79,7 +78,7 @@ def test_invalid_options_are_rejected_before_anything_starts() -> None:
     with pytest.raises(ConfigError, match="some groups would be idle"):
         read_options(["--groups=50"])
     with pytest.raises(ConfigError, match="no such run directory"):
-        join_command(["nowhere"])
+        read_join_options(["nowhere"])
 
 
 def help_of(capsys: pytest.CaptureFixture[str], *args: str) -> str:
