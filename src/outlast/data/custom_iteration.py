@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_contents import copy_batch, hash_batch
-from outlast.data.loader_workers import isolated_rng
+from outlast.data.batch_loading import isolated_rng
 from outlast.data.streams.hidden_state import find_generators, hash_attributes
 from outlast.errors import DataError
 from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states, seed_all

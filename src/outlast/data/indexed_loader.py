@@ -2,19 +2,24 @@
 
 import warnings
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, TypedDict, Unpack
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, TypedDict, Unpack
 from weakref import WeakSet
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from outlast.data.batch_loading import BatchRequest, isolated_rng, load_batch, pin_batch
 from outlast.data.custom_iteration import apply_iter, is_per_batch, overrides
 from outlast.data.dataset_snapshot import DatasetSnapshot
-from outlast.data.loader_workers import BatchLoader, BatchRequest, PrefetchPool, isolated_rng, pin_batch
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.sample_orders import SampleOrders, derive_seed
 from outlast.errors import DataError, exit_on_user_error
 from outlast.parallel import Ranks
 from outlast.utils.log import logger
+
+if TYPE_CHECKING:
+    from outlast.data.loader_workers import PrefetchPool
 
 
 class LoaderOptions(TypedDict, total=False):
@@ -97,7 +102,7 @@ class Batches:
             loader, BatchRequest(self._seed, self._orders.example, loader.batch_sampler is not None), ranks
         )
         # Persistent workers start now, so that they have the initial dataset in a resumed process too.
-        self._pool = PrefetchPool(loader, self._batches) if loader.num_workers and loader.persistent_workers else None
+        self._pool = self._new_pool() if loader.num_workers and loader.persistent_workers else None
         self._epoch: int | None = None
         self._snapshot = DatasetSnapshot(loader)
         self.added_length, self._applies_iter = self._orders.added_length, False
@@ -136,7 +141,7 @@ class Batches:
             return BatchRequest(order.batch_seed(i), order[i], self._loader.batch_sampler is not None)
 
         if self._loader.num_workers:
-            self._pool, first = self._pool or PrefetchPool(self._loader, self._batches), epoch * order.length
+            self._pool, first = self._pool or self._new_pool(), epoch * order.length
             batch = self._pool.get(first + index, lambda n: request(n - first), range(first, first + order.length))
         else:
             with isolated_rng():
@@ -172,6 +177,11 @@ class Batches:
         if pool:
             pool.close()
 
+    def _new_pool(self) -> "PrefetchPool":
+        from outlast.data.loader_workers import PrefetchPool
+
+        return PrefetchPool(self._loader, self._batches)
+
     def _drop_prefetched(self) -> None:
         if self._pool and self._loader.persistent_workers:
             self._pool.discard()
@@ -184,6 +194,48 @@ class Batches:
             self._drop_prefetched()
             self._snapshot = DatasetSnapshot(self._loader)
         self._epoch = epoch
+
+
+class BatchLoader(Dataset[Any]):
+    """Returns the collated batch when indexed with a `BatchRequest`, in this process or as a worker's dataset.
+
+    It loads one batch when it is constructed, as worker 0 if the loader has workers, to learn the user's seeds of the
+    generators that `worker_init_fn` or a first use creates.
+
+    Args:
+        loader: Provides the dataset, the collate function and the worker options.
+        first: The request for that batch, which must be the same in all processes.
+        ranks: The ranks that construct this together, and all take the seeds of rank 0.
+    """
+
+    def __init__(self, loader: "DataLoader[Any]", first: BatchRequest, ranks: Ranks) -> None:
+        self.dataset, self._collate_fn, self._first = loader.dataset, [loader.collate_fn], first
+        self._generators = PrivateGenerators(self.dataset, self._collate_fn)
+        self._is_new_worker = bool(loader.num_workers)
+        if loader.num_workers:
+            from outlast.data.loader_workers import load_user_seeds  # only a loader with workers loads their code
+
+            self._generators.user_seeds = load_user_seeds(loader, self)
+        else:
+            with isolated_rng():
+                self[None]
+        self._generators.user_seeds = ranks.first(self._generators.user_seeds)
+        PrivateGenerators.were_found |= bool(self._generators.user_seeds)
+
+    def set_collate_fn(self, collate_fn: Callable[[Any], Any]) -> None:
+        """Follow a script that replaces its loader's collate function."""
+        self._collate_fn[0] = collate_fn
+
+    def __getitem__(self, request: BatchRequest | None) -> Any:
+        """Return a batch, or for None, the user's seeds."""
+        load = partial(load_batch, self.dataset, self._collate_fn[0])
+        if request is None:
+            return self._generators.record_seeds(partial(load, self._first))
+        if self._is_new_worker and self._generators.user_seeds:
+            self._is_new_worker = False
+            with suppress(Exception):  # what a dataset draws at its first use must not depend on the worker's batch
+                self._generators.call(partial(load, self._first), 0)
+        return self._generators.call(partial(load, request), request.seed)
 
 
 def _loader(data: Any, options: LoaderOptions) -> "DataLoader[Any]":

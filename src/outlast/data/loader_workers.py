@@ -7,137 +7,25 @@ here too: `worker_init_fn`, `get_worker_info`, shared memory, timeouts.
 import multiprocessing
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from pickle import PicklingError
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset, _DatasetKind, get_worker_info
+from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from outlast.data.private_generators import PrivateGenerators
+from outlast.data.batch_loading import CPU, BatchRequest, pin_batch
 from outlast.errors import DataError
-from outlast.gradients.numerics.rng import RngState, seed_all
-from outlast.parallel import Ranks
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals, shield_loader_workers
 
-CPU = torch.device("cpu")
 CLOSE_TIMEOUT_S = 5.0
 """Seconds that a data loader worker gets to finish its current batch before it is killed."""
-
-
-class BatchRequest(NamedTuple):
-    """The description from which a worker loads one batch: its sample indices and RNG seed.
-
-    Attributes:
-        seed: The seed for random augmentation.
-        indices: The sample indices, or a single index.
-        is_batch: Whether `indices` is a list of samples to collate.
-    """
-
-    seed: int
-    indices: Any
-    is_batch: bool
-
-
-def load_batch(dataset: Any, collate_fn: Callable[[Any], Any], request: BatchRequest) -> Any:
-    """Seed the global RNGs from a batch request, then load it with `DataLoader`'s fetcher, which may be patched."""
-    seed_all(request.seed)
-    fetcher = _DatasetKind.create_fetcher(_DatasetKind.Map, dataset, request.is_batch, collate_fn, False)
-    return fetcher.fetch(request.indices)
-
-
-class BatchLoader(Dataset[Any]):
-    """Returns the collated batch when indexed with a `BatchRequest`, in this process or as a worker's dataset.
-
-    It loads one batch when it is constructed, as worker 0 if the loader has workers, to learn the user's seeds of the
-    generators that `worker_init_fn` or a first use creates.
-
-    Args:
-        loader: Provides the dataset, the collate function and the worker options.
-        first: The request for that batch, which must be the same in all processes.
-        ranks: The ranks that construct this together, and all take the seeds of rank 0.
-    """
-
-    def __init__(self, loader: "DataLoader[Any]", first: BatchRequest, ranks: Ranks) -> None:
-        self.dataset, self._collate_fn, self._first = loader.dataset, [loader.collate_fn], first
-        self._generators = PrivateGenerators(self.dataset, self._collate_fn)
-        self._is_new_worker = bool(loader.num_workers)
-        if loader.num_workers:
-            queue, seeds = SimpleQueue[Any](), Future[Any]()
-            queue.put((seeds, None, None))
-            queue.put(None)
-            reader = _Reader(loader, self, 0, loader.num_workers + 1, queue)
-            try:
-                self._generators.user_seeds = seeds.result()
-            finally:
-                reader.join()
-        else:
-            with isolated_rng():
-                self[None]
-        self._generators.user_seeds = ranks.first(self._generators.user_seeds)
-        PrivateGenerators.were_found |= bool(self._generators.user_seeds)
-
-    def set_collate_fn(self, collate_fn: Callable[[Any], Any]) -> None:
-        """Follow a script that replaces its loader's collate function."""
-        self._collate_fn[0] = collate_fn
-
-    def __getitem__(self, request: BatchRequest | None) -> Any:
-        """Return a batch, or for None, the user's seeds."""
-        load = partial(load_batch, self.dataset, self._collate_fn[0])
-        if request is None:
-            return self._generators.record_seeds(partial(load, self._first))
-        if self._is_new_worker and self._generators.user_seeds:
-            self._is_new_worker = False
-            with suppress(Exception):  # what a dataset draws at its first use must not depend on the worker's batch
-                self._generators.call(partial(load, self._first), 0)
-        return self._generators.call(partial(load, request), request.seed)
-
-
-@contextmanager
-def isolated_rng() -> Iterator[None]:
-    """Context manager that restores the global RNG states on exit, and runs torch in one thread, as in a worker.
-
-    The thread count affects rounding, so a batch would otherwise depend on the process that loads it.
-    """
-    rng, threads = RngState(), torch.get_num_threads()
-    try:
-        if threads != 1:
-            torch.set_num_threads(1)
-        yield
-    finally:
-        rng.restore()
-        if threads != 1:
-            torch.set_num_threads(threads)
-
-
-def pin_batch(batch: Any) -> Any:
-    """Return a batch in pinned memory, as a loader with `pin_memory=True` would."""
-    if torch.accelerator.is_available():
-        loader = DataLoader(_OneBatch(batch), None, collate_fn=identity, pin_memory=True, generator=torch.Generator())
-        with CPU:  # the loader draws its seed on the default device
-            (batch,) = loader
-    return batch
-
-
-class _OneBatch(IterableDataset[Any]):
-    """A finished batch as a stream, so that a replaced fetcher of map-style datasets doesn't process it again."""
-
-    def __init__(self, batch: Any) -> None:
-        self._batch = batch
-
-    def __iter__(self) -> Iterator[Any]:
-        yield self._batch
-
-
-def identity(batch: Any) -> Any:
-    """Return a batch as it is: the `collate_fn` of a loader whose items are batches."""
-    return batch
 
 
 # Prediction ------------------------------------------------------------------------------------------
@@ -184,7 +72,7 @@ class PrefetchPool:
         batches: What the workers load from.
     """
 
-    def __init__(self, loader: "DataLoader[Any]", batches: BatchLoader) -> None:
+    def __init__(self, loader: "DataLoader[Any]", batches: Dataset[Any]) -> None:
         self._max_prefetched = loader.num_workers * (loader.prefetch_factor or 1)
         self._pins = loader.pin_memory and torch.accelerator.is_available()
         self._predictor = BatchPredictor()
@@ -230,6 +118,18 @@ class PrefetchPool:
         return batch
 
 
+def load_user_seeds(loader: "DataLoader[Any]", batches: Dataset[Any]) -> dict[str, int | None]:
+    """Return the result of `batches[None]` in a temporary worker 0."""
+    queue, seeds = SimpleQueue[Any](), Future[Any]()
+    queue.put((seeds, None, None))
+    queue.put(None)
+    reader = _Reader(loader, batches, 0, loader.num_workers + 1, queue)
+    try:
+        return seeds.result()
+    finally:
+        reader.join()
+
+
 def _stop_readers(queues: list[SimpleQueue[Any]]) -> None:
     for queue in queues:
         queue.put(None)
@@ -249,7 +149,7 @@ class _Reader:
     """
 
     def __init__(
-        self, loader: "DataLoader[Any]", batches: BatchLoader, number: int, count: int, queue: SimpleQueue[Any]
+        self, loader: "DataLoader[Any]", batches: Dataset[Any], number: int, count: int, queue: SimpleQueue[Any]
     ) -> None:
         self._queue, self._requests, self._is_closed = queue, list[BatchRequest](), False
         self._options: dict[str, Any] = {

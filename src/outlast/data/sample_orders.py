@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.loader_workers import isolated_rng
+from outlast.data.batch_loading import isolated_rng
 from outlast.data.private_generators import PrivateGenerators
 from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import DataError

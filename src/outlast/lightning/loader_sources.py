@@ -13,8 +13,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 
 from outlast.api.integrations.starting_point import run_dir_in
 from outlast.config.launch_context import launch_context
+from outlast.data.batch_loading import isolated_rng
 from outlast.data.batch_source import BatchSource
-from outlast.data.loader_workers import isolated_rng
 from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import ConfigError
 from outlast.gradients.numerics.rng import seed_all

@@ -11,7 +11,7 @@ import torch
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Step
 from outlast.data.batch_contents import hash_batch
-from outlast.data.loader_workers import pin_batch
+from outlast.data.batch_loading import pin_batch
 from outlast.data.streams.state_encoding import decode_state
 from outlast.errors import ConfigError, DataError
 from outlast.titan.data_checkpoint import RestoreShard, load_origins, saving_position

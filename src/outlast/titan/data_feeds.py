@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from outlast.data.loader_workers import identity
+from outlast.data.batch_loading import identity
 from outlast.data.streams.position import StreamPosition
 from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.seekable import SavedPositions, SeekableStream

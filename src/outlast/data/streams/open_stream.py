@@ -5,9 +5,9 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, IterDataPipe
 
+from outlast.data.batch_loading import pin_batch
 from outlast.data.batch_source import BatchSource
 from outlast.data.custom_iteration import overrides
-from outlast.data.loader_workers import pin_batch
 from outlast.data.prepared_loader import PreparedLoader, worker_options
 from outlast.data.sample_orders import derive_seed
 from outlast.data.streams import is_hf_stream

@@ -8,7 +8,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from outlast.data.loader_workers import CPU, identity, isolated_rng, process_options, start_workers
+from outlast.data.batch_loading import CPU, identity, isolated_rng
+from outlast.data.loader_workers import process_options, start_workers
 from outlast.data.sample_orders import derive_seed
 from outlast.data.streams import is_hf_stream
 from outlast.data.streams.hidden_state import reachable

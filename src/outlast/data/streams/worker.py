@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import _DatasetKind
 
 from outlast.data.batch_contents import hash_batch
-from outlast.data.loader_workers import identity
+from outlast.data.batch_loading import identity
 from outlast.data.streams import is_hf_stream
 from outlast.data.streams.hidden_state import find_generators, hash_attributes, reachable
 from outlast.data.streams.state_encoding import decode_state, encode_state
