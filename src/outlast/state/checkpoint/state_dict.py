@@ -193,21 +193,11 @@ class SavedCheckpoint:
         """The checkpoint's directory."""
         return checkpoint_files.checkpoint_path(self.run_dir, self.step)
 
-    def load_into(self, state: Mapping[str, Tensor]) -> None:
-        """Copy the checkpoint's values into a state in place, regardless of how many ranks wrote it.
-
-        Each rank reads its own shards from the files, without communication.
-
-        Args:
-            state: Either all saved tensors or all that begin with `model.`, by name.
-
-        Raises:
-            DataError: A name, shape or dtype differs. Nothing was changed.
-        """
-        StoredState(str(self.path), self.meta, self.layout, self.read_into).read_all_into(state)
-
     def read_into(self, state: Mapping[str, Tensor]) -> None:
-        """Copy the checkpoint's values into the given tensors in place. They may be any subset of the saved ones."""
+        """Copy the checkpoint's values into the given tensors in place. They may be any subset of the saved ones.
+
+        Each rank reads its own shards from the files, without communication, regardless of how many ranks wrote them.
+        """
         stored = {name: layout for name, layout in self.layout().items() if name in state}
         _check_layout({name: (tuple(t.shape), t.dtype) for name, t in state.items()}, stored, str(self.path))
         with torch.no_grad():
@@ -220,7 +210,7 @@ class SavedCheckpoint:
         Raises:
             DataError: The checkpoint belongs to a different model.
         """
-        self.load_into(named_state(model))
+        StoredState(str(self.path), self.meta, self.layout, self.read_into).read_all_into(named_state(model))
 
     def tensors(self, model_only: bool = False) -> dict[str, Tensor]:
         """Read the checkpoint's unsharded tensors into memory."""
@@ -228,7 +218,7 @@ class SavedCheckpoint:
             name: torch.empty(shape, dtype=dtype, device="cpu")
             for name, (shape, dtype) in self.layout(model_only).items()
         }
-        self.load_into(out)
+        self.read_into(out)
         return out
 
     def layout(self, model_only: bool = False) -> dict[str, Layout]:
