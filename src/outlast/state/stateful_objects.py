@@ -318,9 +318,9 @@ def _step_state(stateful: Any) -> Any:
     return stateful.summary() if isinstance(stateful, SummarizedState) else stateful.state_dict()
 
 
-def extra_state(state: Mapping[str, Any], registered: Mapping[str, Tensor], prefix: str = "model") -> dict[str, Any]:
+def extra_state(state: Mapping[str, Any], registered: Mapping[str, Tensor]) -> dict[str, Any]:
     """Return the entries of a module's `state_dict()` that aren't just its parameters and buffers."""
-    extra = {key: value for key, value in state.items() if not is_same_memory(value, registered.get(f"{prefix}.{key}"))}
+    extra = {key: value for key, value in state.items() if not is_same_memory(value, registered.get(f"model.{key}"))}
     if any(isinstance(value, Tensor) for value in extra.values()):  # tied weights, or keys that a wrapper renames
         known = {_identity(t) for t in registered.values()}
         extra = {key: v for key, v in extra.items() if not (isinstance(v, Tensor) and _identity(v) in known)}
