@@ -43,7 +43,6 @@ from outlast.config import Settings, with_run_dir
 from outlast.config.launch_context import launch_context
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
-from outlast.config.validation import check_checkpoint
 from outlast.data.open_source import was_read_by_index
 from outlast.errors import ConfigError, exit_on_user_error
 from outlast.events import EventLog, NullEventLog
@@ -185,7 +184,7 @@ def run(
             ),
         )
         check_store("store", store)
-        check_checkpoint(config.checkpoint)
+        config.checkpoint.check()
         recheck = recheck_rate(recheck, config.fault_tolerance)
         if device.type != "cpu" and not is_deterministic:
             check, recheck = False, 0.0

@@ -37,7 +37,6 @@ from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_mes
 from outlast.parallel.devices import use_script_device
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_lock import RunLock, lock_holder_for
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
 from outlast.utils.rank_env import SchedulerTask
 from outlast.utils.signals import install_graceful_stop
@@ -226,6 +225,8 @@ class Run:
         is_verifiable = engine.sync.is_synchronous
         try:
             if not launch_context.holds_run_lock and self._ranks.rank == 0:
+                from outlast.state.storage.run_lock import RunLock, lock_holder_for  # the launcher's ranks need none
+
                 copy = None if launch_context.is_launched else SchedulerTask.from_env()
                 lock = RunLock(engine.run_dir, replace(lock_holder_for(config, copy), script=True))
                 until_exit.callback(lock.close)

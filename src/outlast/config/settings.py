@@ -14,6 +14,7 @@ from outlast.config.alerts import Alerts
 from outlast.config.fault_tolerance import FaultToleranceSettings, OuterOptimizer
 from outlast.config.field_metadata import trajectory
 from outlast.config.store_urls import absolute_location
+from outlast.errors import ConfigError
 
 DEFAULT_CHECKPOINT_INTERVAL = 100
 
@@ -101,6 +102,27 @@ class CheckpointSettings:
     load_step: int = -1
     """Resume from the checkpoint of this step, and move later ones to rolled-back/. It takes effect once, so restarts
     of the same command keep their progress. -1: the newest checkpoint."""
+
+    def check(self) -> None:
+        """Check these settings against each other.
+
+        Raises:
+            ConfigError: Describes the first violated rule.
+        """
+        if type(self.load_step) is not int or (self.load_step < 1 and self.load_step != -1):
+            raise ConfigError(
+                f"checkpoint.load_step = {self.load_step!r}: expected a step from 1, or -1 for the newest checkpoint"
+            )
+        if self.load_step >= 0 and not self.enable:
+            raise ConfigError("checkpoint.load_step is set, but checkpoint.enable is false: remove one of them")
+        if 0 < self.max_unsaved_steps < (self.interval or 0):
+            raise ConfigError(
+                f"checkpoint.max_unsaved_steps = {self.max_unsaved_steps} is less than checkpoint.interval = "
+                f"{self.interval}: the first failed checkpoint would abort the run; expected at least "
+                f"{self.interval}, or 0 for the default"
+            )
+        if self.store and not self.enable:
+            raise ConfigError("checkpoint.store is set, but checkpoint.enable is false: remove one of them")
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from outlast.config.fault_tolerance import METHODS, OuterOptimizer
-from outlast.config.settings import CheckpointSettings, Settings, leaf_values
+from outlast.config.settings import Settings, leaf_values
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError
 
@@ -52,7 +52,7 @@ def check_settings(c: Settings, ranks: int = 1) -> None:
         if isinstance(value, str) and any(0xD800 <= ord(c) <= 0xDFFF for c in value):
             raise ConfigError(f"{name} = {value!r}: expected UTF-8 text")
     check_bounds(c, _BOUNDS)
-    check_checkpoint(c.checkpoint)
+    c.checkpoint.check()
     degree = c.parallelism.data_parallel_shard_degree
     if degree not in (-1, ranks):
         raise ConfigError(
@@ -78,28 +78,6 @@ def check_bounds(c: Settings, bounds: Mapping[Bound, Sequence[str]]) -> None:
 def changed_fields(section: Any) -> list[tuple[dataclasses.Field[Any], Any]]:
     """Return each field of a section that differs from its default, with its value."""
     return [(f, value) for f in dataclasses.fields(section) if (value := getattr(section, f.name)) != f.default]
-
-
-def check_checkpoint(rules: CheckpointSettings) -> None:
-    """Check the settings of checkpoints against each other.
-
-    Raises:
-        ConfigError: Describes the first violated rule.
-    """
-    if type(rules.load_step) is not int or (rules.load_step < 1 and rules.load_step != -1):
-        raise ConfigError(
-            f"checkpoint.load_step = {rules.load_step!r}: expected a step from 1, or -1 for the newest checkpoint"
-        )
-    if rules.load_step >= 0 and not rules.enable:
-        raise ConfigError("checkpoint.load_step is set, but checkpoint.enable is false: remove one of them")
-    if 0 < rules.max_unsaved_steps < (rules.interval or 0):
-        raise ConfigError(
-            f"checkpoint.max_unsaved_steps = {rules.max_unsaved_steps} is less than checkpoint.interval = "
-            f"{rules.interval}: the first failed checkpoint would abort the run; expected at least "
-            f"{rules.interval}, or 0 for the default"
-        )
-    if rules.store and not rules.enable:
-        raise ConfigError("checkpoint.store is set, but checkpoint.enable is false: remove one of them")
 
 
 def _check_fault_tolerance(c: Settings) -> None:

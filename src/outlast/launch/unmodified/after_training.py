@@ -12,14 +12,16 @@ import os
 import random
 import time
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from outlast.engine.core import Engine
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, StorageError, report_exit
-from outlast.state.storage.run_lock import LockHolder, RunLock
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import refresh, write_atomic
 from outlast.utils.shutdown import flush_files
+
+if TYPE_CHECKING:
+    from outlast.state.storage.run_lock import RunLock
 
 LEADER_HEAD_START_S = 10.0
 """How long the other groups leave the lock to the leader, whose loggers are open."""
@@ -79,6 +81,8 @@ class AfterTraining:
 
     def _wait(self, is_leader: bool, has_weights: bool) -> Literal["chosen", "done"]:
         """Wait for as long as another live group runs the script, which has no time limit."""
+        from outlast.state.storage.run_lock import LockHolder, RunLock  # a custom loop never gets here
+
         directory, jitter = self._marker.parent, random.SystemRandom()
         directory.mkdir(exist_ok=True)
         due_s = time.monotonic() + (0 if is_leader else LEADER_HEAD_START_S * (1 if has_weights else 2))
