@@ -180,7 +180,7 @@ def _check_sequence(incarnation: Incarnation) -> Iterator[Finding]:
     """Check that one group process committed consecutive steps, each with the microbatches that it had computed."""
     committed: int | None = None
     held: set[int] = set()
-    for r in incarnation.records:
+    for r in incarnation:
         match r:
             case Unit():
                 if committed is not None and r.step != committed + 1:

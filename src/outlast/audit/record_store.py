@@ -198,7 +198,7 @@ class RecordLog:
             if isinstance(records, PackedRecords):
                 records.flush()
 
-    def of_kind(self, kind: type[R]) -> Sequence[R]:
+    def all(self, kind: type[R]) -> Sequence[R]:
         """Return the records of type `kind`, including its subclasses, in order."""
         if kind not in self._by_kind:
             found = [self._by_code[code] for stored, code in self._codes.items() if issubclass(stored, kind)]
@@ -230,7 +230,7 @@ class RecordsByStep(Mapping[int, list[R]]):
     def __init__(self, logs: Iterable[RecordLog], kind: type[R], *, by_time: bool = False) -> None:
         self._by_time = by_time
         self._buckets: dict[int, list[tuple[BlockCache, _Block[R]]]] = {}
-        packed = [records for log in logs if isinstance(records := log.of_kind(kind), PackedRecords)]
+        packed = [records for log in logs if isinstance(records := log.all(kind), PackedRecords)]
         entries = [(records.cache, block) for records in packed for block in records.blocks]
         for entry in entries:
             for bucket in {step // _BUCKET_STEPS for step in entry[1].steps}:

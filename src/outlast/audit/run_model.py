@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate, chain, takewhile
 from typing import Any, Literal
@@ -32,27 +32,12 @@ from outlast.errors import ConfigError
 from outlast.state.storage.run_identity import NUMERICS_KEY, numerics_version
 
 
-@dataclass(frozen=True)
-class Incarnation:
+class Incarnation(RecordLog):
     """The event records of one replica group from one start to its exit, in the order in which they were written."""
 
-    name: str
-    group: int
-    records: RecordLog
-
-    @property
-    def first_t(self) -> float:
-        """The time of the first event."""
-        return self.records.first_t
-
-    @property
-    def last_t(self) -> float:
-        """The time of the last event."""
-        return self.records.last_t
-
-    def all(self, kind: type[R]) -> Sequence[R]:
-        """Return this group process's event records of type `kind`, including its subclasses."""
-        return self.records.of_kind(kind)
+    def __init__(self, name: str, group: int, cache: BlockCache, records: Iterable[Record] = ()) -> None:
+        super().__init__(cache, records)
+        self.name, self.group = name, group
 
     def first(self, kind: type[R]) -> R | None:
         """Return this group process's first event record of type `kind`, or None."""
@@ -144,17 +129,17 @@ class RecordedRun:
     @cached_property
     def commits(self) -> Mapping[int, list[Commit]]:
         """Every group's commit events, grouped by ascending step and in time order within a step."""
-        return RecordsByStep((x.records for x in self.incarnations), Commit, by_time=True)
+        return RecordsByStep(self.incarnations, Commit, by_time=True)
 
     @cached_property
     def microbatches(self) -> Mapping[int, list[Unit]]:
         """The microbatches that were computed, grouped by ascending step and by incarnation within a step."""
-        return RecordsByStep((x.records for x in self.incarnations), Unit)
+        return RecordsByStep(self.incarnations, Unit)
 
     @cached_property
     def digests(self) -> Mapping[int, list[Digest]]:
         """The logged training state hashes, grouped by ascending step and in time order within a step."""
-        return RecordsByStep((x.records for x in self.incarnations), Digest, by_time=True)
+        return RecordsByStep(self.incarnations, Digest, by_time=True)
 
     @cached_property
     def final_commits(self) -> dict[int, Commit]:
@@ -207,7 +192,7 @@ class RecordedRun:
         if not incarnations:
             return max((c.step for c in self.all(Committed)), default=start.step)
         incarnation = min(incarnations, key=lambda incarnation: incarnation.commits[0].t)
-        before = takewhile(lambda r: not isinstance(r, Committed), incarnation.records)
+        before = takewhile(lambda r: not isinstance(r, Committed), incarnation)
         loads = (r for r in before if isinstance(r, Start | Heal) or (isinstance(r, Checkpoint) and r.action == "load"))
         return [0, *(r.step for r in loads)][-1]
 
@@ -237,7 +222,7 @@ def split_at_changes(run: RecordedRun) -> list[RecordedRun]:
     for incarnation in run.incarnations:
         number = bisect_right(times, incarnation.start.t if incarnation.start else incarnation.first_t)
         kept = _until_step(incarnation, last_steps[number]) if number < len(boundaries) else incarnation
-        if kept.records:
+        if len(kept):
             parts[number].append(kept)
     start_steps = [0, *(c.step for c in boundaries)]
     return [
@@ -248,11 +233,10 @@ def split_at_changes(run: RecordedRun) -> list[RecordedRun]:
 
 def _until_step(incarnation: Incarnation, step: int) -> Incarnation:
     """Return an incarnation without its microbatches, commits and digests of later steps."""
-    log = incarnation.records
-    if all(max(RecordsByStep([log], kind), default=0) <= step for kind in (Unit, Commit, Digest)):
+    if all(max(RecordsByStep([incarnation], kind), default=0) <= step for kind in (Unit, Commit, Digest)):
         return incarnation
-    kept = (r for r in log if not isinstance(r, Unit | Commit | Digest) or r.step <= step)
-    return replace(incarnation, records=RecordLog(log.cache, kept))
+    kept = (r for r in incarnation if not isinstance(r, Unit | Commit | Digest) or r.step <= step)
+    return Incarnation(incarnation.name, incarnation.group, incarnation.cache, kept)
 
 
 def read_run(events: Iterable[Mapping[str, Any]]) -> RecordedRun:
@@ -282,11 +266,11 @@ def read_run(events: Iterable[Mapping[str, Any]]) -> RecordedRun:
             continue
         if record.life not in incarnations:
             if group in newest:
-                newest[group].records.flush()  # otherwise each restart would leave a few blocks uncompressed
-            incarnations[record.life] = newest[group] = Incarnation(record.life, group, RecordLog(cache))
-        incarnations[record.life].records.append(record)
+                newest[group].flush()  # otherwise each restart would leave a few blocks uncompressed
+            incarnations[record.life] = newest[group] = Incarnation(record.life, group, cache)
+        incarnations[record.life].append(record)
     for incarnation in incarnations.values():
-        incarnation.records.flush()
+        incarnation.flush()
     cache.resize(len(newest))
     ordered = sorted(incarnations.values(), key=lambda x: x.first_t)
     return RecordedRun(tuple(ordered), tuple(sorted(launcher, key=lambda r: r.t)), tuple(unreadable))

@@ -254,7 +254,7 @@ class _Replay:
 
     def run(self) -> list[Segment]:
         """Process all of the group's events, and return its periods of training between state reloads."""
-        for r in self.incarnation.records:
+        for r in self.incarnation:
             match r:
                 case Unit():
                     self.indices.append(self.current.unit_index(r))

@@ -38,7 +38,7 @@ def test_records_and_verdicts_do_not_depend_on_the_block_size(block_records: int
     for events in runs:
         records = [parsed[0] for parsed in map(read_record, events) if parsed]
         for incarnation in read_run(events).incarnations:
-            assert list(incarnation.records) == [r for r in records if r.life == incarnation.name]
+            assert list(incarnation) == [r for r in records if r.life == incarnation.name]
             for t in range(99, 122):
                 later = [r for r in records if r.life == incarnation.name and isinstance(r, Committed) and r.t > t]
                 assert list(incarnation.after(Committed, t)) == later
