@@ -61,10 +61,8 @@ def find_incidents(
     if not run.incarnations:
         return ()
     timeline, began = Timeline(run), run.first_t
-    deaths: dict[int | None, list[float]] = {}
-    for disruption in sorted(disruptions, key=lambda d: d.t):
-        if disruption.kind in ("kill", "crash"):
-            deaths.setdefault(disruption.group, []).append(disruption.t)
+    by_group = group_by((d for d in disruptions if d.kind in ("kill", "crash")), lambda d: d.group)
+    deaths = {group: sorted(d.t for d in same) for group, same in by_group.items()}
     out: list[Incident] = []
     explained = [*_join_and_leave_spans(timeline)]
     for disruption in disruptions:

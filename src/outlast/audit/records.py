@@ -253,11 +253,6 @@ class Change(Record):
     step: int
     changes: Mapping[str, tuple[Any, Any]]
 
-    @property
-    def dedup_key(self) -> str:
-        """A key that is equal when several groups report the same change."""
-        return str(self.changes)
-
 
 @_event("undo")
 class Undo(Change):
@@ -266,11 +261,6 @@ class Undo(Change):
     machine: str
     cause: str = ""
     changes: Mapping[str, tuple[Any, Any]] = field(default_factory=dict)
-
-    @property
-    def dedup_key(self) -> str:
-        """A key that is equal when several groups report the same rollback."""
-        return self.machine
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,6 +23,7 @@ from outlast.audit.records import (
     Record,
     Round,
     Start,
+    Undo,
     Unit,
     Upgrade,
     read_record,
@@ -209,7 +210,7 @@ def run_changes(run: RecordedRun) -> list[Change]:
     branches = (r for r in run.launcher if isinstance(r, Change))
     for c in sorted([*run.all(Change), *branches, *run.upgrades], key=lambda c: c.t):
         # each group reports a change, and repeats it whenever it resumes from the same checkpoint
-        out.setdefault(f"{c.step} {c.dedup_key}", c)
+        out.setdefault(f"{c.step} {c.machine if isinstance(c, Undo) else c.changes}", c)
     return list(out.values())
 
 
