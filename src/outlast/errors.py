@@ -53,6 +53,12 @@ class StorageError(UserError):
     exit_code = EXIT_FAILED
 
 
+class WeightsLostError(UserError):
+    """A script's run has finished without a checkpoint, so a restart can't run the code after its training loop."""
+
+    exit_code = EXIT_FAILED_AFTER_TRAINING
+
+
 class UnsavedError(StorageError):
     """Checkpoints or events can't be written. Restarting won't help until the storage problem is fixed."""
 

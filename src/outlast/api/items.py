@@ -141,7 +141,8 @@ class ItemMapper:
     def save_after(self, error: BaseException | None) -> None:
         """Checkpoint the last commit if an item's error has ended the run, and the weights are still the commit's."""
         engine, ranks = self._engine, self._ranks
-        if error and error is self._error and engine.sync.is_synchronous and engine.step:
+        may_save = engine.config.checkpoint.enable and engine.sync.is_synchronous and engine.step
+        if error and error is self._error and may_save:
             # The peers take over the item, so they may all fail in turn.
             is_last = ranks.first(ranks.rank == 0 and not engine.coordinator.has_live_peers())
             if engine.is_leader() or is_last:

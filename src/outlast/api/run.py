@@ -41,6 +41,7 @@ from outlast.api.training_run import Run
 from outlast.api.workload import CustomLoop
 from outlast.config import Settings, with_run_dir
 from outlast.config.launch_context import launch_context
+from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
 from outlast.data.open_source import was_read_by_index
@@ -184,7 +185,8 @@ def run(
             ),
         )
         check_store("store", store)
-        config.checkpoint.check()
+        # The launcher has checked a given interval, but can't know whether the default applies.
+        replace(config.checkpoint, interval=min(interval, DEFAULT_CHECKPOINT_INTERVAL)).check()
         recheck = recheck_rate(recheck, config.fault_tolerance)
         if device.type != "cpu" and not is_deterministic:
             check, recheck = False, 0.0

@@ -30,7 +30,16 @@ from outlast.api.variables import ScriptVariables
 from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.config.launch_context import launch_context
-from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, ConfigError, HurriedError, UserError, exit_for_error
+from outlast.errors import (
+    EXIT_FAILED,
+    EXIT_OK,
+    EXIT_STOPPED,
+    ConfigError,
+    HurriedError,
+    UserError,
+    WeightsLostError,
+    exit_for_error,
+)
 from outlast.events import SCRIPT_TRAINER
 from outlast.gradients.optimizer import norm_by_rows
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
@@ -254,6 +263,11 @@ class Run:
             self._resumed_values = dict(self.state)
             if self._ranks.first(engine.is_done()):
                 self._leads_after_end = self._ranks.first(self.group == self._leader_of_finished_run())
+                if self._leads_after_end and engine.step < engine.total_steps and not config.checkpoint.enable:
+                    raise WeightsLostError(
+                        f"the run in {engine.run_dir} is finished, but checkpoint.enable is false, so the rest of the "
+                        "script can't run again with the trained weights; start over in another --run-dir"
+                    )
         except BaseException as e:
             engine.coordinator.__exit__(type(e), e, None)
             if isinstance(e, UserError):

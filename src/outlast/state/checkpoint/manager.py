@@ -149,7 +149,9 @@ class CheckpointManager:
             self.suspects.on_resume(saved.meta, self.rollbacks, self.config.fault_tolerance.enable)
         if self.settings.store:
             on_rank_zero(lambda: self._store.claim() if self._store else None)
-        if marker and marker.get("step") != (saved.step if saved else 0) and self.ranks.rank == 0:
+        # Without checkpoints, a group that restarts late must not undo the end that its peers have reached.
+        may_reopen = self.settings.enable or not self.config.fault_tolerance.enable
+        if marker and may_reopen and marker.get("step") != (saved.step if saved else 0) and self.ranks.rank == 0:
             checkpoint_files.unmark_done(self.run_dir)
             self.log(
                 "reopening the run: it is marked as finished, but its final checkpoint, of step "

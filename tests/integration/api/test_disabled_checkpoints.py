@@ -1,0 +1,100 @@
+"""A script with `--checkpoint.enable=false`: nothing is written, and nothing goes on without the trained weights."""
+
+from unittest import mock
+
+import pytest
+import torch
+from runs import Shell
+
+import outlast
+from outlast.config.launch_context import launch_context
+from outlast.config.settings import CheckpointSettings, Settings
+from outlast.errors import EXIT_OK, EXIT_REFUSED
+from outlast.events import read_events
+from outlast.state.storage import checkpoint_files
+
+SCRIPT = """
+import os, pathlib, sys, time, torch, outlast
+from outlast.events import read_events
+
+def wait_until(is_true):
+    while not is_true():
+        time.sleep(0.05)
+
+def die_once(when):
+    if when == sys.argv[1] and not os.path.exists("killed"):
+        pathlib.Path("killed").touch()
+        os.kill(os.getpid(), 9)
+
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+wait_until(lambda: not os.path.exists("killed") or os.path.exists("run/done.json"))
+with outlast.run("run", model, optimizer, steps=4, microbatches=2) as run:
+    for step in run:
+        for _ in step:
+            model(torch.randn(1)).sum().backward()
+        if step == 3 and run.group == 0:
+            die_once("in a step")
+        optimizer.step()
+if run.is_leader:
+    die_once("before saving")
+    wait_until(lambda: any(e["kind"] == "exit" and e["group"] == 0 for e in read_events("run")))
+    print("saving the model of step", run.step)
+elif sys.argv[1] == "before saving":
+    wait_until(lambda: any(e["kind"] == "refused" for e in read_events("run")))
+"""
+
+
+def launch(directory, name, groups, fault):
+    (directory / "train.py").write_text(SCRIPT)
+    line = f"outlast launch train.py --groups {groups} --run-dir run --page off --checkpoint.enable=false -- '{fault}'"
+    process = Shell(directory / f"{name}.out", line, directory)
+    return process.end(), process.output()
+
+
+@pytest.mark.full
+def test_a_group_that_restarts_after_the_end_leaves_the_run_finished(tmp_path):
+    code, output = launch(tmp_path, "first", 2, "in a step")
+    assert code == EXIT_OK and output.count("saving the model") == output.count("the model of step 4") == 1, output
+    assert checkpoint_files.is_done(tmp_path / "run", 4) and not checkpoint_files.checkpoint_steps(tmp_path / "run")
+    code, output = launch(tmp_path, "again", 2, "")
+    assert code == EXIT_REFUSED and "the weights are lost" in output, output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("groups", [2, 1])
+def test_a_leader_that_dies_before_it_saves_the_model_fails_the_launch(tmp_path, groups):
+    code, output = launch(tmp_path, "first", groups, "before saving")
+    assert code != EXIT_OK and "saving the model" not in output and "checkpoint.enable" in output, output
+
+
+def train(run_dir, function=str, **settings):
+    model = torch.nn.Linear(1, 1)
+    config = Settings(checkpoint=CheckpointSettings(**settings))
+    with mock.patch.object(launch_context, "config", config), outlast.run(str(run_dir), model, steps=2) as run:
+        for step in run:
+            step.map(function, [2 - step])
+            for _ in step:
+                model(torch.ones(1)).sum().backward()
+
+
+def test_an_error_in_an_item_writes_no_checkpoint(tmp_path):
+    with pytest.raises(ZeroDivisionError):
+        train(tmp_path, lambda item: 1 / item, enable=False)
+    assert not checkpoint_files.checkpoint_steps(tmp_path)
+
+
+def test_a_single_process_trains_a_finished_run_again(tmp_path):
+    for _ in range(2):
+        torch.manual_seed(0)
+        train(tmp_path, enable=False)
+    assert sum(event["kind"] == "commit" for event in read_events(tmp_path)) == 4
+
+
+def test_the_limit_on_unsaved_steps_must_allow_for_the_default_interval(tmp_path, capsys):
+    with pytest.raises(SystemExit) as raised:
+        train(tmp_path, max_unsaved_steps=50)
+    assert raised.value.code == EXIT_REFUSED and "is less than checkpoint.interval = 100" in "".join(
+        capsys.readouterr()
+    )
