@@ -48,7 +48,9 @@ class TrainingSettings:
     max_skipped_steps: int = trajectory(10)
     """Abort the run after this many consecutive updates were skipped because of non-finite gradients."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """Device to train on. "auto": a GPU if one is available."""
+    """Device to train on. "auto": a GPU if one is available. A script places its model itself, so there this only
+    decides whether each of several ranks gets a current GPU, and whether Ray reserves GPUs.
+    """
     threads: int = 0
     """CPU threads per rank, which affect how sums are rounded. 0: OUTLAST_THREADS or 1 for a script; the built-in
     trainer divides the cores among the ranks on this host.
