@@ -30,7 +30,7 @@ from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRan
 from outlast.gradients.numerics.flat_gradients import flatten_bucket, shaped_like, sparse_indices
 from outlast.gradients.reduction import Reduction
 from outlast.gradients.sum_buffer import PIECE_BYTES as PIECE_BYTES
-from outlast.gradients.sum_buffer import FixedPointBuffer, FloatBuffer, SumBuffer
+from outlast.gradients.sum_buffer import FixedPointBuffer, SumBuffer
 from outlast.parallel import Ranks
 
 
@@ -241,7 +241,7 @@ class ExactAccumulator(GradientAccumulator):
 class FloatAccumulator(GradientAccumulator):
     """Accumulator in floating point. Non-finite gradients reach the sum, so they aren't flagged per microbatch."""
 
-    _buffer_type = FloatBuffer
+    _buffer_type = SumBuffer
 
 
 def make_accumulator(

@@ -32,7 +32,7 @@ def _chunk_size(size: int, itemsize: int, device: torch.device) -> int:
 
 
 class SumBuffer:
-    """Base class for the flat gradient sums of some parameters.
+    """The flat gradient sums of some parameters, in floating point. That needs no ranges, so every magnitude is zero.
 
     Gradients are added by *bucket*: one parameter, or several consecutive small ones. Sums are all-reduced by *chunk*,
     a range of `chunk_size` elements.
@@ -208,14 +208,19 @@ class SumBuffer:
         return [slice(i, i + 1) for i in range(len(params))]
 
     def _sum_dtype(self, mean_dtype: torch.dtype) -> torch.dtype:
-        raise NotImplementedError
+        return mean_dtype
 
     def _add(self, bucket: slice, sums: Tensor, flat: Tensor, peaks: Tensor, factor: float, first: bool) -> None:
         """Add `flat * factor` to `sums`, or overwrite them if `first`. Write the largest magnitudes to `peaks`."""
-        raise NotImplementedError
+        if not first:
+            sums.add_(flat, alpha=factor)
+        elif flat.dtype == sums.dtype:
+            torch.mul(flat, factor, out=sums)
+        else:
+            sums.copy_(flat).mul_(factor)
 
     def _mean(self, total: Tensor, out: Tensor, factor: float | Tensor) -> None:
-        raise NotImplementedError
+        torch.mul(total, factor, out=out)
 
 
 class FixedPointBuffer(SumBuffer):
@@ -257,21 +262,3 @@ class FixedPointBuffer(SumBuffer):
 
     def _mean(self, total: Tensor, out: Tensor, factor: float | Tensor) -> None:
         fixed_point.mean(total, out, factor)
-
-
-class FloatBuffer(SumBuffer):
-    """Sums in floating point. It needs no ranges, so it reports every magnitude as zero."""
-
-    def _sum_dtype(self, mean_dtype: torch.dtype) -> torch.dtype:
-        return mean_dtype
-
-    def _add(self, bucket: slice, sums: Tensor, flat: Tensor, peaks: Tensor, factor: float, first: bool) -> None:
-        if not first:
-            sums.add_(flat, alpha=factor)
-        elif flat.dtype == sums.dtype:
-            torch.mul(flat, factor, out=sums)
-        else:
-            sums.copy_(flat).mul_(factor)
-
-    def _mean(self, total: Tensor, out: Tensor, factor: float | Tensor) -> None:
-        torch.mul(total, factor, out=out)
