@@ -5,10 +5,8 @@ last backward pass is running. The counters are then incomplete, so all groups *
 while the last chunks are in flight.
 """
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,7 +15,7 @@ import xxhash
 
 from outlast.gradients.chunk_exchange import ChunkExchange, ChunkSchedule
 from outlast.gradients.chunk_plan import ChunkPlan, ChunkReport, plan_chunks, recompute_after_overlap
-from outlast.gradients.exchange import AttemptInfo, Exchange, Wait
+from outlast.gradients.exchange import AttemptInfo, Exchange
 from outlast.gradients.microbatch_stats import BAD, COUNT, TOKENS, IncompleteStepError, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.sum_codec import Encoding
@@ -260,26 +258,25 @@ class Reduction:
         rows[rank, :width], rows[rank, width:] = row[:width], exponents.view(np.int64)
         message = np.concatenate((counters.slots.ravel(), rows.ravel(), row[width:], [seal]))
         wait = exchange.start_add(torch.from_numpy(message)) if exchange else lambda: None
-        return partial(self._gathered, wait, message, counters.slots.shape, rows.shape, width)
 
-    def _gathered(
-        self, wait: Wait, message: Words, slots_shape: tuple[int, ...], rows_shape: tuple[int, ...], width: int
-    ) -> Gathered:
-        wait()
-        middle, n = (start := math.prod(slots_shape)) + math.prod(rows_shape), len(self.ranges.limits)
-        slots, rows = message[:start].reshape(slots_shape), message[start:middle].reshape(rows_shape)
-        exponents = rows[:, width:].view(np.int16)
-        layouts, peaks, limits = (exponents[:, i * n : (i + 1) * n] for i in range(3))
-        return Gathered(
-            counters=StepCounters(slots, layouts.max(0), peaks.max(0)),
-            limits=list(limits[exponents[:, 3 * n] > 0]),
-            seal=int(message[-1]),
-            reports=[_report(each) for each in rows[:, :width]],
-            encodings=[Encoding(word) for word in rows[:, _ENCODING].tolist()],
-            is_complete=bool(rows[:, _IS_COMPLETE].all()),
-            order=message[middle:-1].argsort(kind="stable").tolist(),
-            stamp=1 + (xxhash.xxh3_64_intdigest(message.data) >> 2),
-        )
+        def gathered() -> Gathered:
+            wait()
+            slots, words, times = np.split(message[:-1], np.cumsum([counters.slots.size, rows.size]))
+            all_rows = words.reshape(rows.shape)
+            by_group = all_rows[:, width:].view(np.int16)
+            layouts, peaks, limits = (by_group[:, i * num_params : (i + 1) * num_params] for i in range(3))
+            return Gathered(
+                counters=StepCounters(slots.reshape(counters.slots.shape), layouts.max(0), peaks.max(0)),
+                limits=list(limits[by_group[:, 3 * num_params] > 0]),
+                seal=int(message[-1]),
+                reports=[_report(each) for each in all_rows[:, :width]],
+                encodings=[Encoding(word) for word in all_rows[:, _ENCODING].tolist()],
+                is_complete=bool(all_rows[:, _IS_COMPLETE].all()),
+                order=times.argsort(kind="stable").tolist(),
+                stamp=1 + (xxhash.xxh3_64_intdigest(message.data) >> 2),
+            )
+
+        return gathered
 
 
 def _report(row: Words) -> ChunkReport:
