@@ -78,6 +78,8 @@ class BucketRecovery(StateLoader):
         missing: Describes one of the given members that has left, or returns "".
     """
 
+    _download_errors = (TransferError, TransportError, FileNotFoundError)
+
     def __init__(
         self,
         engine: Engine,
@@ -239,15 +241,6 @@ class BucketRecovery(StateLoader):
         }
         num_bytes = sum(part.size for part in parts.values())
         return FetchedPayload(record, tensors, num_bytes, {BUCKET: num_bytes})
-
-    def _on_all_ranks(self, download: Callable[[], FetchedPayload], unsharded: bool) -> FetchedPayload | Failed:
-        def translating() -> FetchedPayload:
-            try:
-                return download()
-            except (TransportError, FileNotFoundError) as e:
-                raise TransferError(str(e)) from None
-
-        return super()._on_all_ranks(translating, unsharded)
 
     def _check(self) -> None:
         if self._engine.stop.must_abandon_step():

@@ -33,6 +33,8 @@ class StateLoader(ABC):
         timeouts: The job's timeouts.
     """
 
+    _download_errors: tuple[type[Exception], ...] = (TransferError,)
+
     def __init__(self, engine: Engine, heartbeat: Heartbeat, timeouts: Timeouts) -> None:
         self._engine, self._ranks, self._heartbeat, self._timeouts = engine, engine.ranks, heartbeat, timeouts
 
@@ -114,7 +116,7 @@ class StateLoader(ABC):
         with self._heartbeat.phase(self._timeouts.phase):
             try:
                 fetched = download()
-            except TransferError as e:
+            except self._download_errors as e:
                 error = str(e)
             error = self._ranks.error(error)
         return fetched if fetched and not error else Failed(error)
@@ -125,7 +127,7 @@ class StateLoader(ABC):
         with phase():
             try:
                 fetched = self._ranks.by_first(download, phase)
-            except (TransferError, RankZeroFailedError) as e:
+            except (*self._download_errors, RankZeroFailedError) as e:
                 return Failed(str(e))
             metadata = self._ranks.first(fetched.metadata if fetched else {})
         return fetched or FetchedPayload(metadata, {}, 0, {})
