@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from outlast.engine.core import Engine
@@ -30,12 +31,11 @@ from outlast.events import HASH_BITS, describe_exclusion, from_ranges, seconds_s
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.transport.bucket import BucketExchange
-from outlast.semisync.average import LocalExchange
+from outlast.semisync.average import LocalExchange, decode_mean
 from outlast.semisync.codec import Segments
 from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.outliers import UpdateSize
-from outlast.semisync.replay import pack_update, unpack_update
 from outlast.semisync.step_clock import StepClock
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
@@ -370,8 +370,33 @@ class SemiSync(SyncStrategy):
         return self.work.done and self.work.last_step > 0
 
     def pack_update(self, mean: FragmentMean, gathers: bool) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the current round's outer update for a group that has missed it; see `replay.pack_update`."""
-        return pack_update(self.outer, self.fragment, mean, gathers)
+        """Return the tensors and metadata from which a group that has missed the current round restores its mean.
+
+        A rejoining group catches up only if an update crosses the link faster than its peers make the next one. So it
+        is sent as the groups' compressed pseudo-gradients whenever those are smaller than their float32 mean.
+
+        If `gathers` is set, rank 0 gets the unsharded mean, and all ranks must call this.
+        """
+        metadata: dict[str, Any] = {"weights": [weight for weight in mean.verdict.weights if weight]}
+        if not metadata["weights"]:
+            return {}, metadata
+        if gathers or not mean.encoded:
+            return {"mean": self.outer.gather(self.fragment, mean.values) if gathers else mean.values}, metadata
+        tensors = {f"{i}.{j}": part for i, (_, parts) in enumerate(mean.encoded) for j, part in enumerate(parts)}
+        return tensors, metadata | {"chunks": [numel for numel, _ in mean.encoded]}
+
+    def unpack_update(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], is_gathered: bool) -> Tensor:
+        """Return the flat mean pseudo-gradient that `pack_update` packed, bit for bit, on the ranks' device."""
+        device, weights = self._ranks.device, metadata["weights"]
+        if "chunks" not in metadata:
+            return tensors["mean"].to(device)
+        if not metadata["chunks"]:  # a pipeline stage may have no part in a fragment
+            return torch.empty(0, device=device)
+        encoded = [
+            (numel, [tensors[f"{i}.{j}"].to(device) for j in range(len(weights))])
+            for i, numel in enumerate(metadata["chunks"])
+        ]
+        return decode_mean(encoded, weights, self.outer.segments(self.fragment, is_gathered))
 
     def replay_metadata(self) -> dict[str, Any]:
         """Return the state after the round that was just committed, for a group that replays that round."""
@@ -390,7 +415,7 @@ class SemiSync(SyncStrategy):
         """
         mean = None
         if metadata["weights"] and not (scatters and self._ranks.rank):
-            mean = unpack_update(tensors, metadata, self.outer.segments(self.fragment, scatters), self._ranks)
+            mean = self.unpack_update(tensors, metadata, scatters)
         if metadata["weights"] and scatters:
             mean = self.outer.scatter(self.fragment, mean)
         self._engine.discard()

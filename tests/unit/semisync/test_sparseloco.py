@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from outlast.errors import ConfigError
 from outlast.semisync import average
-from outlast.semisync.replay import pack_update, unpack_update
 from outlast.trainer.config import Config, trajectory_fields
 from outlast.trainer.testing import InProcessGroups, ThreadExchange, ThreadWorld
 
@@ -111,9 +110,9 @@ def test_eight_groups_gather_the_encodings_and_replay_them_bitwise(
         return sync.exchanger.average(own, segments, size._replace(tokens=exchange.rank), exchange), exchange.sent_bytes
 
     mean, sent_bytes = ThreadWorld(8).run(exchange_round)[0]
-    tensors, metadata = pack_update(sync.outer, 0, mean, gathers=False)
+    tensors, metadata = sync.pack_update(mean, gathers=False)
     assert sent_bytes == sum(t.nbytes for t in tensors.values()) == 7 * (4 * 105 + 4 * 66)
-    assert torch.equal(unpack_update(tensors, metadata, segments, sync._ranks), mean.values)
+    assert torch.equal(sync.unpack_update(tensors, metadata, is_gathered=False), mean.values)
 
 
 def test_its_settings_are_only_in_the_fingerprints_of_its_runs(tmp_path: Path) -> None:
