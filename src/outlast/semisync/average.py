@@ -97,8 +97,7 @@ def average_in_bucket_(
 
     def encode() -> Iterator[bytes]:
         for span, codec in chunks:
-            own.append(encoded := codec.encode(flat[span]))
-            _store_residual(flat[span], encoded, codec, None if residual is None else residual[span])
+            own.append(encoded := _encode(flat, span, codec, residual))
             yield encoded.cpu().numpy().tobytes()
 
     published = exchange.publish(size.tokens, encode() if size.tokens else (), (size.norm, size.outer_norm))
@@ -157,8 +156,7 @@ def _start_all_gather(
     record: list[EncodedChunk] | None,
 ) -> Callable[[], Wait]:
     """Start sending a chunk to all groups. The returned function waits for theirs and writes the mean in place."""
-    encoded = codec.encode(chunk)
-    _store_residual(chunk, encoded, codec, residual)
+    encoded = _encode(chunk, slice(None), codec, residual)
     received = [encoded if r == exchange.rank else torch.empty_like(encoded) for r in range(exchange.size)]
     wait = exchange.swap([encoded] * exchange.size, received)
 
@@ -184,10 +182,7 @@ def _start_reduce_scatter(
     blocks = -(-len(chunk) // codec.block)
     ends = [min(-(-blocks * r // size) * codec.block, len(chunk)) for r in range(size + 1)]
     shards = [chunk[lo:hi] for lo, hi in itertools.pairwise(ends)]
-    encoded = [codec.encode(shard) for shard in shards]
-    if residual is not None:
-        for shard, sent, (lo, hi) in zip(shards, encoded, itertools.pairwise(ends), strict=True):
-            _store_residual(shard, sent, codec, residual[lo:hi])
+    encoded = [_encode(chunk, slice(lo, hi), codec, residual) for lo, hi in itertools.pairwise(ends)]
     received = [encoded[rank] if r == rank else torch.empty_like(encoded[rank]) for r in range(size)]
     wait = exchange.swap(encoded, received)
 
@@ -217,6 +212,9 @@ def _mean(sent: Sequence[Tensor], numel: int, weights: Sequence[int], codec: Cod
     return total.div_(total_weight.clamp_(min=1)).float()
 
 
-def _store_residual(part: Tensor, sent: Tensor, codec: Codec, residual: Tensor | None) -> None:
+def _encode(flat: Tensor, span: slice, codec: Codec, residual: Tensor | None) -> Tensor:
+    """Return the encoding of a span of a tensor, and write its rounding error to that span of `residual`."""
+    encoded = codec.encode(part := flat[span])
     if residual is not None:
-        torch.sub(part, codec.decode(sent, len(part)), out=residual)
+        torch.sub(part, codec.decode(encoded, len(part)), out=residual[span])
+    return encoded
