@@ -43,7 +43,7 @@ def kernels(h: Harness) -> None:
     for device in ("cpu", h.device):
         total, peak = torch.zeros(g.shape, dtype=torch.int64, device=device), torch.zeros(1, device=device)
         for first in (True, False):
-            fixed_point.add_all([total], [g.to(device)], peak, 1.0, [48], first)
+            fixed_point.add(total, g.to(device), peak, 1.0, 48, first)
         mean = torch.empty(g.shape, device=device)
         fixed_point.mean(total, mean, 2.0**-48 / 1234.5)
         results.append([total.cpu(), mean.cpu(), tensor_hash.device_hash(g.to(device)).cpu(), peak.cpu()])

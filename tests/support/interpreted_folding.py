@@ -8,7 +8,6 @@ import struct
 import sys
 import threading
 from collections import Counter
-from collections.abc import Sequence
 from unittest.mock import patch
 
 from paths import ROOT
@@ -30,15 +29,12 @@ def main() -> None:
     assert kernels
     lock, launches = threading.Lock(), Counter[str]()  # the interpreter isn't thread-safe
 
-    def add_all(
-        totals: Sequence[Tensor], grads: Sequence[Tensor], peaks: Tensor, factor: float, bits: list[int], first: bool
-    ) -> None:
-        for total, grad, peak, num_bits in zip(totals, grads, peaks, bits, strict=True):
-            assert_disjoint(total, grad)
-            assert peak == 0
-            with lock:
-                kernels.add(total, grad, peak, factor * 2.0**num_bits, first)
-                launches["add"] += 1
+    def add(total: Tensor, grad: Tensor, peak: Tensor, factor: float, bits: int, first: bool) -> None:
+        assert_disjoint(total, grad)
+        assert peak == 0
+        with lock:
+            kernels.add(total, grad, peak[0], factor * 2.0**bits, first)
+            launches["add"] += 1
 
     def mean(total: Tensor, out: Tensor, factor: float) -> None:
         assert_disjoint(total, out)
@@ -48,7 +44,7 @@ def main() -> None:
 
     for dtype, units, encoding in scenarios.CASES:
         expected = scenarios.mean_alone("cpu", dtype, units, folds=False)
-        with patch.multiple(fixed_point, add_all=add_all, mean=mean, add_eager=None, mean_eager=None):
+        with patch.multiple(fixed_point, add=add, mean=mean, add_eager=None, mean_eager=None):
             for scenario, means in scenarios.folded_means("cpu", dtype, units, encoding).items():
                 assert all(each.equal(expected) for each in means), f"{scenario} with {encoding.name}"
     assert launches["add"] and launches["mean"]

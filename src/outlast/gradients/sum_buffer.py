@@ -256,7 +256,7 @@ class FixedPointBuffer(SumBuffer):
     def _add(self, bucket: slice, sums: Tensor, flat: Tensor, peaks: Tensor, factor: float, first: bool) -> None:
         bits = (self._ranges.precision - self._ranges.limits[bucket]).tolist()
         if len(bits) == 1:
-            fixed_point.add_all([sums], [flat], peaks, factor, bits, first)
+            fixed_point.add(sums, flat, peaks, factor, bits[0], first)
         else:
             fixed_point.add_bucket(sums, flat, self.sizes[bucket], peaks, factor, bits, first)
 

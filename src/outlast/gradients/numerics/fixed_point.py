@@ -49,46 +49,39 @@ def triton_kernels() -> ModuleType | None:
     return kernels
 
 
-def add_all(
-    totals: Sequence[Tensor],
-    grads: Sequence[Tensor | None],
-    peaks: Tensor,
-    factor: float,
-    bits: Sequence[int],
-    first: bool,
-) -> None:
-    """Add one microbatch's gradients to the fixed-point sums. An element becomes `round(grad * factor * 2**bits)`.
+def add(total: Tensor, grad: Tensor, peak: Tensor, factor: float, bits: int, first: bool) -> None:
+    """Add one parameter's gradient to its fixed-point sum. An element becomes `round(grad * factor * 2**bits)`.
 
-    A sum is invalid once an element has exceeded its range, which the caller can detect from `peaks`.
+    A sum is invalid once an element has exceeded its range, which the caller can detect from `peak`.
 
     Args:
-        totals: The flat int64 sum of each parameter.
-        grads: The flat gradient of each parameter, in any floating-point dtype, or None.
-        peaks: Zeros on entry. Receives each gradient's largest magnitude, or NaN if it contains a NaN.
+        total: The flat int64 sum.
+        grad: The flat gradient, in any floating-point dtype.
+        peak: A vector of one zero on entry. Receives the gradient's largest magnitude, or NaN if it contains a NaN.
         factor: A multiplier, applied in float32 (in float64 for a float64 gradient).
-        bits: The number of fractional bits of each parameter.
-        first: Whether to overwrite the sums instead of adding to them.
+        bits: The number of fractional bits.
+        first: Whether to overwrite the sum instead of adding to it.
     """
-    present = [(i, grad) for i, grad in enumerate(grads) if grad is not None and grad.numel()]
-    if peaks.device.type != "cpu":
-        for i, grad in present:
-            torch.ops.outlast.add_to_grid.default(totals[i], grad, peaks[i], factor, bits[i], first)
+    if not grad.numel():
+        return
+    if peak.device.type != "cpu":
+        torch.ops.outlast.add_to_grid.default(total, grad, peak[0], factor, bits, first)
     else:  # same result, with fewer operator calls
-        for i, grad in present:
-            lowest, highest = grad.aminmax()
-            peaks.numpy()[i] = max(-lowest.item(), highest.item())  # both are NaN if any element is
-            add_eager(totals[i], grad, factor, bits[i], first)
+        lowest, highest = grad.aminmax()
+        peak.numpy()[0] = max(-lowest.item(), highest.item())  # both are NaN if any element is
+        add_eager(total, grad, factor, bits, first)
 
 
 def add_bucket(
     total: Tensor, grad: Tensor, sizes: Sequence[int], peaks: Tensor, factor: float, bits: Sequence[int], first: bool
 ) -> None:
-    """Add the concatenated gradients of small CPU parameters, bitwise as `add_all` does, in a few operator calls.
+    """Add the concatenated gradients of small CPU parameters, bitwise as `add` does, in a few operator calls.
 
-    `sizes` has each parameter's number of elements, which must be positive. See `add_all` for the other arguments.
+    `sizes` has each parameter's number of elements, which must be positive. See `add` for the other arguments.
     """
     if not (_fits_float32(factor, min(bits)) and _fits_float32(factor, max(bits))):
-        add_all(total.split([*sizes]), grad.split([*sizes]), peaks, factor, bits, first)
+        for i, (sums, part) in enumerate(zip(total.split([*sizes]), grad.split([*sizes]), strict=True)):
+            add(sums, part, peaks[i : i + 1], factor, bits[i], first)
         return
     grad, counts = grad.to(torch.promote_types(grad.dtype, torch.float32)), np.array(sizes)
     magnitudes = grad.abs().numpy()
@@ -111,7 +104,7 @@ def mean(total: Tensor, out: Tensor, factor: float | Tensor) -> None:
 
 
 def add_eager(total: Tensor, grad: Tensor, factor: float, bits: int, first: bool) -> None:
-    """Round one gradient to fixed point and add it to its int64 sum, without Triton. See `add_all`."""
+    """Round one gradient to fixed point and add it to its int64 sum, without Triton. See `add`."""
     size = _CHUNK.get(total.device.type, _ACCELERATOR_CHUNK)
     dtype = torch.promote_types(grad.dtype, torch.float32)
     if total.numel() <= size:  # for a small tensor, splitting and buffers would cost more than the arithmetic

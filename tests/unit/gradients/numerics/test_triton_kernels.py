@@ -72,7 +72,7 @@ def test_out_of_range_element_is_detected_at_any_position(value: float) -> None:
     for position in (0, 2499):
         g, peaks, total = torch.ones(2500), torch.zeros(2), torch.zeros(2500, dtype=torch.int64)
         g[position] = value
-        fixed_point.add_all([total], [g], peaks[:1], 1.0, [48], False)
+        fixed_point.add(total, g, peaks[:1], 1.0, 48, False)
         torch.ops.outlast.add_to_grid(total, g, peaks[1], 1.0, 48, False)
         assert repr(peaks.tolist()) == repr([abs(value)] * 2)
 
