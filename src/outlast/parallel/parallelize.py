@@ -1,14 +1,13 @@
 """Helpers for models that FSDP2 shards, and for their DTensors."""
 
 import typing
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.distributed.tensor import DTensor
 
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import DirectAllGather, DirectReduceScatter, UnreducedScatter
@@ -93,25 +92,3 @@ def from_local_like(part: Tensor, reference: Tensor) -> Tensor:
         shape=reference.shape,
         stride=reference.stride(),
     )
-
-
-def distribute_like(value: Tensor, param: Tensor, device: torch.device) -> Tensor:
-    """Return `value` on `device`, sharded like `param`. Every rank must pass the same full tensor.
-
-    No communication takes place.
-    """
-    if not isinstance(param, DTensor):
-        return value.to(device)
-    return distribute_tensor(value.to(device), param.device_mesh, param.placements, src_data_rank=None)
-
-
-def distribute_rows(rows: Callable[[int, int], Tensor], param: Tensor, device: torch.device) -> Tensor:
-    """Build a tensor that is sharded like `param`, where each rank computes only its own rows.
-
-    Args:
-        rows: Returns the rows between a start and an end index.
-        param: The parameter whose sharding to match.
-        device: The device of the result.
-    """
-    part = rows(*local_row_range(param)).to(device)
-    return from_local_like(part.clone(), param)  # clone: a view would keep its entire storage alive

@@ -13,8 +13,9 @@ from functools import partial
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor, distribute_tensor
 
-from outlast.parallel.parallelize import distribute_like, distribute_rows
+from outlast.parallel.parallelize import from_local_like, local_row_range
 from outlast.trainer.models.block_attention import Block, attend_in_blocks, query_blocks
 from outlast.trainer.models.chunked_loss import chunked_cross_entropy
 
@@ -351,3 +352,25 @@ def initial_weight(name: str, shape: torch.Size | tuple[int, ...], seed: int, ar
     generator = torch.Generator("cpu").manual_seed(int.from_bytes(key[:4]))
     weight = torch.empty(shape, device="cpu")
     return nn.init.trunc_normal_(weight, std=std, a=-3 * std, b=3 * std, generator=generator)
+
+
+def distribute_like(value: Tensor, param: Tensor, device: torch.device) -> Tensor:
+    """Return `value` on `device`, sharded like `param`. Every rank must pass the same full tensor.
+
+    No communication takes place.
+    """
+    if not isinstance(param, DTensor):
+        return value.to(device)
+    return distribute_tensor(value.to(device), param.device_mesh, param.placements, src_data_rank=None)
+
+
+def distribute_rows(rows: Callable[[int, int], Tensor], param: Tensor, device: torch.device) -> Tensor:
+    """Build a tensor that is sharded like `param`, where each rank computes only its own rows.
+
+    Args:
+        rows: Returns the rows between a start and an end index.
+        param: The parameter whose sharding to match.
+        device: The device of the result.
+    """
+    part = rows(*local_row_range(param)).to(device)
+    return from_local_like(part.clone(), param)  # clone: a view would keep its entire storage alive
