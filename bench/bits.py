@@ -26,7 +26,7 @@ def train(flavor: str, dtype: str, threads: int, num_bytes: int) -> str:
     import torch
 
     from outlast.gradients.accumulator import make_accumulator
-    from outlast.gradients.optimizer import sum_of_squares
+    from outlast.gradients.norms import sum_of_squares
     from outlast.state.checkpoint.state_dict import digest, named_state
     from outlast.trainer.config import Model, Optimizer
     from outlast.trainer.models import build, token_loss

@@ -188,7 +188,7 @@ def code_lines(file: Path) -> Iterator[tuple[int, str]]:
 
 def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     words = re.compile("torchft|fault_tolerance|(?<!num_)replica", re.IGNORECASE)  # num_replicas is torch's
-    others = ("gradients/accumulator", "gradients/interface", "gradients/optimizer", "state/checkpoint/state_dict")
+    others = ("gradients/accumulator", "gradients/interface", "gradients/norms", "state/checkpoint/state_dict")
     others += ("trainer/base", "trainer/metrics", "trainer/optimizer", "trainer/muon")
     packages = [SOURCE / name for name in ("trainer/models", "trainer/corpus", "data")]
     files = [file for file in sources() if any(map(file.is_relative_to, packages))]

@@ -9,7 +9,7 @@ import random
 
 from torch import Tensor
 
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.trainer import Trainer
 
 

@@ -18,7 +18,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import outlast
-from outlast.parallel.parallelize import full_tensor
+from outlast.parallel.shards import full_tensor
 from outlast.replication import leader_copy
 
 STEPS, MICROBATCHES = 40, 8

@@ -17,8 +17,8 @@ from outlast.gradients.folding import DISABLED_MESSAGE, Expected
 from outlast.gradients.interface import Accumulator
 from outlast.gradients.mesh_gradients import MeshGradients, check_replicas
 from outlast.gradients.microbatch_stats import SPARSE
+from outlast.gradients.norms import norm_by_rows
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
-from outlast.gradients.optimizer import norm_by_rows
 from outlast.gradients.rank_accumulator import (
     ReplicatedModelAccumulator,
     ShardedModelAccumulator,

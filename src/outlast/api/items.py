@@ -15,7 +15,7 @@ from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
 from outlast.gradients import side_values
 from outlast.gradients.numerics.microbatch_check import check_unchanged, module_hashes
-from outlast.parallel.parallelize import reshard
+from outlast.parallel.shards import reshard
 from outlast.utils.startup_notices import NOT_REPRODUCIBLE
 
 MAX_ITEMS = 100_000

@@ -23,7 +23,7 @@ from outlast.errors import StorageError, UserError
 from outlast.gradients.mesh_gradients import check_replicas
 from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix, differing_tensor
 from outlast.gradients.rank_accumulator import is_sharded
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.state.export_restore import export_state, restore_flags, restore_state

@@ -10,7 +10,7 @@ import xxhash
 from outlast.api.loop_state import CustomLoopState
 from outlast.engine.core import Engine
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.stateful_objects import UserValues, display_name
 from outlast.state.tracking.ownership import differing_names
 

@@ -15,11 +15,11 @@ from outlast.api import mesh_reports
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
-from outlast.gradients.optimizer import norm_by_rows
+from outlast.gradients.norms import norm_by_rows
 from outlast.parallel import Ranks
 from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
-from outlast.parallel.parallelize import full_tensor, reshard
+from outlast.parallel.shards import full_tensor, reshard
 
 T = TypeVar("T")
 R = TypeVar("R")

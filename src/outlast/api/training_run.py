@@ -41,7 +41,7 @@ from outlast.errors import (
     exit_for_error,
 )
 from outlast.events import SCRIPT_TRAINER
-from outlast.gradients.optimizer import norm_by_rows
+from outlast.gradients.norms import norm_by_rows
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import use_script_device
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd

@@ -21,7 +21,7 @@ from outlast.gradients.numerics.flat_gradients import view_like
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID, Reduction, Words
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 
 DISABLED_MESSAGE = (
     "gradients are accumulated after the backward pass from now on, which gives the same results but can't overlap "

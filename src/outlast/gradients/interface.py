@@ -27,7 +27,7 @@ from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import Reduction
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 
 SPARSE_KEY = "outlast.sparse"
 """The key under which a microbatch sends the indices of its sparse gradients, along with its `microbatch.values`."""

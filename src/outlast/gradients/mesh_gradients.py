@@ -19,7 +19,7 @@ from outlast.gradients.numerics.replica_check import unequal_replicas
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import DirectReduceScatter
 from outlast.parallel.mesh import TARGET_DIMS, MeshLayout, ranks_of
-from outlast.parallel.parallelize import fsdp_parameter_ids, local, use_sum_reduction
+from outlast.parallel.shards import fsdp_parameter_ids, local, use_sum_reduction
 
 
 class MeshGradients:

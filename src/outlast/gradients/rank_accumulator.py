@@ -33,7 +33,7 @@ from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import IS_INVALID
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import PairwiseExchange, UnreducedScatter
-from outlast.parallel.parallelize import fsdp_parameter_ids, local, use_sum_reduction
+from outlast.parallel.shards import fsdp_parameter_ids, local, use_sum_reduction
 
 AccumulatorFactory = Callable[[Sequence[Tensor]], GradientAccumulator]
 """Creates a single-rank accumulator with one entry per trainable parameter. All results share one `GradientRanges`."""

@@ -15,7 +15,7 @@ from outlast.errors import DataError
 from outlast.gradients.numerics.rng import RngState, seed_all
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import Leftover, StepLoader, batch_digest
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 
 
 class EpochPosition:

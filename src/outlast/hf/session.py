@@ -28,7 +28,7 @@ from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.hf.trl_buffer import indexed_loader, scale_generation_batch
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import reshard
+from outlast.parallel.shards import reshard
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import assigned, replaced

@@ -28,7 +28,7 @@ from outlast.hf.microbatches import Placeholder
 from outlast.hf.session import Session
 from outlast.hf.sharding import FsdpSharding
 from outlast.hf.starting_point import StartingPoint, choose_run_dir
-from outlast.parallel.parallelize import reshard
+from outlast.parallel.shards import reshard
 from outlast.utils.batch_multiplier import batch_multiplier
 
 T = TypeVar("T", bound=Trainer)

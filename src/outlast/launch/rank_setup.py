@@ -6,7 +6,8 @@ import uuid
 
 import torch.distributed as dist
 
-from outlast.config import FaultToleranceSettings, Settings, host_and_port, lighthouse_address
+from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_address
+from outlast.config.settings import S
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
 from outlast.utils.rank_env import RankEnv
@@ -39,7 +40,7 @@ def uses_nccl(settings: FaultToleranceSettings) -> bool:
     return settings.enable and settings.process_group == "nccl"
 
 
-def configure_network(config: Settings, rank_env: RankEnv) -> Settings:
+def configure_network(config: S, rank_env: RankEnv) -> S:
     """Resolve the configured network address, restrict connections to it, and return the updated config.
 
     A plain run on a single host is restricted to loopback. Of several interfaces, each rank takes one for Gloo.

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import full_tensor, local
+from outlast.parallel.shards import full_tensor, local
 
 
 class FullStateView(Mapping[str, Tensor]):

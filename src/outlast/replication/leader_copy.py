@@ -13,7 +13,7 @@ from torch import Tensor
 
 from outlast.gradients.exchange import Exchange
 from outlast.gradients.microbatch_stats import IncompleteStepError
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.host_buffer import HostBuffer, copy_to_host, shard_bytes
 
 CHUNK_BYTES = 32 << 20

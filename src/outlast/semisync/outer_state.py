@@ -17,7 +17,7 @@ from outlast.errors import ConfigError, UserError
 from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import distribute_
-from outlast.parallel.parallelize import blocks, from_local_like, full_tensor, local, reshard
+from outlast.parallel.shards import blocks, from_local_like, full_tensor, local, reshard
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.semisync.codec import CODECS, Segments
 from outlast.semisync.diloco import DiLoCo

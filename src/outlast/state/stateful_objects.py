@@ -17,7 +17,7 @@ from torch.optim.swa_utils import AveragedModel
 from outlast.errors import UserError
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import full_tensor
+from outlast.parallel.shards import full_tensor
 from outlast.state.checkpoint.encoding_cache import EncodingCache
 from outlast.state.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.state.constant_tensors import ConstantTensors

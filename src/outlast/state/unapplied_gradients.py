@@ -11,7 +11,7 @@ from torch.autograd.graph import get_gradient_edge
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from outlast.parallel.parallelize import full_tensor
+from outlast.parallel.shards import full_tensor
 from outlast.state.stateful_objects import StatefulObjects
 
 

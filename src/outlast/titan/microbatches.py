@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.titan import internals
 from outlast.titan.data import TrainingData
 from outlast.titan.router_statistics import RouterStatistics

@@ -28,12 +28,12 @@ from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, GradientAccumulator, Totals, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
+from outlast.gradients.norms import sum_of_squares
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
 from outlast.gradients.numerics.rng import RngState, seed_torch
-from outlast.gradients.optimizer import sum_of_squares
 from outlast.parallel import Ranks
 from outlast.parallel.devices import RunAheadLimiter, pick_device, to_device
-from outlast.parallel.parallelize import reshard
+from outlast.parallel.shards import reshard
 from outlast.trainer.backward_pass import may_fold
 from outlast.trainer.buffer_sync import BufferSync
 from outlast.trainer.callbacks import Callbacks, Step

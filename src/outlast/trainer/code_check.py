@@ -16,9 +16,9 @@ from torch import Tensor
 from outlast.config.skipped_batches import SKIP_BATCHES
 from outlast.errors import UserError
 from outlast.gradients.gradient_hooks import GradientSummary
+from outlast.gradients.norms import sum_of_squares
 from outlast.gradients.numerics.flat_gradients import flat_dtype, flatten_gradient
 from outlast.gradients.numerics.host_description import describe_processor
-from outlast.gradients.optimizer import sum_of_squares
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import CODE
 from outlast.trainer.code_hash import code_hash

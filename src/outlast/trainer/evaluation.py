@@ -13,7 +13,7 @@ from torch import Tensor
 
 from outlast.engine.core import Engine
 from outlast.events import seconds_since
-from outlast.parallel.parallelize import reshard
+from outlast.parallel.shards import reshard
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.callbacks import Evaluation, preserve_global_state
 from outlast.trainer.corpus.sampler import hash_samples
@@ -96,7 +96,7 @@ class Evaluator:
             trainer.metrics.validation(engine.step, loss)
 
     def _is_checkpoint_step(self) -> bool:
-        engine, interval = self._engine, self._engine.config.checkpoint.interval
+        engine, interval = self._engine, self._engine.checkpoints.interval
         if engine.sync.is_synchronous:
             return engine.step > 0 and engine.step % interval == 0
         return engine.reached_multiple(interval)
@@ -108,7 +108,7 @@ class Evaluator:
 
         Validation runs here only after the last step and in semi-synchronous mode; otherwise the next step includes it.
         """
-        engine, config = self._engine, self._engine.config
+        engine, config = self._engine, self._trainer.config
         is_round_due = not engine.sync.is_synchronous and engine.reached_multiple(config.validation.interval)
         validates_here = self.num_microbatches > 0 and (is_last or is_round_due)
         if validates_here:
@@ -143,12 +143,12 @@ class Evaluator:
         with ExitStack() as stack:
             timeout_s = None if engine.step < engine.total_steps else math.inf
             stack.enter_context(engine.coordinator.busy("evaluating", timeout_s))
-            if engine.config.compile.enable:
+            if self._trainer.config.compile.enable:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             yield
 
     def _generate_samples(self) -> None:
-        trainer, engine, config = self._trainer, self._engine, self._engine.config
+        trainer, engine, config = self._trainer, self._engine, self._trainer.config
         limits = config.validation.prompt_tokens, config.training.seq_len
         with self._leader_only(), self.evaluating():
             texts = {p: continue_text(trainer.model, trainer.corpus, p, *limits) for p in config.validation.prompts}

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from outlast.errors import ConfigError
-from outlast.parallel.parallelize import blocks
+from outlast.parallel.shards import blocks
 from outlast.trainer.config import Config, LRScheduler, Optimizer
 from outlast.trainer.muon import MuonAdamW
 

@@ -16,7 +16,7 @@ from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selectiv
 
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import DirectReduceScatter
-from outlast.parallel.parallelize import blocks, fsdp_modules, use_sum_reduction
+from outlast.parallel.shards import blocks, fsdp_modules, use_sum_reduction
 from outlast.trainer.config import Config, Parallelism
 
 

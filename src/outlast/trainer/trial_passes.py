@@ -11,7 +11,7 @@ from outlast.engine.core import Engine
 from outlast.gradients.numerics.microbatch_check import buffer_change_error
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.parallel.determinism import nondeterministic_operation
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.state_dict import digest
 from outlast.trainer.callbacks import preserve_global_state
 from outlast.trainer.trainer_type import AnyTrainer
@@ -46,7 +46,7 @@ def probe(trainer: AnyTrainer, engine: Engine) -> str:
     GPUs and compilers choose kernels by tensor sizes, which the generic numerics probe doesn't cover. The result is
     empty if neither is used, or if groups needn't be bitwise identical.
     """
-    chooses_kernels = engine.ranks.device.type != "cpu" or engine.config.compile.enable
+    chooses_kernels = engine.ranks.device.type != "cpu" or trainer.config.compile.enable
     gradient_hash = probe_gradients(trainer) if chooses_kernels and trainer.repeats else ""
     return "" if nondeterministic_operation() else gradient_hash
 

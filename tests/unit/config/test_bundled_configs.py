@@ -7,7 +7,7 @@ import pytest
 from paths import ROOT
 
 from outlast.gradients.accumulator import make_accumulator
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.trainer.config import Config, check_config, load_config
 from outlast.trainer.models import build
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from outlast.gradients import optimizer
+from outlast.gradients import norms as optimizer
 from outlast.gradients.accumulator import ExactAccumulator
 from outlast.gradients.numerics import flat_gradients
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges, OutOfRangeError

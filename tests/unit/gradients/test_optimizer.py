@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from outlast.errors import ConfigError
-from outlast.gradients.optimizer import folded_row_norms, sum_of_squares
+from outlast.gradients.norms import folded_row_norms, sum_of_squares
 from outlast.state.checkpoint.state_dict import named_state
 from outlast.trainer.config import Config, LRScheduler, Optimizer
 from outlast.trainer.optimizer import build_optimizer, clip_, init_optimizer_state, learning_rate, lr_factor, set_lr

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from outlast.config import to_toml, with_run_dir
 from outlast.errors import UserError
 from outlast.events import EventLog
-from outlast.parallel.parallelize import blocks
+from outlast.parallel.shards import blocks
 from outlast.state.checkpoint import state_dict
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config

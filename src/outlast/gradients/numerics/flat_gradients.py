@@ -6,7 +6,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from outlast.parallel.parallelize import from_local_like, local
+from outlast.parallel.shards import from_local_like, local
 
 SMALL = 2048
 """The most elements of a CPU tensor for which the fixed cost of an operator outweighs a copy into a batch."""

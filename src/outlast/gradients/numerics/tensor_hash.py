@@ -8,7 +8,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.gradients.numerics.fixed_point import triton_kernels
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 
 MULTIPLIERS = (-0x40A7B892E31B1A47, -0x6B2FB644ECCEEE15, -0x61C8864680B583EB)
 """Multipliers of splitmix64 (Steele, Lea and Flood 2014), as signed integers."""

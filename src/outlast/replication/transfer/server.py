@@ -25,7 +25,7 @@ import xxhash
 from torch import Tensor
 
 from outlast.config import host_port
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.host_buffer import allocate_buffer, copy_to_host
 from outlast.utils.sockets import family_of
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from outlast.events import seconds_since
 from outlast.parallel import first_line
 from outlast.parallel.devices import on_stream, side_stream
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.replication.transfer.server import Payload, PayloadServer, pack
 from outlast.state.checkpoint.host_buffer import SMALL_BYTES, HostBuffer, allocate_buffer, shard_bytes
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from outlast.gradients.numerics.tensor_hash import flat_bytes, tensor_bytes
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 
 SMALL_BYTES = 64 << 20
 """Nothing is delayed or discarded to save less host memory than this."""

@@ -22,7 +22,7 @@ from outlast.errors import DataError
 from outlast.gradients.numerics.replica_check import unequal_replicas
 from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.state_dict import Layout, StoredState
 
 _LAYOUT = ""

@@ -23,7 +23,7 @@ from outlast.errors import DataError
 from outlast.gradients.numerics.tensor_hash import byte_chunks, digest_input, flat_bytes, tensor_bytes
 from outlast.parallel import Ranks
 from outlast.parallel.full_tensors import FullStateView
-from outlast.parallel.parallelize import full_tensor, local
+from outlast.parallel.shards import full_tensor, local
 from outlast.state.storage import checkpoint_files
 
 warnings.filterwarnings("ignore", "torch.distributed is disabled")  # raised when a single process reads or writes

@@ -11,7 +11,7 @@ import xxhash
 from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
-from outlast.parallel.parallelize import full_tensor, local
+from outlast.parallel.shards import full_tensor, local
 from outlast.state.fingerprint.hyperparameters import short_hash
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE

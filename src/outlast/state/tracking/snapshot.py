@@ -22,7 +22,7 @@ from torch.utils.data import Dataset
 from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states
 from outlast.gradients.numerics.tensor_hash import device_hash
-from outlast.parallel.parallelize import local
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, is_table, kind_of_class
 

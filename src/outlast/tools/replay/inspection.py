@@ -19,7 +19,7 @@ from outlast.engine.tasks import Task, TaskKind
 from outlast.gradients import side_values
 from outlast.gradients.accumulator import Totals
 from outlast.gradients.microbatch_stats import TOKENS
-from outlast.gradients.optimizer import norm_by_rows, sum_of_squares
+from outlast.gradients.norms import norm_by_rows, sum_of_squares
 from outlast.tools.replay.module_trace import ModuleTrace
 from outlast.tools.replay.samples import Decoder, Sample, describe_inputs, find_decoder
 

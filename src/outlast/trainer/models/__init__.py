@@ -8,9 +8,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from outlast import config
 from outlast.errors import ConfigError
-from outlast.trainer import marks
+from outlast.trainer import config, marks
 from outlast.trainer.corpus import Corpus
 from outlast.trainer.corpus.tokenizer.hf_format import check_tokenizer
 from outlast.trainer.hf_hub import local_path

@@ -15,8 +15,8 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
-from outlast import config
 from outlast.errors import ConfigError
+from outlast.trainer import config
 from outlast.trainer.config.validation import check_model
 from outlast.trainer.hf_hub import local_path
 from outlast.trainer.models.hf_weights import CONFIG_FILE, HFWeights, has_weights

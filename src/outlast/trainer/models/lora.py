@@ -12,8 +12,8 @@ import torch
 import xxhash
 from torch import nn
 
-from outlast import config
 from outlast.errors import ConfigError
+from outlast.trainer import config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.trainer.config.validation import check_peft
 from outlast.trainer.models.hf import Transformers

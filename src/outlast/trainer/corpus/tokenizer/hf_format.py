@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from outlast import config
 from outlast.errors import DataError
+from outlast.trainer import config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.trainer.corpus import Corpus, is_same_tokenizer
 from outlast.trainer.corpus.token_store import TOKENIZER

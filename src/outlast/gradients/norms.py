@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from outlast.gradients.numerics.flat_gradients import SMALL
 from outlast.parallel import Ranks
-from outlast.parallel.parallelize import local, local_row_range
+from outlast.parallel.shards import local, local_row_range
 
 _ROW = 4096
 
