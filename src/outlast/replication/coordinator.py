@@ -265,7 +265,7 @@ class ReplicatedCoordinator(Coordinator):
         If a peer fails, they include a share of that peer's microbatches.
         """
         engine, accumulator = self.engine, self.engine.workload.accumulator
-        self._protocol.items_hash = plan.items_hash
+        self._protocol.record_items(plan.items_hash)
         while isinstance(effect := self.effect, effects.Compute):
             self._begin_attempt(effect)
             engine.workload.prefetch(effect.units)
@@ -536,7 +536,7 @@ class ReplicatedCoordinator(Coordinator):
         return state_hash
 
     def _publish_tensor_hashes(self, by_tensor: Mapping[str, str]) -> None:
-        """Sum the ranks' hashes of each tensor for the next quorum, so that an error can name one that has diverged."""
+        """Sum the ranks' hashes of each tensor, and pass the result to the protocol."""
         if not self._protocol.rules.exact:
             return
         sums = {name: 1 + int(text, 16) for name, text in by_tensor.items()}
@@ -551,7 +551,7 @@ class ReplicatedCoordinator(Coordinator):
             by_rank = self.ranks.all([*sums, *self.engine.replicated_tensors()])
             self._hashed_names = dict.fromkeys(sorted(chain.from_iterable(by_rank)))
         # A prime, so that equal terms lose no bits.
-        self._protocol.tensor_hashes = {name: f"{total % 65521:04x}" for name, total in sums.items()}
+        self._protocol.record_tensor_hashes({name: f"{total % 65521:04x}" for name, total in sums.items()})
 
     def emit(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Write a protocol event to the run's event log, and log a line if it matters to the user."""

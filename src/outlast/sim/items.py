@@ -34,7 +34,7 @@ class ItemReplica(CustomLoopReplica):
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Compute the given microbatches, after the step's items unless this is a retry."""
         yield from self.divide(self.protocol.lineage)
-        self.protocol.items_hash = f"{self.inputs:x}"
+        self.protocol.record_items(f"{self.inputs:x}")
         return (yield from super().compute(effect))
 
     def receive_update(self, effect: effects.FetchUpdate) -> SimCoroutine:

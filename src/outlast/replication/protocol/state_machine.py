@@ -342,6 +342,14 @@ class StepStateMachine:
         for unit, gradient_hash in hashes.items():
             self.gradient_hashes[unit] = (*self.gradient_hashes.get(unit, ()), gradient_hash)
 
+    def record_items(self, items_hash: str) -> None:
+        """Record the hash of the results of this step's items, before its first microbatch."""
+        self.items_hash = items_hash
+
+    def record_tensor_hashes(self, hashes: Mapping[str, str]) -> None:
+        """Record a short hash of each tensor for the next quorum, so that an error can name one that has diverged."""
+        self.tensor_hashes = hashes
+
     def record_nondeterminism(self, reason: str) -> None:
         """Record why this group has found that the run isn't reproducible, unless `reason` is empty."""
         if reason:
