@@ -51,7 +51,7 @@ CONSTANTS = {
     "Steps on the dashboard": "tools/dashboard/step_series.py:MAX_STEPS",
     "Events buffered while the disk is full": "events/__init__.py:_MAX_BUFFERED_BYTES",
     "Characters in an alert": "tools/alerts/process.py:MAX_TEXT_CHARS",
-    "Queued calls of a metric logger": "backends.py:MAX_QUEUED_CALLS",
+    "Queued calls of a metric logger": "trainer/backends.py:MAX_QUEUED_CALLS",
     "Jobs": "replication/lighthouse/server.py:MAX_JOBS",
     "Groups in a job": "replication/lighthouse/job_state.py:MAX_MEMBERS",
     "Characters in a group's name": "replication/lighthouse/server.py:MAX_NAME",

@@ -17,13 +17,14 @@ from outlast.errors import ConfigError
 T = TypeVar("T")
 
 
-def load_class(setting: str, spec: str, base: type[T]) -> type[T]:
+def load_class(setting: str, spec: str, base: type[T], package: str = "") -> type[T]:
     """Import the class that a setting names, searching the working directory first.
 
     Args:
         setting: The config key, for error messages.
         spec: The class, as `module:Class`.
         base: The required base class.
+        package: Where users import `base` from, if not from the module that defines it.
 
     Raises:
         ConfigError: The class can't be imported, or isn't a subclass of `base`.
@@ -41,9 +42,8 @@ def load_class(setting: str, spec: str, base: type[T]) -> type[T]:
             f"{context}: no {name} in {module.__file__}" + (f"; did you mean {similar[0]}?" if similar else "")
         )
     if not isinstance(cls, type) or not issubclass(cls, base):
-        raise ConfigError(
-            f"{context}: {name} isn't a subclass of {base.__module__}.{base.__name__}; derive it from that class"
-        )
+        expected = f"{package or base.__module__}.{base.__name__}"
+        raise ConfigError(f"{context}: {name} isn't a subclass of {expected}; derive it from that class")
     return cls
 
 

@@ -30,7 +30,7 @@ def load_trainer(spec: str) -> "type[Trainer]":
 
     if spec == DEFAULT_TRAINER:
         return Trainer
-    cls = load_class("job.trainer", spec, Trainer)
+    cls = load_class("job.trainer", spec, Trainer, "outlast.trainer")
     if inspect.isabstract(cls):
         missing = ", ".join(sorted(getattr(cls, "__abstractmethods__", ())))
         raise ConfigError(f"job.trainer = {spec!r}: {cls.__name__} is missing {missing}: define these abstract methods")

@@ -565,7 +565,7 @@ import importlib, json, pkgutil, sys
 for name in {TORCH_FREE_MODULES}:
     module = importlib.import_module("outlast." + name)
     for sub in pkgutil.iter_modules(getattr(module, "__path__", [])):
-        if sub.name != "rank_setup":  # only ranks import it
+        if sub.name not in ("rank_setup", "script_rank"):  # only ranks import them
             importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
 print(json.dumps(sorted(sys.modules)))
 """
