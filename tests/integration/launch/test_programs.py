@@ -164,8 +164,12 @@ def test_built_in_batch_size_limits_only_the_built_in_trainer(args: list[str]) -
         read_script_options([*args, "--fault_tolerance.min_replica_size=51"])
 
 
-@pytest.mark.parametrize(("flag", "hint"), [("--lr", ""), ("--group", " (did you mean --groups?)")])
-def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag: str, hint: str) -> None:
+@pytest.mark.parametrize(
+    ("flag", "meant"),
+    [("--lr", ""), ("--epochs", ""), ("--group", "--groups"), ("--batch-multipler", "--batch-multiplier")],
+)
+def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag: str, meant: str) -> None:
+    hint = f" (did you mean {meant}?)" if meant else ""
     code, out = launch_script(tmp_path, "", flag, "2")
     assert code == EXIT_REFUSED and f"unknown launcher argument {flag}{hint};" in out, out
     assert f"outlast launch train.py [OPTIONS] -- {flag}" in out and "optimizer.lr" not in out
