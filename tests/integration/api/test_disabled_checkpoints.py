@@ -9,7 +9,7 @@ from runs import Shell
 import outlast
 from outlast.config.launch_context import launch_context
 from outlast.config.settings import CheckpointSettings, Settings
-from outlast.errors import EXIT_OK, EXIT_REFUSED
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
 
@@ -36,6 +36,8 @@ with outlast.run("run", model, optimizer, steps=4, microbatches=2) as run:
             model(torch.randn(1)).sum().backward()
         if step == 3 and run.group == 0:
             die_once("in a step")
+        if sys.argv[1] == "stop":
+            os.kill(os.getpid(), 15)
         optimizer.step()
 if run.is_leader:
     die_once("before saving")
@@ -67,6 +69,12 @@ def test_a_group_that_restarts_after_the_end_leaves_the_run_finished(tmp_path):
 def test_a_leader_that_dies_before_it_saves_the_model_fails_the_launch(tmp_path, groups):
     code, output = launch(tmp_path, "first", groups, "before saving")
     assert code != EXIT_OK and "saving the model" not in output and "checkpoint.enable" in output, output
+
+
+@pytest.mark.full
+def test_a_stopped_launch_offers_no_resume(tmp_path):
+    code, output = launch(tmp_path, "first", 1, "stop")
+    assert code == EXIT_STOPPED and "no checkpoint was written" in output and "to resume" not in output, output
 
 
 def train(run_dir, function=str, **settings):
