@@ -145,7 +145,10 @@ class IntegrationRun(Run):
         return self._loop.gradients.may_fold
 
     def backward_pass(self, microbatch: Microbatch, weight: int, scale: float) -> AbstractContextManager[None]:
-        """Return the context manager for a microbatch's last backward pass. Pass the same numbers to `count`."""
+        """Return the context manager for a microbatch's last backward pass.
+
+        `weight` and `scale` are those that `Microbatch.count` gets afterwards.
+        """
         if not (self.may_fold and weight) or (self._folding.is_enabled and not self._folding.is_safe(self.notify)):
             return nullcontext()
         microbatch.expect(weight, scale)
