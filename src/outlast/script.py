@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from outlast.config import Settings
-from outlast.config.parser import with_long_names
-from outlast.config.script_options import ScriptOptions, take_script_options
+from outlast.config.parser import last_value, with_long_names
+from outlast.config.script_options import FLOAT_ACCUMULATION, ScriptOptions, take_script_options
 from outlast.config.script_settings import ignored_settings_warning, load_script_settings
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, is_torchtitan_train
 from outlast.errors import (
@@ -27,7 +27,7 @@ from outlast.launch.script_rank import run_rank, run_with_threads
 from outlast.launch.titan import check_outlast_options
 from outlast.launch.unmodified.supervision import prepare_script
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.script_start import fix_options
+from outlast.state.storage.script_start import fix_options, stored_data_parallel
 from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_torchrun
 from outlast.utils.rank_env import GROUP_ENV, RankEnv
@@ -75,6 +75,8 @@ def main(args: Sequence[str]) -> int:
             settings = ["--fault_tolerance.enable", f"--fault_tolerance.replica_id={number}", *settings]
         options, settings = take_script_options(settings)
         settings = with_long_names(settings)
+        if options.data_parallel or stored_data_parallel(last_value(settings, "job.run_dir")):
+            settings = [FLOAT_ACCUMULATION, *settings]
         config = load_script_settings(None, settings, Settings, "outlast.script")
         if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
             logger.warning(warning)

@@ -24,6 +24,8 @@ class LaunchContext:
     """Whether the launcher holds the lock on the run directory for this process."""
     is_unmodified: bool = False
     """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
+    shares: tuple[int, int] | None = None
+    """In a replay: the terms and the shares per term of the run's float accumulation, if their order is fixed."""
     rank_entry: str = ""
     """In a launcher's own process: the `module:function` that its ranks run instead of the usual entry point."""
     make_coordinator: Callable[[Any], Any] | None = None

@@ -4,17 +4,25 @@ import dataclasses
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from outlast.errors import ConfigError
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
 SCRIPT_OPTIONS = "OUTLAST_SCRIPT_OPTIONS"
 """Environment variable in which the launcher passes the options to its ranks, as JSON."""
 MAX_BATCH_MULTIPLIER = 100_000
 MAX_SEED = 2**32 - 1
 """The largest seed that NumPy accepts."""
+FLOAT_ACCUMULATION = "--training.accumulation=float"
+"""The setting that `--data-parallel` implies, unless it is given."""
+_LIMITS = {
+    "data_parallel": (1, MAX_BATCH_MULTIPLIER),
+    "batch_multiplier": (1, MAX_BATCH_MULTIPLIER),
+    "default_seed": (0, MAX_SEED),
+    "gpus_per_rank": (1, 128),
+}
 _BOOLEANS = {"true": True, "false": False}
 _SURVIVE_COUNTS = ("data_shards", "prompts_per_item")
 _SURVIVE_CHOICES: dict[str, dict[str, Any]] = {
@@ -29,9 +37,12 @@ _SURVIVE_CHOICES: dict[str, dict[str, Any]] = {
 class ScriptOptions:
     """The options of a launched script. None means that the option wasn't given."""
 
+    data_parallel: int | None = field(default=None, kw_only=True)
+    """Compute what DDP computes on N ranks, on whichever groups are alive: N times the script's batch, with float
+    accumulation in a fixed order. N is fixed for the run. It also sets the default of --groups."""
     batch_multiplier: int | None = None
-    """Multiply the microbatches of each step by N, as DDP's world size does, so that N groups can work on a script
-    that has one microbatch per step. This multiplies the global batch size, and is fixed for the run. Default: 1."""
+    """Multiply the microbatches of each step by N, as --data-parallel does, but leave the number of groups and the
+    accumulation as they are. It is fixed for the run. Default: 1."""
     default_seed: int | None = None
     """Seed of the global random number generators when the script starts. A seed that the script sets replaces it.
     It is fixed for the run. Default: a random seed, or 0 with --lighthouse or --checkpoint.store."""
@@ -44,11 +55,15 @@ class ScriptOptions:
     check=false,sequential=true. Default: true."""
 
     def __post_init__(self) -> None:
-        limits = ("batch_multiplier", 1, MAX_BATCH_MULTIPLIER), ("default_seed", 0, MAX_SEED), ("gpus_per_rank", 1, 128)
-        for name, low, high in limits:
+        for name, (low, high) in _LIMITS.items():
             value = getattr(self, name)
             if value is not None and not (type(value) is int and low <= value <= high):
                 raise ConfigError(f"{flag_of(name)} {value}: expected an integer from {low} to {high}")
+        if self.data_parallel and self.batch_multiplier not in (None, self.data_parallel):
+            raise ConfigError(
+                f"--data-parallel {self.data_parallel} and --batch-multiplier {self.batch_multiplier} both multiply "
+                "the batch: give one of them"
+            )
         self.survive_arguments()
 
     @classmethod
@@ -68,6 +83,7 @@ class ScriptOptions:
     def export(self) -> None:
         """Put the options into the environment, from which ranks read them."""
         os.environ[SCRIPT_OPTIONS] = json.dumps(self.to_dict())
+        os.environ[DATA_PARALLEL] = str(self.data_parallel or "")
         if self.batch_multiplier is not None:
             os.environ[BATCH_MULTIPLIER] = str(self.batch_multiplier)
 

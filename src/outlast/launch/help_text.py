@@ -23,8 +23,8 @@ Run a training script on several replica groups, and restart groups that fail.
 A transformers or Lightning script needs no changes; others call `outlast.run`.
 Without a script, run the built-in trainer."""
 _SUMMARY = """\
-  --groups N               replica groups on this host (default: 3)
-  --batch-multiplier N     multiply the global batch, as DDP on N ranks does
+  --data-parallel N        compute what DDP computes on N ranks, despite faults
+  --groups N               replica groups on this host (default: enough, or 3)
   --ranks-per-group N      processes in each group, one per GPU (default: 1)
   --run-dir DIR            run directory; a run that it holds is resumed
   --checkpoint.store URL   bucket to upload checkpoints to, and to resume from

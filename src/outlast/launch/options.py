@@ -48,8 +48,8 @@ class LaunchConfig:
     """TOML config file, or the name of a bundled config (`outlast config --help` lists them). Default: the config in
     --run-dir if it holds a run, otherwise the built-in defaults."""
     groups: int | None = None
-    """Number of replica groups to run on this host. Default: the previous number when resuming with only --run-dir,
-    otherwise fault_tolerance.group_size if it is set, otherwise 3."""
+    """Number of replica groups to run on this host. Default: fault_tolerance.group_size if it is set; as many as
+    --data-parallel needs, or one if other hosts take part; the previous number when resuming; otherwise 3."""
     ranks_per_group: int | None = None
     """Number of processes in each replica group, typically one per GPU. The built-in trainer shards the model across
     them (--parallelism.data_parallel_shard_degree). Default: the previous number when resuming, otherwise 1."""
@@ -187,12 +187,16 @@ class LaunchCommand:
         file: The config file that is named, or else the one that is stored in the run directory.
         resumes: Whether `file` is the stored one.
         names_run_dir: Whether a flag or a named file gives the run directory.
+        data_parallel: The value of a script's `--data-parallel`, if it is given.
+        has_mesh: Whether a group is known to compute each microbatch together, and so to count as one rank of DDP.
     """
 
     args: list[str]
     file: str | None
     resumes: bool
     names_run_dir: bool
+    data_parallel: int | None = None
+    has_mesh: bool = False
 
 
 def read_command(args: Sequence[str]) -> LaunchCommand:
@@ -241,15 +245,6 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         raise ConfigError(f"--nodes-per-group {nodes}: expected 1 to {MAX_RANKS}")
     counts_all_groups = nodes > 1 or not (parsed.with_others or parsed.lighthouse)
     is_site = bool(parsed.lighthouse and parsed.fault_tolerance.bucket)
-    default_groups = 1 if is_site else size if size_given or resumes else DEFAULT_GROUPS
-    groups = default_groups if parsed.groups is None else parsed.groups
-    if not 1 <= groups <= MAX_GROUPS:
-        raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
-    if size_given and counts_all_groups and groups != size:
-        raise ConfigError(
-            f"--groups {groups} contradicts fault_tolerance.group_size = {size}: remove that setting, "
-            "the launcher sets it"
-        )
     degree = parsed.parallelism.data_parallel_shard_degree
     ranks = parsed.ranks_per_group if parsed.ranks_per_group is not None else degree if degree > 0 else nodes
     if not 1 <= ranks <= MAX_RANKS:
@@ -260,12 +255,29 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
             f"--ranks-per-group {ranks} contradicts parallelism.data_parallel_shard_degree = {degree}: remove that "
             "setting, the launcher sets it"
         )
+    if parsed.groups is not None:
+        groups = parsed.groups
+    elif is_site or (command.data_parallel and not counts_all_groups):
+        groups = 1
+    elif command.data_parallel and not size_given:
+        groups = _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks)
+    else:
+        groups = size if size_given or resumes else DEFAULT_GROUPS
+    if not 1 <= groups <= MAX_GROUPS:
+        raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
+    if size_given and counts_all_groups and groups != size:
+        raise ConfigError(
+            f"--groups {groups} contradicts fault_tolerance.group_size = {size}: remove that setting, "
+            "the launcher sets it"
+        )
     sections = {f.name: getattr(parsed, f.name) for f in dataclasses.fields(front_end.settings_class)}
     # there, group_size determines the batch size of inner steps
     is_semi_sync = bool(parsed.fault_tolerance.semi_sync_method)
     size_is_fixed = size_given or (resumes and is_semi_sync)
     # The number of groups on other hosts is unknown.
     expected = size if size_is_fixed else parsed.fault_tolerance.min_replica_size
+    if is_semi_sync and command.data_parallel and not (size_is_fixed or counts_all_groups):
+        expected = _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks)
     expected = groups if counts_all_groups else expected
     sections["fault_tolerance"] = dataclasses.replace(parsed.fault_tolerance, enable=True, group_size=expected)
     sections["parallelism"] = dataclasses.replace(parsed.parallelism, data_parallel_shard_degree=ranks)
@@ -303,6 +315,16 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         has_host=last_value(args, "fault_tolerance.host") is not None,
         ray=ray,
     )
+
+
+def _needed_groups(data_parallel: int, ranks: int) -> int:
+    """Return the number of groups with `ranks` ranks that together have those of `--data-parallel`."""
+    if data_parallel % ranks:
+        raise ConfigError(
+            f"--data-parallel {data_parallel} with {ranks} ranks per group: expected a multiple of {ranks}, because it "
+            "counts the ranks of all groups; with a mesh, where it counts groups, give --groups too"
+        )
+    return data_parallel // ranks
 
 
 def _placement_flags(parsed: _Parsed, args: Sequence[str]) -> dict[str, object]:

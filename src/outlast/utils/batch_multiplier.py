@@ -1,12 +1,23 @@
-"""`outlast launch --batch-multiplier`, which multiplies the microbatches of a step as DDP's world size does."""
+"""`--data-parallel` and `--batch-multiplier`, which multiply the microbatches of a step as DDP's world size does."""
 
 import os
 
 from outlast.errors import ConfigError
-from outlast.utils.startup_notices import IDLE_GROUPS, MULTIPLIED_BATCH
+from outlast.utils.startup_notices import IDLE_GROUPS
 
 BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
 """Environment variable in which the launcher passes the multiplier to its ranks."""
+DATA_PARALLEL = "OUTLAST_DATA_PARALLEL"
+"""The same for `--data-parallel`."""
+
+
+def data_parallel() -> int | None:
+    """Return the N of the run's `--data-parallel N`, or None if it has none.
+
+    Raises:
+        ConfigError: The environment variable isn't a positive integer.
+    """
+    return _read_count(DATA_PARALLEL)
 
 
 def batch_multiplier() -> int:
@@ -15,10 +26,19 @@ def batch_multiplier() -> int:
     Raises:
         ConfigError: The environment variable isn't a positive integer.
     """
-    text = os.environ.get(BATCH_MULTIPLIER) or "1"
-    if not (text.isascii() and text.isdigit() and len(text) < 10 and int(text)):
-        raise ConfigError(f"{BATCH_MULTIPLIER}={text!r}: expected a positive integer, such as the number of groups")
-    return int(text)
+    return data_parallel() or _read_count(BATCH_MULTIPLIER) or 1
+
+
+def multiplier_flag() -> str:
+    """Return the option that multiplies this run's batch as the user gave it, such as `--data-parallel 4`."""
+    return f"{'--data-parallel' if data_parallel() else '--batch-multiplier'} {batch_multiplier()}"
+
+
+def _read_count(variable: str) -> int | None:
+    text = os.environ.get(variable)
+    if text and not (text.isascii() and text.isdigit() and len(text) < 10 and int(text)):
+        raise ConfigError(f"{variable}={text!r}: expected a positive integer, such as the number of groups")
+    return int(text) if text else None
 
 
 def batch_size_notices(microbatches: int, samples: int | None, workers: int, epoch_steps: int = 0) -> list[str]:
@@ -30,16 +50,15 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
         workers: The number of groups times their ranks.
         epoch_steps: The steps per epoch, if the script may have derived a schedule from its loader's length.
     """
-    lines, multiplier = list[str](), batch_multiplier()
-    if multiplier > 1:
+    lines = list[str]()
+    if batch_multiplier() > 1:
         size = f" of {samples} samples: the global batch size is {microbatches * samples}" if samples else ""
         size += f"; an epoch has {epoch_steps} steps, so size per-step schedules by that" if epoch_steps else ""
-        lines.append(f"{MULTIPLIED_BATCH} {multiplier}: each step has {microbatches} microbatches{size}")
-    if microbatches < workers:
-        wanted = -(-workers // (microbatches // multiplier))
+        lines.append(f"{multiplier_flag()}: each step has {microbatches} microbatches{size}")
+    if microbatches < workers and not data_parallel():  # with that option, further groups are meant as spares
         lines.append(
             f"{IDLE_GROUPS} {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
             f"{workers - microbatches} of them will be idle; to use all, start a new run with "
-            f"--batch-multiplier {wanted}, which multiplies the global batch size as DDP does"
+            f"--data-parallel {workers}, which multiplies the global batch size as DDP does"
         )
     return lines

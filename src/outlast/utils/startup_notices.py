@@ -3,7 +3,7 @@
 SURVIVE_APPLIED = "outlast: calling survive"
 DEFAULT_SEED = "outlast: the script sets no seed other than the default"
 PLAIN_LOOP = "warning: the script made an optimizer step outside outlast.run"
-MULTIPLIED_BATCH = "--batch-multiplier"
+MULTIPLIED_BATCH = "--data-parallel", "--batch-multiplier"
 OMITTED_SETTINGS = "notice: a resume doesn't compare"
 UNUSED_SEED = "notice: shuffling and dropout use seed 0, not"
 IDLE_GROUPS = "warning: a step has"
@@ -20,6 +20,6 @@ SEE_STATE = "; see `outlast docs state`"
 
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
-    starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
+    starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
     warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON
     return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings))

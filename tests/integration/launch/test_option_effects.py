@@ -315,6 +315,13 @@ def test_the_options_of_one_host(tmp_path: Path) -> None:
     assert not [option for option in found if found[option] == without[option]]
 
 
+@shows("--data-parallel")
+def test_data_parallel_chooses_the_groups_the_batch_and_the_accumulation(tmp_path: Path) -> None:
+    launch = Probe(tmp_path, "--data-parallel=2 --page=off")
+    assert launch.facts()["microbatches"] == 8 and {event["group"] for event in launch.events("spawn")} == {0, 1}
+    assert {event["trajectory"]["accumulation"] for event in launch.events("start")} == {"float"}
+
+
 @shows("--chaos", "--chaos-seed", f"{FT}min_replica_size", f"{FT}interface")
 def test_the_seed_chooses_a_victim_for_which_the_survivor_waits(tmp_path: Path) -> None:
     found = []

@@ -22,7 +22,7 @@ from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import STDERR, logger
 
 HASH_SEED = "PYTHONHASHSEED"
-_FIXED = ("batch_multiplier", "default_seed")
+_FIXED = ("data_parallel", "batch_multiplier", "default_seed")
 """The options that can't change once a run has trained."""
 
 
@@ -33,6 +33,7 @@ class ScriptStart:
     batch_multiplier: int
     default_seed: int
     time_s: float
+    data_parallel: int | None = None
 
 
 def first_value(run_dir: Path, name: str, value: object) -> object:
@@ -67,24 +68,34 @@ def fix_options(run_dir: Path, given: ScriptOptions, new_seed: int, *, is_only_u
     Raises:
         UserError: A given value differs from the run's, or the directory can't be used.
     """
-    if given.batch_multiplier is None and batch_multiplier() > 1:
-        given = dataclasses.replace(given, batch_multiplier=batch_multiplier())
+    if given.batch_multiplier is None and (given.data_parallel or batch_multiplier() > 1):
+        given = dataclasses.replace(given, batch_multiplier=given.data_parallel or batch_multiplier())
     asked = {name: value for name, value in given.to_dict().items() if name in _FIXED}
     has_trained = bool(last_commit(run_dir) or checkpoint_files.checkpoint_steps(run_dir))
     new = dataclasses.replace(ScriptStart(1, new_seed, time.time()), **asked)
     if has_trained:  # without these values: the run began in a single process, or in an earlier version
-        new = dataclasses.replace(new, batch_multiplier=1)
+        new = dataclasses.replace(new, batch_multiplier=1, data_parallel=None)
     start = _parse(run_dir, first_value(run_dir, "start", dataclasses.asdict(new)))
     if changed := [name for name, value in asked.items() if value != getattr(start, name)]:
-        if has_trained or not is_only_user:
-            flag, old = flag_of(changed[0]), getattr(start, changed[0])
+        # The stored settings have the float accumulation of --data-parallel, so another option can't replace it.
+        stored = "data_parallel" if changed[0] == "batch_multiplier" and start.data_parallel else changed[0]
+        if has_trained or not is_only_user or stored != changed[0]:
+            old = getattr(start, stored)
+            started = f"without {flag_of(stored)}" if old is None else f"with {flag_of(stored)} {old}"
             raise ConfigError(
-                f"{flag} {asked[changed[0]]}, but the run in {run_dir} was started with {flag} {old}, which is fixed "
-                "for the run: omit the flag, or start a new run in another directory"
+                f"{flag_of(changed[0])} {asked[changed[0]]}, but the run in {run_dir} was started {started}, which is "
+                "fixed for the run: omit the flag, or start a new run in another directory"
             )
         start = dataclasses.replace(start, **asked)
         write_atomic(run_dir / "start" / "values.json", json.dumps(dataclasses.asdict(start)))
-    return dataclasses.replace(given, batch_multiplier=start.batch_multiplier, default_seed=start.default_seed)
+    return dataclasses.replace(given, **{name: getattr(start, name) for name in _FIXED})
+
+
+def stored_data_parallel(run_dir: str | None) -> int | None:
+    """Return the `--data-parallel` of the run in a directory, if there is one, without writing anything."""
+    if not run_dir or not os.path.exists(Path(run_dir, "start")):  # noqa: PTH110 (Path.exists may raise)
+        return None
+    return _parse(Path(run_dir), first_value(Path(run_dir), "start", None)).data_parallel
 
 
 def fix_hash_seed(run_dir: Path) -> dict[str, str]:
@@ -113,8 +124,8 @@ def stored_hash_seed(run_dir: Path) -> dict[str, str]:
 
 def _parse(run_dir: Path, values: object) -> ScriptStart:
     match values:
-        case {"batch_multiplier": int(multiplier), "default_seed": int(seed), "time_s": float(time_s)}:
-            return ScriptStart(multiplier, seed, time_s)
+        case {"batch_multiplier": int(multiplier), "default_seed": int(seed), "time_s": float(time_s), **others}:
+            return ScriptStart(multiplier, seed, time_s, multiplier if others.get("data_parallel") else None)
         case _:
             raise _damaged(run_dir / "start" / "values.json", "a value is missing")
 

@@ -19,7 +19,7 @@ from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.pinned_checkpoint import PinnedCheckpoint
 from outlast.tools.replay.record import Segment
 from outlast.tools.replay.request import ReplayRequest
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 from outlast.utils.user_program import Program
 
 STARTING_POINTS = ("trainer", "torchtitan")
@@ -133,7 +133,8 @@ def _config_text(run_dir: Path, segment: Segment, options: ReplayOptions) -> str
 def script_environment(segment: Segment) -> dict[str, str]:
     """Return the environment variables through which the launcher passed its options to a script."""
     options = segment.process.program.options if segment.process.program else ScriptOptions()
-    return {SCRIPT_OPTIONS: json.dumps(options.to_dict()), BATCH_MULTIPLIER: str(options.batch_multiplier or 1)}
+    sizes = {BATCH_MULTIPLIER: str(options.batch_multiplier or 1), DATA_PARALLEL: str(options.data_parallel or "")}
+    return {SCRIPT_OPTIONS: json.dumps(options.to_dict()), **sizes}
 
 
 def with_mirror(request: ReplayRequest, run_started_at: float) -> ReplayRequest:
