@@ -14,7 +14,7 @@ from outlast.data.prepared_loader import PreparedLoader
 from outlast.data.sample_orders import has_exact_length
 from outlast.errors import ConfigError, DataError
 from outlast.events import OPEN_ENDED_STEPS
-from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class BatchFeed:
         if not is_sized_by_loader or length <= epochs * epoch_steps + 1:
             return None
         return (
-            f"{type(scheduler).__name__} is sized for {length} steps, but --batch-multiplier {multiplier} shortens "
+            f"{type(scheduler).__name__} is sized for {length} steps, but {multiplier_flag()} shortens "
             f"the epochs, and not len(loader): size it for {epochs * epoch_steps} steps, {epoch_steps} per epoch"
         )
 

@@ -60,7 +60,7 @@ class Run:
 
     Attributes:
         group: This replica group's id.
-        microbatches: The number of microbatches per step, including any `--batch-multiplier`.
+        microbatches: The number of microbatches per step, including the factor of `--data-parallel`.
         state: A dictionary of plain values that is checkpointed and healed with the rest: `run.state["best"] = loss`.
     """
 

@@ -32,7 +32,7 @@ Compared = TypeVar("Compared", Commit, Validation)
 SCHEDULE_FIELDS = ("samples", "tokens", "units", "lr")
 """Commit fields that are equal in every attempt at a step, in either accumulation mode."""
 NUMERIC_FIELDS = ("loss", "grad_norm", "skipped", "lineage")
-"""Commit fields that depend on the accumulated sums. With exact accumulation they are equal in every attempt."""
+"""Commit fields that depend on the accumulated sums. In a reproducible run they are equal in every attempt."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ def find_violations(run: RecordedRun) -> list[Finding]:
 def allowed_differences(run: RecordedRun) -> list[Finding]:
     """Return a note for each step whose attempts gave different results in a run that isn't reproducible.
 
-    This is not a violation, because the order of a float summation or a kernel's rounding varies between attempts.
+    This is not a violation, because the order of a float summation or a kernel's rounding may vary between attempts.
     """
     if run.is_reproducible:
         return []
@@ -320,7 +320,7 @@ def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
 
 
 def _check_validation_losses(run: RecordedRun) -> Iterator[Finding]:
-    """Check that, with exact accumulation, all groups report the same validation loss for a step."""
+    """Check that, in a reproducible run, all groups report the same validation loss for a step."""
     if not run.is_reproducible:
         return
     for step, validations in group_by(run.all(Validation), lambda v: v.step).items():
@@ -370,7 +370,7 @@ def _check_digests(run: RecordedRun) -> Iterator[Finding]:
     for step, found in run.digests.items():
         first_by_lineage: dict[str | None, Digest] = {}
         for d in found:
-            # With float accumulation, only groups with the same commit history must have identical weights.
+            # If the run isn't reproducible, only groups with the same commit history must have identical weights.
             lineage = None if run.is_reproducible else _lineage(run, d)
             if not run.is_reproducible and lineage is None:
                 continue

@@ -104,6 +104,7 @@ class Start(Record):
     trajectory: Mapping[str, Any]
     arithmetic: int = 1
     trainer: str = ""
+    shares: tuple[int, int] | None = _parsed(event_checks.span, default=None)
 
     @property
     def is_script(self) -> bool:
@@ -359,6 +360,13 @@ class Nondeterminism(Record):
     """Event: a group has learned that the run isn't reproducible."""
 
     reason: str
+
+
+@_event("shares")
+class Shares(Record):
+    """Event: from now on, a group adds floats in this many terms and shares per term, or in no fixed order."""
+
+    shares: tuple[int, int] | None = _parsed(event_checks.span, default=None)
 
 
 @_event("died", LAUNCHER_KINDS)

@@ -191,6 +191,7 @@ def _summary(a: Audit, name: str) -> Table:
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
         ("shared weights equal" if a.rounds else "digests equal", _yes_no(a.digests_equal)),
         *([("reproducible", _literal(f"no: {a.nondeterminism}. {_NOT_REPRODUCIBLE}"))] if a.nondeterminism else ()),
+        *([("float accumulation", _describe_shares(a))] if a.accumulation == "float" and not a.rounds else ()),
         ("final digest", _literal(a.final_digest or "none logged")),
         ("final loss", "none" if a.final_loss is None else repr(a.final_loss)),
         ("groups, process starts", f"{a.groups}, {a.lives}"),
@@ -202,6 +203,10 @@ def _summary(a: Audit, name: str) -> Table:
     for row in rows:
         table.add_row(*row)
     return table
+
+
+def _describe_shares(a: Audit) -> str:
+    return f"{pluralize(a.shares[0], 'term')} of {pluralize(a.shares[1], 'share')}" if a.shares else "no fixed order"
 
 
 def _semisync_rows(a: Audit, r: SemiSyncStats) -> list[tuple[str, str]]:
@@ -245,7 +250,12 @@ def _describe_comparison(comparison: Comparison, audits: list[Audit]) -> str:
         )
     if d is not None:
         where = f"{noun} {d.step}, " if d.step else ""
-        return f"different trajectories: {where}{d.field} is {d.a!r} in the first run and {d.b!r} in the second"
+        text = f"different trajectories: {where}{d.field} is {d.a!r} in the first run and {d.b!r} in the second"
+        if d.step and audits[0].shares != audits[1].shares:  # at step 0, the settings differ
+            text += (
+                f"; they round differently, because their shares differ: {' and '.join(map(_describe_shares, audits))}"
+            )
+        return text
     if not comparison.same:
         return f"cannot compare trajectories: no {noun} was committed in both runs"
     digests = f"{comparison.common_digests} digests"

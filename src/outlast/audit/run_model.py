@@ -22,6 +22,7 @@ from outlast.audit.records import (
     R,
     Record,
     Round,
+    Shares,
     Start,
     Undo,
     Unit,
@@ -153,6 +154,18 @@ class RecordedRun:
         settings = self.reference.trajectory if self.reference else {}
         return settings.get("training.accumulation", settings.get("accumulation", "exact")) == "exact"
 
+    def shares_of(self, commit: Committed) -> tuple[int, int] | None:
+        """Return the terms and shares per term of a commit's float accumulation, or None if it had no fixed order."""
+        incarnation = self.by_name[commit.life]
+        record = incarnation.latest(Shares, commit.t) or incarnation.start
+        return record and record.shares
+
+    @cached_property
+    def shares(self) -> tuple[int, int] | None:
+        """The result of `shares_of` if it is the same for all commits, otherwise None."""
+        found = set() if self.exact else {*map(self.shares_of, self.all(Committed))}
+        return found.pop() if len(found) == 1 else None
+
     @cached_property
     def nondeterminism(self) -> str:
         """Why a microbatch of this run may have another result each time, or ""."""
@@ -161,7 +174,7 @@ class RecordedRun:
     @property
     def is_reproducible(self) -> bool:
         """Whether all attempts at a step must be bitwise identical."""
-        return self.exact and not self.nondeterminism
+        return (self.exact or bool(self.shares)) and not self.nondeterminism
 
     @cached_property
     def skipped_batches(self) -> SkippedBatches:

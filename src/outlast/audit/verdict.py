@@ -77,6 +77,7 @@ class Audit:
         rounds: Additional results for a semi-synchronous run.
         suspect: The steps to which a faulty host contributed work that was neither rechecked nor rolled back.
         nondeterminism: Why the run isn't reproducible, such as an operation without a deterministic kernel, or "".
+        shares: The terms and the shares per term of float accumulation, if all steps were added in that order.
     """
 
     steps: int
@@ -103,6 +104,7 @@ class Audit:
     rounds: SemiSyncStats | None = None
     suspect: tuple[SuspectSteps, ...] = ()
     nondeterminism: str = ""
+    shares: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True)
@@ -220,6 +222,7 @@ def _common_results(
         "incidents": find_incidents(run, disruptions, history),
         "suspect": suspect,
         "nondeterminism": run.nondeterminism,
+        "shares": run.shares,
     }
 
 

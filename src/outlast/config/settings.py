@@ -36,8 +36,9 @@ class TrainingSettings:
     steps: int | None = trajectory(None)
     """Total number of optimizer steps."""
     accumulation: Literal["exact", "float"] = trajectory("exact")
-    """How microbatch gradients are accumulated. "exact": in int64, which is bitwise identical in any order. "float": in
-    fp32, which is slightly faster and uses the same samples, but whose rounding depends on which groups took part.
+    """How microbatch gradients are accumulated. "exact": in int64, which is bitwise identical for any number of
+    groups and ranks. "float": as DDP does, with less memory and traffic, in shares that are fixed when the run is
+    created, so that faults change no bit either. `--data-parallel` makes "float" the default.
     """
     deterministic: bool = trajectory(True)
     """Use only deterministic algorithms on GPUs. Some are slower. An operation that has none gets a warning, and

@@ -11,7 +11,7 @@ from torch import Tensor
 from transformers import Trainer
 
 from outlast.api.integrations.subclasses import is_user_class
-from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
 
 
 class TracedCount(Tensor):
@@ -44,7 +44,7 @@ def multiplier_warning(trainer: Any) -> str:
     if batch_multiplier() == 1 or not is_summed or not is_user_class(owner):
         return ""
     return (
-        f"warning: with --batch-multiplier, transformers sums {owner.__name__}.compute_loss over "
+        f"warning: with {multiplier_flag()}, transformers sums {owner.__name__}.compute_loss over "
         f"{trainer.args.gradient_accumulation_steps} microbatches, which is right if it divides by num_items_in_batch; "
         "if it returns a mean, set trainer.model_accepts_loss_kwargs = False"
     )

@@ -42,7 +42,7 @@ def scale_generation_batch(trainer: Any, stored: Mapping[str, Any], stack: ExitS
         completions, generations = sizes["generation_batch_size"], args.num_generations
         message = (
             f"a generation batch has {completions} completions, however many ranks compute them: expected a multiple "
-            f"of num_generations={generations}; pass --batch-multiplier with the number of ranks"
+            f"of num_generations={generations}; pass --data-parallel with the number of ranks"
         )
         reject_unsupported(trainer, {message: completions % generations != 0})
     elif hasattr(args, "generation_batch_size"):  # it counts prompts

@@ -82,7 +82,7 @@ def unsharded(loader: Any) -> Any:
 
 def _check_sharded(loader: Any, devices: int) -> None:
     """Raise a `ConfigError` unless each device's share of a loader can be read by changing its sampler's `rank`."""
-    remedy = "or set devices=1 and use more groups with --batch-multiplier"
+    remedy = "or set devices=1 and use more groups with --data-parallel"
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         raise ConfigError(f"a training loader is streamed to {devices} devices: expected a map-style dataset, {remedy}")
     sampler = _sampler(loader)
@@ -174,7 +174,7 @@ class _DeviceSources:
         if not all(source.is_indexed for source in sources):
             raise ConfigError(
                 f"a training loader can only be read in order, but the trainer has {len(sources)} devices: expected a "
-                "sampler with an exact length; or set devices=1 and use more groups with --batch-multiplier"
+                "sampler with an exact length; or set devices=1 and use more groups with --data-parallel"
             )
         self._sources, self._strategy, first = sources, strategy, sources[0]
         self.length, self.available, self.commit = first.length, first.available, first.commit

@@ -1,4 +1,4 @@
-"""`outlast launch --batch-multiplier W` in Lightning: train as DDP on W ranks would. Uses private names of Lightning.
+"""`outlast launch --data-parallel W` in Lightning: train as DDP on W ranks would. Uses private names of Lightning.
 
 Lightning's loop visits every batch, and accumulates W times as many. W consecutive batches form a *global batch*, which
 DDP's ranks would compute at once. Settings that count batches count global batches, as they do under DDP.
@@ -12,7 +12,7 @@ from typing import Any, cast
 from torch.utils.data import DataLoader
 
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
-from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
 from outlast.utils.patching import replaced
 
 
@@ -27,7 +27,7 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
         multiplier = batch_multiplier()
         if multiplier > 1 and not getattr(module, "automatic_optimization", True):
             raise ConfigError(
-                f"--batch-multiplier {multiplier} with {type(module).__name__}.automatic_optimization = False: "
+                f"{multiplier_flag()} with {type(module).__name__}.automatic_optimization = False: "
                 "expected 1, because training_step applies each batch's gradient itself; raise the batch size instead"
             )
     if multiplier == 1:
@@ -59,8 +59,8 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
         setting = f"val_check_interval={interval}" if needed > 1 else "the batch size"
         raise exit_for_error(
             ConfigError(
-                f"--batch-multiplier {multiplier} leaves {count} global batches in an epoch: expected at least "
-                f"{needed}; lower the multiplier or {setting}"
+                f"{multiplier_flag()} leaves {count} global batches in an epoch: expected at least "
+                f"{needed}; lower that number or {setting}"
             )
         )
     loop.max_batches = min(loop.max_batches, count * multiplier)

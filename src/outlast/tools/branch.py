@@ -194,6 +194,8 @@ def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> 
     threads = plan.fingerprint.get("threads", 1)
     flags += [f"--training.threads={threads}"] * (threads != 1)
     flags += ["--training.deterministic=false"] * (process.platform.get("deterministic") is False)
+    accumulation, default = plan.fingerprint.get("accumulation"), "float" if recorded.options.data_parallel else "exact"
+    flags += [f"--training.accumulation={accumulation}"] * (accumulation not in (None, default))
     layout = {"groups": process.groups or 1, "ranks": plan.ranks, "flags": flags}
     write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout))
     command = shlex.join([*words, *flags, *(["--", *program.args] if program.args else [])])

@@ -62,8 +62,16 @@ def test_an_abandoned_commit_is_allowed_if_bitwise_identical() -> None:
     assert a.incidents[0].redone_units == a.redone_units == 2
 
 
-@pytest.mark.parametrize(("accumulation", "kept"), [("float", True), ("exact", False)])
-def test_a_differing_abandoned_commit_is_allowed_only_with_float_accumulation(accumulation: str, kept: bool) -> None:
+def with_shares(events: list[dict], shares: list[int] | None) -> list[dict]:
+    return [event | {"shares": shares} if event["kind"] == "start" else event for event in events]
+
+
+@pytest.mark.parametrize(
+    ("accumulation", "shares", "kept"), [("float", None, True), ("float", [3, 1], False), ("exact", None, False)]
+)
+def test_a_differing_abandoned_commit_is_allowed_only_if_floats_have_no_fixed_order(
+    accumulation: str, shares: list[int] | None, kept: bool
+) -> None:
     run = FakeRun(accumulation=accumulation)
     run.start(0, 1, 2)
     run.run(to=1)
@@ -74,7 +82,7 @@ def test_a_differing_abandoned_commit_is_allowed_only_with_float_accumulation(ac
     run.kill(2)
     run.retry()
     run.salt = 1e-9
-    a = audit(run.run(to=8).end())
+    a = audit(with_shares(run.run(to=8).end(), shares))
     assert (a.broken == ()) is kept
     assert not a.digests_equal
     if kept:
@@ -318,6 +326,37 @@ def test_two_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = json.loads(capsys.readouterr().out)
     assert not out["same"] and len(out["runs"]) == 2
     assert out["difference"] == {"step": 5, "field": "loss", "a": 1.0, "b": None}
+
+
+def test_the_shares_are_those_with_which_all_steps_were_committed() -> None:
+    def shares(changed_after: int, groups: tuple[int, ...]) -> tuple[int, int] | None:
+        run = FakeRun(accumulation="float")
+        run.start(0, 1)
+        run.run(to=changed_after).t += 1
+        for group in groups:
+            run.emit("shares", group, shares=[3, 1])
+        return audit(with_shares(run.run(to=8).end(), [2, 1])).shares
+
+    assert [shares(0, ()), shares(0, (0, 1)), shares(4, (0, 1))] == [(2, 1), (3, 1), None]
+
+
+def test_a_comparison_says_if_the_accumulation_differs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def stored(name: str, shares: list[int] | None, salt: float = 0.0, accumulation: str = "float") -> str:
+        run = FakeRun(accumulation=accumulation)
+        run.start(0, 1)
+        run.salt = salt
+        return write(tmp_path / name, with_shares(run.run(to=8).end(), shares))
+
+    first = stored("first", [2, 1])
+    for other, code, ending in [
+        (stored("equal", [1, 2]), 0, "all bitwise identical"),
+        (stored("faulty", [2, 1], 1e-9), 1, "in the second"),
+        (stored("ranks", [1, 2], 1e-9), 1, "their shares differ: 2 terms of 1 share and 1 term of 2 shares"),
+        (stored("free", None, 1e-9), 1, "their shares differ: 2 terms of 1 share and no fixed order"),
+        (stored("exact", None, 1e-9, "exact"), 1, "is 'float' in the first run and 'exact' in the second"),
+    ]:
+        assert audit_command([first, other]) == code
+        assert capsys.readouterr().out.endswith(f"{ending}\n")
 
 
 def test_invalid_arguments_and_unreadable_runs_are_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -49,7 +49,7 @@ class IntegrationRun(Run):
             model: The model with its initial weights.
             objects: The other stateful objects, whose order is part of the checkpoint format. One is the
                 `FingerprintEntries` with the trainer's settings and hashes of its data.
-            options: Arguments of `outlast.run`, with `steps` and the `microbatches` after `--batch-multiplier`. By
+            options: Arguments of `outlast.run`, with `steps` and the `microbatches` after `--data-parallel`. By
                 default, a microbatch is computed twice only if other groups depend on it, and `accumulate_in_backward`
                 is on if the model isn't small.
             find_obstacle: Returns a clause that says which code could use a microbatch's `p.grad`, or an empty string.

@@ -50,8 +50,9 @@ def rehearse_command(args: Sequence[str]) -> int:
         raise ConfigError("a rehearsal doesn't read the settings of an existing run: name the script, or pass --config")
     if flags := [f"--{name}" for name in _MULTI_HOST if getattr(given, name.replace("-", "_")) is not None]:
         _log(f"ignoring {', '.join(flags)}: all groups run on this host, so the times include no network")
-    if last_value(options, "groups") == "1":
-        _log("using two groups instead of one, because a heal needs a peer")
+    needs_one = last_value(options, "data_parallel") in ("1", last_value(options, "ranks_per_group") or "1")
+    if (groups := last_value(options, "groups")) == "1" or (needs_one and not groups):
+        _log("using two groups, because a heal needs a peer")
         options.append("--groups=2")
     # Both runs need one seed, and nothing may reach the user's run, store, alerts or trackers.
     options = (

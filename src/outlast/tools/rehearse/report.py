@@ -56,6 +56,7 @@ def _measure_costs(events: Events) -> dict[str, Any]:
         "sent_bytes": round(median(sent or [0])),
         "microbatches": starts[0]["units"],
         "groups": starts[0]["groups"],
+        "shares": starts[0].get("shares"),
         "working_groups": max(sum(map(bool, commit["by"].values())) for commit in select(events, "commit")),
         "throughput_without_one": states[0]["throughput_without_one"],
     }
@@ -114,10 +115,12 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield "traffic", f"{decimal(costs['sent_bytes'])} sent per group and step, over TCP"
     microbatches = pluralize(costs["microbatches"], "microbatch", "es")
     work = f"{costs['working_groups']} of {costs['groups']} have work, with {microbatches} per step"
-    remedy = ". Use more microbatches, or for a script, --batch-multiplier" * (
-        costs["working_groups"] < costs["groups"]
+    is_idle = costs["working_groups"] < costs["groups"]
+    remedy = ". The others are spares" if costs["shares"] else ". Use more microbatches, or a script's --data-parallel"
+    yield (
+        "groups",
+        f"{work}; {costs['throughput_without_one']:.0%} of the throughput if one is missing{remedy * is_idle}",
     )
-    yield "groups", f"{work}; {costs['throughput_without_one']:.0%} of the throughput if one is missing{remedy}"
 
 
 def _time(seconds: float) -> str:

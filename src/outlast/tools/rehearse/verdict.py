@@ -16,7 +16,7 @@ _SEMI_SYNC = (
     "The run survived the faults and its groups agree, but semi-synchronous training isn't reproducible, so the two "
     "runs can't be compared. The costs are per round"
 )
-_FLOAT = "float accumulation rounds differently when microbatches move to another group; use exact accumulation"
+_FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
     "A restarted process lacks some state; see any warnings below. Keep it as plain values or tensors in a variable or "
     "an attribute of your script, or derive it from the step number; see `outlast docs state`"
@@ -98,7 +98,9 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     """
     first, second, faults = audit(plain), audit(disturbed), find_faults(disturbed)
     steps = max((event["step"] for event in select(disturbed or plain, STATE)), default=0)
-    cause = first.nondeterminism or second.nondeterminism or _FLOAT * (first.accumulation == "float")
+    cause = (
+        first.nondeterminism or second.nondeterminism or _FLOAT * (first.accumulation == "float" and not first.shares)
+    )
     caveat = cause and f"The run isn't reproducible in general: {cause}"
     if not first.rounds and (found := min(_differences(plain, disturbed), key=lambda d: d[0], default=None)):
         step, names = found

@@ -64,7 +64,7 @@ def rounding_causes(
     """Return the reasons why a replay may round differently than the run did.
 
     Args:
-        recorded: The run's `trajectory`, `ranks` and `nondeterminism`, and whether it had `several_groups`.
+        recorded: The run's `trajectory`, `ranks`, `shares` and `nondeterminism`, and whether it had `several_groups`.
         replayed: The replay's `trajectory`, `ranks` and `platform`.
         platforms: The platforms of the groups that computed the step. They agreed, so it suffices to match one.
     """
@@ -78,7 +78,8 @@ def rounding_causes(
     causes = [f"the run had {name} {then}, and the replay has {now}" for name, (then, now) in found.items()]
     if found.keys() == {"kernels"}:
         causes = ["this host's math library chooses other kernels than the run's did"]
-    if "float" in (old.get("training.accumulation"), old.get("accumulation")) and recorded["several_groups"]:
+    is_float = "float" in (old.get("training.accumulation"), old.get("accumulation"))
+    if is_float and recorded["several_groups"] and not recorded["shares"]:
         causes.append("the run summed gradients as floats, whose rounding depends on how its groups shared the work")
     if any(each.get("deterministic") is False and each.get("device") != "cpu" for each in platforms):
         causes.append("the run allowed nondeterministic GPU kernels")

@@ -11,7 +11,7 @@ from outlast.audit.run_model import RecordedRun, split_at_changes
 from outlast.errors import UserError
 from outlast.state.storage.program_record import ProgramRecord, launched_program, read_program
 
-_KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint", "wrong", "nondeterminism")
+_KINDS = ("start", "commit", "digest", "change", "undo", "checkpoint", "wrong", "nondeterminism", "shares")
 
 
 @dataclass(frozen=True)
@@ -64,12 +64,14 @@ class Segment:
         end: Its last step.
         process: A process that trained its first step.
         is_replicated: Whether that process was a replica group.
+        shares: The terms and the shares per term of float accumulation, if their order was fixed.
     """
 
     begin: int
     end: int
     process: Process
     is_replicated: bool
+    shares: tuple[int, int] | None = None
 
 
 def _typed(event: Mapping[str, Any], name: str, kind: type) -> Any:
@@ -161,18 +163,18 @@ class RunRecord:
         Raises:
             UserError: The events of all processes that trained them are missing.
         """
-        current, is_replicated = None, False
+        current, is_replicated, shares = None, False, None
         for step in range(begin + 1, end + 1):
             if not (commit := self.commit(step)) or not (processes := self.committers(step)):
                 continue
-            if current and self._is_boundary(step - 1, current, processes):
-                yield Segment(begin, step - 1, current, is_replicated)
+            if current and (self._is_boundary(step - 1, current, processes) or self._run.shares_of(commit) != shares):
+                yield Segment(begin, step - 1, current, is_replicated, shares)
                 begin, current = step - 1, None
             if not current:
-                current, is_replicated = processes[0], commit.key is not None
+                current, is_replicated, shares = processes[0], commit.key is not None, self._run.shares_of(commit)
         if not current:
             raise UserError(f"{self.run_dir}/events has no record of step {end}: use a run directory that has one")
-        yield Segment(begin, end, current, is_replicated)
+        yield Segment(begin, end, current, is_replicated, shares)
 
     def _is_boundary(self, step: int, current: Process, following: list[Process]) -> bool:
         if step in self._reopened or following[0].start.trajectory != current.start.trajectory:

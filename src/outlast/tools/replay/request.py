@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,7 @@ class ReplayRequest:
         shows_output: Whether the ranks' output goes to stderr, instead of a file in the scratch directory.
         writable: The directories that the program may change.
         allows_network: Whether it may connect to anything but its own processes.
+        shares: The terms and the shares per term of float accumulation, if their order was fixed.
         descriptors: The open files of the checkpoint that is loaded.
         allow_change: The entries in which the fingerprint differs from that of the checkpoint that is loaded.
         checks_start: Whether the loaded state must have its recorded digest, which other settings or ranks change.
@@ -59,6 +61,7 @@ class ReplayRequest:
     shows_output: bool
     writable: list[str]
     allows_network: bool
+    shares: Sequence[int] | None = None
     descriptors: list[int] = field(default_factory=list)
     allow_change: list[str] = field(default_factory=list)
     checks_start: bool = False

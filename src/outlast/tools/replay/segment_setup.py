@@ -89,6 +89,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         shows_output=options.shows_output,
         writable=["/"] if is_built_in else [str(scratch.parent), *options.writable],
         allows_network=is_built_in or options.allows_network,
+        shares=segment.shares,
     )
 
 
