@@ -6,9 +6,8 @@ from typing import Any, cast
 
 from outlast.api.integrations.mixins import with_mixin
 from outlast.lightning.internals import Mixin
-from outlast.lightning.multiplied_batches import global_indices
+from outlast.lightning.multiplied_batches import device_multiplier, global_indices
 from outlast.lightning.session import Session
-from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import replaced
 
 
@@ -57,10 +56,11 @@ class EpochLoop(Mixin):
         return self._global_indices[1] if self._global_indices else super().total_batch_idx
 
     def _counting_global_batches(self) -> AbstractContextManager[None]:
-        return replaced(self, "_global_indices", global_indices(self) if batch_multiplier() > 1 else None)
+        return replaced(self, "_global_indices", global_indices(self) if device_multiplier(self.trainer) > 1 else None)
 
     def _should_check_val_fx(self, *args: Any) -> bool:
-        is_complete = self.batch_progress.current.ready % batch_multiplier() == 0 or self._num_ready_batches_reached()
+        multiplier = device_multiplier(self.trainer)
+        is_complete = self.batch_progress.current.ready % multiplier == 0 or self._num_ready_batches_reached()
         is_stopping = self.trainer.should_stop and self.trainer.fit_loop._can_stop_early
         with self._counting_global_batches():
             return (is_complete or is_stopping) and super()._should_check_val_fx(*args)

@@ -12,8 +12,13 @@ from typing import Any, cast
 from torch.utils.data import DataLoader
 
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
-from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
+from outlast.utils.batch_multiplier import batch_multiplier, data_parallel, multiplier_flag
 from outlast.utils.patching import replaced
+
+
+def device_multiplier(trainer: Any) -> int:
+    """Return W for each of the trainer's devices, which are among the ranks that `--data-parallel` counts."""
+    return batch_multiplier() // (trainer.world_size if data_parallel() else 1)
 
 
 @contextmanager
@@ -21,10 +26,12 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
     """Context manager for `trainer.fit(module)` that multiplies `accumulate_grad_batches`.
 
     Raises:
-        SystemExit: The module uses manual optimization, whose batches can't be accumulated.
+        SystemExit: The module uses manual optimization, whose batches can't be accumulated, or the devices don't fit.
     """
     with exit_on_user_error():
-        multiplier = batch_multiplier()
+        if (data_parallel() or 0) % trainer.world_size:
+            raise ConfigError(f"{multiplier_flag()}: expected a multiple of the trainer's {trainer.world_size} devices")
+        multiplier = device_multiplier(trainer)
         if multiplier > 1 and not getattr(module, "automatic_optimization", True):
             raise ConfigError(
                 f"{multiplier_flag()} with {type(module).__name__}.automatic_optimization = False: "
@@ -39,7 +46,7 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
 
 def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
     """Call Lightning's `setup_data`, with `limit_train_batches` and `val_check_interval` in global batches."""
-    trainer, multiplier = loop.trainer, batch_multiplier()
+    trainer, multiplier = loop.trainer, device_multiplier(loop.trainer)
     if multiplier == 1 or loop._combined_loader is not None:
         setup_data()
         return
@@ -71,7 +78,7 @@ def set_up_multiplied(loop: Any, setup_data: Callable[[], None]) -> None:
 def global_indices(epoch_loop: Any) -> tuple[int, int]:
     """Return the index of the current global batch in its epoch, and across epochs."""
     progress, epochs = epoch_loop.batch_progress, max(1, epoch_loop.trainer.current_epoch)
-    multiplier = batch_multiplier()
+    multiplier = device_multiplier(epoch_loop.trainer)
     index = (progress.current.ready - 1) // multiplier
     return index, index + epochs * ceil((progress.total.ready - progress.current.ready) / (epochs * multiplier))
 
@@ -84,7 +91,7 @@ def loss_factor(loop: Any, index: int, length: float) -> float:
         index: The batch's index in the epoch.
         length: The number of batches in the epoch, or infinity while that is unknown.
     """
-    multiplier = batch_multiplier()
+    multiplier = device_multiplier(loop.trainer)
     first = index - index % multiplier
     if multiplier == 1 or first + multiplier < length:
         return 1.0

@@ -7,10 +7,10 @@ import lightning as L
 import pytest
 import torch
 from lightning_programs import PROGRAMS, Plain, Rows, fit
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from outlast.errors import EXIT_REFUSED
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 
@@ -60,6 +60,27 @@ def test_steps_validations_and_weights_are_those_of_the_global_batch(
     assert (found.steps, multiplied.global_step) == (expected.steps, plain.global_step)
     torch.testing.assert_close(multiplied.lightning_module.state_dict(), plain.lightning_module.state_dict())
     assert multiplied.accumulate_grad_batches == k
+
+
+def test_data_parallel_counts_the_trainers_devices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
+    settings = {"max_epochs": 2, "limit_train_batches": 3}
+    plain = fit(program(8, True), tmp_path, 2, lambda trainer: trainer, **settings)
+    monkeypatch.setenv(DATA_PARALLEL, "3")
+    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
+        fit(program(2, True), tmp_path, 2, devices=2, use_distributed_sampler=False, **settings)
+    assert "--data-parallel 3: expected a multiple of the trainer's 2 devices" in capsys.readouterr().err
+
+    class Sharded(program(2, True)):
+        def loader(self) -> Any:
+            sampler = DistributedSampler(Rows(), 2, 0, shuffle=False)
+            return DataLoader(Rows(), 2, sampler=sampler, drop_last=True)
+
+    monkeypatch.setenv(DATA_PARALLEL, "4")
+    found = fit(Sharded, tmp_path, 2, devices=2, **settings)
+    assert found.global_step == plain.global_step
+    torch.testing.assert_close(found.lightning_module.state_dict(), plain.lightning_module.state_dict())
 
 
 @pytest.mark.parametrize(
