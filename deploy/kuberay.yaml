@@ -31,7 +31,7 @@ metadata:
   name: outlast
 spec:
   # For GPUs, request GPU=1 here and nvidia.com/gpu in the workers' limits.
-  entrypoint: outlast launch /code/train.py --groups 4 --ray auto --ray-resources CPU=2,GPU=0 --checkpoint.store s3://bucket/first
+  entrypoint: outlast launch /code/train.py --data-parallel 4 --ray auto --ray-resources CPU=2,GPU=0 --checkpoint.store s3://bucket/first
   submissionMode: HTTPMode
   backoffLimit: 3 # If the head is lost, a new cluster resumes from the bucket.
   shutdownAfterJobFinishes: true

@@ -1,7 +1,7 @@
 #!/bin/bash
 # One host of a run whose replica groups span hosts. Submit it as an array with one task per host, spares included:
 #
-#   sbatch --array=0-4 deploy/slurm.sh --config my.toml --run-dir /shared/mine --groups 2 --nodes-per-group 2
+#   sbatch --array=0-4 deploy/slurm.sh train.py --run-dir /shared/mine --data-parallel 4 --nodes-per-group 2
 #
 # Separate jobs fail separately, whereas Slurm ends a job of several nodes when the node of its batch script is lost.
 #SBATCH --nodes=1

@@ -45,7 +45,9 @@ def test_signal_to_the_batch_shell_checkpoints_and_the_script_resumes(
     workdir: Path, signum: signal.Signals, scontrol_calls: str
 ) -> None:
     tiny = settings(training__steps=STEPS, training__min_unit_ms=20, checkpoint__interval=1000)
-    text = SCRIPT.replace("train.py", " ".join([*tiny, "--fault_tolerance.interface=lo"]))
+    text = SCRIPT.replace(
+        "train.py --data-parallel 4", " ".join([*tiny, "--groups=1", "--fault_tolerance.interface=lo"])
+    )
     assert text != SCRIPT
     run = workdir / "runs" / "6"
     first = start_job(workdir, text)

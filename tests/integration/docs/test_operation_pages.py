@@ -84,7 +84,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def test_launch_resize_stop_and_resume(reader: Reader) -> None:
-    launch = reader.start("launch", "--groups 3", "--batch-multiplier 10", ENDLESS)
+    launch = reader.start("launch", "--data-parallel 3", "--data-parallel 10 --groups 3", ENDLESS)
     reader.wait_for_groups("runs/mine", {0, 1, 2})
     for command, groups in [("--groups 2", {0, 1, 2, 3, 4}), ("leave", {0, 1, 3, 4})]:
         reader.run("launch", command)
@@ -132,7 +132,7 @@ def test_audit_lists_the_injected_fault(reader: Reader) -> None:
     [
         ("launch", "--chaos"),
         ("checkpoints", "--checkpoint.store"),
-        ("costs", "--batch-multiplier"),
+        ("costs", "--groups 9"),
         ("gpus", "--training.deterministic"),
         ("semi-sync", "codec=int4"),
         ("semi-sync", "num_fragments"),
@@ -160,6 +160,6 @@ def test_two_sites_train_with_a_lighthouse(reader: Reader, page: str) -> None:
     first = reader.start(page, "--lighthouse", "--run-dir=first")
     if page == "internet":
         eventually((reader.directory / "mine/settings").exists, "the first site shares its settings")
-    joining = "--batch-multiplier 4 -- ARGS" if page == "internet" else "--lighthouse"
+    joining = "--data-parallel 4 -- ARGS" if page == "internet" else "--lighthouse"
     second = reader.start(page, joining, "--run-dir=second")
     assert (first.end(), second.end()) == (0, 0), first.output() + second.output()

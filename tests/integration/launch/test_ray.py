@@ -147,14 +147,14 @@ class Site:
 
         eventually(lambda: not leftovers(), f"no process or directory is left, as {leftovers()} are", 30)
 
-    def check_final_model(self, file=None):
+    def check_final_model(self, file=None, flags=()):
         """Compare the model that the script has saved, by default in the bucket, with a single process's."""
         if not file:
             file = self.directory / "downloaded.pt"
             self.s3.run(
                 sys.executable, "-c", f"import s3fs; s3fs.S3FileSystem().get('{STORE}/outputs/final.pt', '{file}')"
             )
-        args = ["-m", "outlast.script", "train.py", "--", str(self.slow)]
+        args = ["-m", "outlast.script", "train.py", *flags, "--", str(self.slow)]
         assert Forked(args, self.directory / "alone.out", None, os.environ, self.directory).wait(TIMEOUT_S) == 0
         found, expected = (torch.load(each) for each in (file, self.directory / "final.pt"))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)
@@ -330,7 +330,7 @@ def test_the_job_of_the_kuberay_manifest_trains_without_a_working_directory(site
     env = json.dumps(yaml.safe_load(job["runtimeEnvYAML"]))
     site.run(f"ray job submit --address {DASHBOARD} --runtime-env-json '{env}' -- {command} -- {site.slow}")
     site.end(EXIT_OK)
-    site.check_final_model()
+    site.check_final_model(flags=["--data-parallel=4"])
 
 
 @pytest.mark.full
