@@ -200,8 +200,8 @@ def count(out: Path, flavor: str, seq: int, units: int, overlaps: bool = True) -
 
     with (
         meter,
-        patch("outlast.trainer.build_optimizer", unfused_optimizer),
-        patch("outlast.trainer.to_device", lambda batch, device: batch.to(device, non_blocking=True)),  # as on a GPU
+        patch("outlast.trainer.base.build_optimizer", unfused_optimizer),
+        patch("outlast.trainer.base.to_device", lambda batch, to: batch.to(to, non_blocking=True)),  # as on a GPU
         ignoring_stale_headers(),
         ThreadPoolExecutor(2) as threads,
     ):
