@@ -15,8 +15,6 @@ import outlast
 from outlast.errors import EXIT_OK
 
 STEPS = 5
-STATE_TENSORS = 48
-"""Of the tiny model and its optimizer. All fit into the slice that each step hashes."""
 
 
 def test_waits_of_the_trainer_on_two_groups(gpu: Runner, tmp_path: Path) -> None:
@@ -38,7 +36,7 @@ def test_waits_of_the_trainer_on_two_groups(gpu: Runner, tmp_path: Path) -> None
             assert step["waits"] == {
                 "wait_for_previous": step["microbatches"],
                 "MainThread": 5,
-                "slice_digest": STATE_TENSORS,
+                "slice_digest": 1,
                 "background exchange": step["chunks"] + 1,
                 "exchange": 2 * step["chunks"],  # for Gloo's copies to the host
             }

@@ -42,6 +42,7 @@ def main() -> None:
             kernels.mean(total, torch.zeros(size), 0x3C5A_0000_0000_0001)
             assert "cvt.rn.f32.f64" in made[-1].asm["ptx"], "a mean is rounded to the nearest, as on a CPU"
             kernels.mix(total, tensor_hash.MULTIPLIERS)
+            kernels.mix(total.repeat(2, 1), tensor_hash.MULTIPLIERS, 2**33)
     for kernel in made:
         assert kernel.asm["cubin"] and not re.search(r"\.(approx|ftz)\b", kernel.asm["ptx"]), kernel.name
 

@@ -49,6 +49,8 @@ def main() -> None:
             assert repr(float(peak)) == repr(abs(value)), f"{value} at {position}"
     words = torch.randint(-(2**63), 2**63 - 1, (SIZE,))
     assert kernels.mix(words, tensor_hash.MULTIPLIERS).equal(tensor_hash.mix_eager(words)), "hashes"
+    rows, first = words.view(2, -1), 2**33
+    assert kernels.mix(rows, tensor_hash.MULTIPLIERS, first).equal(tensor_hash.mix_eager(rows, first)), "hashes of rows"
 
 
 if __name__ == "__main__":

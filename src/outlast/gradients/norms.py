@@ -1,20 +1,20 @@
 """L2 norms of gradients, bitwise identical for any number of threads and ranks."""
 
 import math
-from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.gradients.numerics.flat_gradients import SMALL
+from outlast.gradients.numerics.flat_gradients import stacked
 from outlast.parallel import Ranks
-from outlast.parallel.shards import local, local_row_range
+from outlast.parallel.shards import local
 
 _ROW = 4096
+_BLOCK = 1 << 26
+"""The most elements of a matrix that are converted and squared at once."""
 
 
 def sum_of_squares(flat: Tensor) -> float:
@@ -27,7 +27,7 @@ def sum_of_squares(flat: Tensor) -> float:
     rows = [flat[:aligned].view(-1, _ROW), *([flat[aligned:].view(1, -1)] if aligned < flat.numel() else [])]
     for dtype in (None, torch.float64):
         norms = [torch.linalg.vector_norm(part, dim=1, dtype=dtype).double() for part in rows]
-        total = _fsum(torch.cat(norms).square())
+        total = _fsum(_exact_terms(torch.cat(norms).square()))
         if _SMALLEST_SQUARE < total < math.inf:
             break
     return total
@@ -41,8 +41,8 @@ _FSUM_BLOCK = 1 << 16
 _HALF_BITS = 26
 
 
-def _fsum(values: Tensor) -> float:
-    """Return the correctly rounded sum of non-negative float64 values, as `math.fsum` does, but vectorized.
+def _exact_terms(values: Tensor) -> list[float]:
+    """Return a few numbers with the same exact sum as many non-negative float64 values.
 
     Each value is split into two halves of its significand. Halves with the same exponent add up without rounding.
     """
@@ -56,6 +56,10 @@ def _fsum(values: Tensor) -> float:
         for half in (high, block.numpy() - high):
             sums = np.bincount(exponents, half)
             terms += sums[sums != 0].tolist()
+    return terms
+
+
+def _fsum(terms: Sequence[float]) -> float:
     try:
         return math.fsum(terms)
     except OverflowError:
@@ -70,39 +74,40 @@ def norm_by_rows(grads: Sequence[Tensor], ranks: Ranks) -> float:
     if layout := ranks.layout:
         own = norm_by_rows([local(g.detach()) for g in grads if layout.is_primary(g)], Ranks(device=ranks.device))
         return math.hypot(*ranks.all(own))
-    grads = _stack_small([g if g.layout is torch.strided else g.to_sparse_coo().coalesce().values() for g in grads])
-    total = _sum_of_squared_rows(grads, ranks, torch.float32)
-    if not _SMALLEST_SQUARE < total < math.inf:
-        total = _sum_of_squared_rows(grads, ranks, torch.float64)
+    dense = [g if g.layout is torch.strided else g.to_sparse_coo().coalesce().values() for g in grads]
+    is_sharded = any(isinstance(g, DTensor) for g in dense)
+    if is_sharded:  # only rank 0 counts the replicated ones
+        dense = [local(g.detach()) for g in dense if isinstance(g, DTensor) or not ranks.rank]
+    for min_dtype in (torch.float32, torch.float64):
+        terms = _squared_row_norms(dense, min_dtype)
+        total = _fsum([term for each in ranks.all(_shortened(terms)) for term in each] if is_sharded else terms)
+        if _SMALLEST_SQUARE < total < math.inf:
+            break
     return total**0.5
 
 
-def _stack_small(grads: Sequence[Tensor]) -> list[Tensor]:
-    """Concatenate the rows of small CPU tensors of one shape and dtype. The norm doesn't depend on the rows' order."""
-    alike, others = defaultdict[Any, list[Tensor]](list), list[Tensor]()
-    for g in grads:
-        is_small = type(g) is Tensor and g.is_cpu and g.numel() <= SMALL
-        (alike[g.shape, g.dtype] if is_small else others).append(g)
-    stacked = [g[0] if len(g) == 1 else torch.cat(g) if shape else torch.stack(g) for (shape, _), g in alike.items()]
-    return others + stacked
+def _shortened(terms: list[float]) -> list[float]:
+    """Return the rounded sum of some numbers, followed by what each rounding has lost."""
+    result = [_fsum(terms)]
+    while 0 < abs(result[-1]) < math.inf:
+        result.append(_fsum(terms + [-term for term in result]))
+    return result
 
 
-def _sum_of_squared_rows(grads: Sequence[Tensor], ranks: Ranks, min_dtype: torch.dtype) -> float:
-    sizes = [g.shape[0] if g.dim() else 1 for g in grads]
-    rows = torch.zeros(sum(sizes), dtype=torch.float64, device=local(grads[0]).device if grads else None)
-    is_sharded = any(isinstance(g, DTensor) for g in grads)
-    for g, into in zip(grads, rows.split(sizes), strict=True):
-        if is_sharded and ranks.rank and not isinstance(g, DTensor):
-            continue  # replicated, so only rank 0 counts it
-        part, (lo, hi) = local(g.detach()), local_row_range(g) if g.dim() else (0, 1)
-        part = torch.view_as_real(part.resolve_conj()) if part.is_complex() else part
-        if part.numel():
-            matrix = part.to(torch.promote_types(part.dtype, min_dtype)).contiguous().view(hi - lo, -1)
-            into[lo:hi] = torch.linalg.vector_norm(matrix, dim=1) if matrix.is_cpu else folded_row_norms(matrix)
-    rows = rows.cpu()  # a single device synchronization
-    if is_sharded:
-        ranks.sum_(rows)
-    return _fsum(rows.square_())
+@torch.no_grad()
+def _squared_row_norms(grads: Sequence[Tensor], min_dtype: torch.dtype) -> list[float]:
+    """Return numbers whose exact sum is that of the squared norms of all rows. Wait once for each GPU."""
+    norms = dict[torch.device, list[Tensor]]()
+    for indices, batch in stacked(grads):
+        if not batch.numel():
+            continue
+        batch = torch.view_as_real(batch.resolve_conj()) if batch.is_complex() else batch
+        rows = batch.reshape(len(indices) * math.prod(grads[indices[0]].shape[:1]), -1)
+        for block in rows.split(max(1, _BLOCK // rows.shape[1])) if rows.numel() > _BLOCK else [rows]:
+            matrix = block.to(torch.promote_types(block.dtype, min_dtype)).contiguous()
+            found = torch.linalg.vector_norm(matrix, dim=1) if matrix.is_cpu else folded_row_norms(matrix)
+            norms.setdefault(matrix.device, []).append(found)
+    return [term for each in norms.values() for term in _exact_terms(torch.cat(each).cpu().double().square_())]
 
 
 def folded_row_norms(matrix: Tensor) -> Tensor:

@@ -10,7 +10,7 @@ from typing import TypeVar
 import xxhash
 from torch import Tensor
 
-from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.numerics.tensor_hash import digest_inputs
 from outlast.parallel import Ranks
 from outlast.state.checkpoint.serialization import flatten
 
@@ -19,15 +19,24 @@ T = TypeVar("T")
 
 def content_hash(t: Tensor) -> str:
     """Return a hash of the dtype, the shape and this rank's values of a dense or sparse tensor."""
-    parts = dict[str, Tensor]()
-    try:
-        flatten(t, "", parts)
-    except Exception:  # a quantized or meta tensor can't be saved, which matters only if it changes
-        return f"{t.dtype} {tuple(t.shape)} {t._version}"
-    h = xxhash.xxh3_128(f"{t.dtype} {tuple(t.shape)}".encode())
-    for part in parts.values():
-        h.update(digest_input(part))
-    return h.hexdigest()
+    return content_hashes({"": t})[""]
+
+
+def content_hashes(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Return `content_hash` of each tensor, with one wait for each GPU."""
+    hashes, owners, all_parts = dict[str, xxhash.xxh3_128](), list[str](), list[Tensor]()
+    for name, t in tensors.items():
+        parts, hashes[name] = dict[str, Tensor](), xxhash.xxh3_128(f"{t.dtype} {tuple(t.shape)}".encode())
+        try:
+            flatten(t, "", parts)
+        except Exception:  # a quantized or meta tensor can't be saved, which matters only if it changes
+            hashes[name].update(f" {t._version}".encode())
+            continue
+        owners += [name] * len(parts)
+        all_parts += parts.values()
+    for name, content in zip(owners, digest_inputs(all_parts), strict=True):
+        hashes[name].update(content)
+    return {name: h.hexdigest() for name, h in hashes.items()}
 
 
 class ConstantTensors:
@@ -38,7 +47,7 @@ class ConstantTensors:
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
-        self._hashes = {name: content_hash(t) for name, t in tensors.items()}
+        self._hashes = content_hashes(tensors)
         self._caches = set[str]()
         self._before_forward: dict[str, tuple[int, int]] | None = None
 
@@ -66,7 +75,7 @@ class ConstantTensors:
         """
         if not frozen:
             return {}
-        local_names = [name for name, p in frozen.items() if content_hash(p) != self._hashes.get(name)]
+        local_names = [name for name, h in content_hashes(frozen).items() if h != self._hashes.get(name)]
         changed = {name for rank_names in _gather(local_names, ranks) for name in rank_names}
         return {name: p for name, p in frozen.items() if name in changed}
 
@@ -75,7 +84,7 @@ class ConstantTensors:
 
         All ranks call this together.
         """
-        hashes = {name: content_hash(t) for name, t in buffers.items() if name not in self._caches}
+        hashes = content_hashes({name: t for name, t in buffers.items() if name not in self._caches})
         local_hashes = {name: h for name, h in hashes.items() if h != self._hashes.get(name)}
         gathered = _gather(local_hashes, ranks)
         return {

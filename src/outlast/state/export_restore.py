@@ -18,7 +18,7 @@ from outlast.parallel.devices import decode_device
 from outlast.state.checkpoint.serialization import dtype_named, flatten, memory_of, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe, matches
-from outlast.state.constant_tensors import content_hash
+from outlast.state.constant_tensors import content_hash, content_hashes
 from outlast.state.object_keys import object_label
 from outlast.state.optimizer_state import exact_loading, set_groups
 from outlast.state.pruning import apply_masks, match_parameters
@@ -110,7 +110,7 @@ class _Restore:
             targets = self._targets()
         targets_to_read = {name: t for name, t in targets.items() if name not in self._skipped}
         self._stored.read_into(targets_to_read)
-        self._hashes = {name: content_hash(t) for name, t in targets_to_read.items()}
+        self._hashes = content_hashes(targets_to_read)
         tensors = {name: targets[spec["name"]] for name, spec in self._specs.items()}
         with self._on_all_ranks():
             self._set_registered(tensors)

@@ -15,9 +15,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
 from outlast.errors import UserError
-from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.numerics.tensor_hash import digest_inputs
 from outlast.parallel import Ranks
-from outlast.parallel.shards import full_tensor
 from outlast.state.checkpoint.encoding_cache import EncodingCache
 from outlast.state.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.state.constant_tensors import ConstantTensors
@@ -290,9 +289,10 @@ class StatefulObjects:
         h, tensors = xxhash.xxh3_128(), dict(capture.shared)
         for name, p in self.constants.changed_parameters(capture.constant_parameters, self.ranks).items():
             flatten(p, name, tensors)
-        for name, t in sorted(tensors.items()):
+        names, ranks = sorted(tensors), None if self.ranks.layout else self.ranks
+        for name, content in zip(names, digest_inputs((tensors[name] for name in names), ranks), strict=True):
             h.update(name.encode())
-            h.update(digest_input(t if self.ranks.layout else full_tensor(t)))
+            h.update(content)
         h.update(repr([self.compared(capture.plain), capture.structure]).encode())
         if self.ranks.layout:
             return xxhash.xxh3_128_hexdigest(" ".join(self.ranks.all(h.hexdigest())).encode())

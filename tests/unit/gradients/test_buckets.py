@@ -60,7 +60,6 @@ def step_results(seed: int) -> list[Any]:
 def test_buckets_change_no_gradient_range_or_norm(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     together = step_results(seed)
     monkeypatch.setattr(flat_gradients, "SMALL", -1)
-    monkeypatch.setattr(optimizer, "SMALL", -1)
     assert step_results(seed) == together
 
 
@@ -76,4 +75,4 @@ def test_the_vectorized_sum_of_squares_is_correctly_rounded(seed: int) -> None:
     lowest, highest = [(-3, 3), (-1074, -1000), (-600, 600), (1000, 1024)][seed % 4]
     values = np.ldexp(rng.random(size := [300, 5000, 70_000][seed % 3]), rng.integers(lowest, highest, size))
     expected = math.inf if highest == 1024 else math.fsum(values)
-    assert optimizer._fsum(torch.from_numpy(values)) == expected
+    assert optimizer._fsum(optimizer._exact_terms(torch.from_numpy(values))) == expected

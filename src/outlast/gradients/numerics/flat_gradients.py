@@ -1,6 +1,7 @@
 """Conversion of gradients to flat real tensors, and back to the form that autograd produces."""
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Sequence
 from functools import cache
 
 import torch
@@ -11,6 +12,7 @@ from outlast.parallel.shards import from_local_like, local
 SMALL = 2048
 """The most elements of a CPU tensor for which the fixed cost of an operator outweighs a copy into a batch."""
 _BUCKET = 1 << 17
+_STACK = 1 << 22
 
 
 def flat_size(param: Tensor) -> int:
@@ -45,6 +47,21 @@ def buckets(params: Sequence[Tensor]) -> list[slice]:
             result.append(slice(i, i + 1))
             previous, num_elements = kind, size
     return result
+
+
+def stacked(tensors: Sequence[Tensor], keys: Sequence[Hashable] = ()) -> Iterator[tuple[list[int], Tensor]]:
+    """Yield stacks of bounded size of the tensors with one shape, dtype, device and key, each with their indices.
+
+    A large tensor, or an instance of a subclass, is yielded as it is.
+    """
+    alike = defaultdict[Hashable, list[int]](list)
+    for i, t in enumerate(tensors):
+        alike[(t.shape, t.dtype, t.device, keys[i] if keys else None) if type(t) is Tensor else i].append(i)
+    for indices in alike.values():
+        t = tensors[indices[0]]
+        size = 1 if t.is_cpu and t.numel() > 8 * SMALL else max(1, _STACK // max(t.numel(), 1024))
+        for batch in (indices[start : start + size] for start in range(0, len(indices), size)):
+            yield batch, torch.stack([tensors[i] for i in batch]) if len(batch) > 1 else tensors[batch[0]]
 
 
 def flatten_bucket(grads: Sequence[Tensor | None], sizes: Sequence[int]) -> Tensor | None:

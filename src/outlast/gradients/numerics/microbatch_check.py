@@ -9,18 +9,19 @@ from torch import Tensor, nn
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.gradients.numerics.flat_gradients import flatten_gradient
-from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.numerics.tensor_hash import digest_input, digest_inputs
 
 
 def module_hashes(modules: Sequence[nn.Module]) -> dict[str, int]:
     """Return a hash of each parameter and persistent buffer, keyed by the name to show in messages."""
-    hashes: dict[str, int] = {}
+    hashes, values = dict[str, int](), list[tuple[str, Tensor]]()
     for i, module in enumerate(modules):
         prefix = f"{type(module).__name__}'s " if i else ""
         for name, value in module.state_dict().items():
             if isinstance(value, Tensor) and not name.endswith("_extra_state"):
-                key = f"{prefix}{name}"
-                hashes[key] = xxhash.xxh3_64_intdigest(digest_input(flatten_gradient(value)), hashes.get(key, 0))
+                values.append((f"{prefix}{name}", flatten_gradient(value)))
+    for (key, _), content in zip(values, digest_inputs(value for _, value in values), strict=True):
+        hashes[key] = xxhash.xxh3_64_intdigest(content, hashes.get(key, 0))
     return hashes
 
 
@@ -50,7 +51,8 @@ def tensor_hash(grad: Tensor) -> int:
 
 def gradient_hash(params: Sequence[Tensor]) -> int:
     """Return a hash of the parameters' gradients."""
-    return combine_hashes([None if p.grad is None else tensor_hash(p.grad) for p in params])
+    contents = digest_inputs(flatten_gradient(p.grad) for p in params if p.grad is not None)
+    return combine_hashes([None if p.grad is None else xxhash.xxh3_64_intdigest(next(contents)) for p in params])
 
 
 def combine_hashes(parts: Sequence[object]) -> int:

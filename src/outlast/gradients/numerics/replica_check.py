@@ -8,7 +8,7 @@ import xxhash
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.numerics.tensor_hash import digest_inputs
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import MeshLayout, shard_position
 
@@ -28,9 +28,10 @@ def _compare(tensors: Mapping[str, Tensor], ranks: Ranks, layout: MeshLayout) ->
     """Compare one hash per kind of sharding, and only if any differs, one per tensor."""
     by_tensor, kinds = dict[str, list[str]](), dict[Any, int]()
     by_kind = defaultdict(xxhash.xxh3_64, names=xxhash.xxh3_64(repr([*tensors]).encode()))
+    contents = digest_inputs(t for t in tensors.values() if layout.has_replicas(t))
     for name, t in tensors.items():
         kind = kinds.setdefault((t.device_mesh, t.placements) if isinstance(t, DTensor) else None, len(kinds))
-        content = xxhash.xxh3_64_hexdigest(digest_input(t)) if layout.has_replicas(t) else ""
+        content = xxhash.xxh3_64_hexdigest(next(contents)) if layout.has_replicas(t) else ""
         by_tensor[name] = position, _ = [str(shard_position(t)), content]
         by_kind[f"{kind} {position}"].update(content.encode())
     summaries = ranks.all({f"{layout.stage} {key}": h.hexdigest() for key, h in by_kind.items()})

@@ -1,23 +1,26 @@
 """Tensor hashing on the tensor's device: a GPU reads its memory about 100 times faster than it copies to the host."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 import torch
 import xxhash
 from torch import Tensor
+from torch.distributed.tensor import DTensor, Shard
 
 from outlast.gradients.numerics.fixed_point import triton_kernels
-from outlast.parallel.shards import local
+from outlast.gradients.numerics.flat_gradients import stacked
+from outlast.parallel import Ranks
+from outlast.parallel.shards import full_tensor, local, local_row_range
 
 MULTIPLIERS = (-0x40A7B892E31B1A47, -0x6B2FB644ECCEEE15, -0x61C8864680B583EB)
 """Multipliers of splitmix64 (Steele, Lea and Flood 2014), as signed integers."""
-_CHUNK = 1 << 24
+_CHUNK = 1 << 22
 _PINNED_BYTES = 64 << 20
 """The most that is pinned to copy a tensor. torch caches pinned memory, and never returns it."""
 _NUMPY_DTYPES = frozenset({torch.float64, torch.float32, torch.float16, torch.int64, torch.int32})
 
-torch.library.define("outlast::mix_words", "(Tensor words) -> Tensor")
+torch.library.define("outlast::mix_words", "(Tensor words, int first=0) -> Tensor")
 
 
 def flat_bytes(t: Tensor) -> Tensor:
@@ -33,6 +36,18 @@ def tensor_bytes(t: Tensor) -> memoryview:
     if part.is_cuda and part.nbytes <= _PINNED_BYTES:  # copying to pinned memory is about ten times faster
         part = torch.empty_like(part, device="cpu", pin_memory=True).copy_(part)
     return flat_bytes(part.cpu()).numpy().data
+
+
+def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
+    """Return `tensor_bytes` of each of some small tensors, with one copy from each GPU."""
+    result = {i: tensor_bytes(t) for i, t in enumerate(tensors) if t.is_cpu}
+    on_gpus = {i: flat_bytes(local(t.detach())) for i, t in enumerate(tensors) if i not in result}
+    for device in {part.device for part in on_gpus.values()}:
+        parts = {i: part for i, part in on_gpus.items() if part.device == device}
+        data = tensor_bytes(torch.cat([*parts.values()]))
+        for i, part in parts.items():
+            result[i], data = data[: part.numel()], data[part.numel() :]
+    return [result[i] for i in range(len(tensors))]
 
 
 def tensor_from_bytes(data: bytes, dtype: torch.dtype = torch.uint8, shape: Sequence[int] = (-1,)) -> Tensor:
@@ -55,6 +70,37 @@ def digest_input(t: Tensor) -> memoryview:
     return tensor_bytes(t if t.is_cpu else device_hash(local(t.detach())))
 
 
+def digest_inputs(tensors: Iterable[Tensor], ranks: Ranks | None = None) -> Iterator[bytes | memoryview]:
+    """Yield `digest_input` of each tensor, with few kernels and one wait for each GPU.
+
+    With `ranks`, which all call this together, the results are those of the unsharded tensors. The ranks then add up
+    the hashes of their shards, and gather a tensor only if it is on the CPU or can't be hashed in parts.
+    """
+    tensors = [*tensors]
+    firsts = {i: _first_word(t, ranks.size) if ranks else 0 for i, t in enumerate(tensors) if not t.is_cpu}
+    hashed = [i for i, first in firsts.items() if first >= 0]
+    batches = stacked([local(tensors[i].detach()) for i in hashed], starts := [firsts[i] for i in hashed])
+    hashes = {tuple(hashed[i] for i in at): _hash_rows(batch, len(at), starts[at[0]]) for at, batch in batches}
+    table = np.zeros((len(tensors), 2), np.int64)
+    for indices, data in zip(hashes, host_bytes([*hashes.values()]), strict=True):
+        table[[*indices]] = np.frombuffer(data, np.int64).reshape(-1, 2)
+    if ranks and (sharded := [i for i in hashed if isinstance(tensors[i], DTensor)]):
+        ranks.sum_(sums := torch.from_numpy(table[sharded]))
+        table[sharded] = (sums - (ranks.size - 1) * device_hash(sums[:0])).numpy()  # count the empty tail only once
+    for i, t in enumerate(tensors):
+        yield table[i].tobytes() if firsts.get(i, -1) >= 0 else digest_input(full_tensor(t.detach()) if ranks else t)
+
+
+def _first_word(t: Tensor, num_ranks: int) -> int:
+    """Return the index of the 64-bit word with which this rank's shard begins, or -1 if any rank's splits a word."""
+    if not isinstance(t, DTensor):
+        return 0
+    if t.placements != (Shard(0),) or t.device_mesh.size() != num_ranks or not t.numel():
+        return -1
+    row_bytes, share = t.numel() // len(t) * t.itemsize, -(-len(t) // num_ranks)
+    return -1 if share * row_bytes % 8 or len(t) * row_bytes % 8 else local_row_range(t)[0] * row_bytes // 8
+
+
 def lazy_hash(t: Tensor) -> Tensor:
     """Return a hash of a plain tensor as a vector on its device, with few operations and without waiting."""
     if t.is_cpu:
@@ -75,27 +121,32 @@ def device_hash(t: Tensor) -> Tensor:
     Each 64-bit word is mixed with its index and the results are summed as integers, so the hash depends on neither the
     device nor the reduction order. It is not cryptographic: it detects faults, not tampering.
     """
+    return _hash_rows(t, 1)[0]
+
+
+def _hash_rows(t: Tensor, num_rows: int, first: int = 0) -> Tensor:
+    """Return `device_hash` of each equal part of a tensor, int64 [num_rows, 2]. Words are numbered from `first`."""
     data = flat_bytes(t)
     if data.storage_offset() % 8:
         data = data.clone()  # align to a 64-bit word
-    remainder = data.numel() % 8
-    aligned = data.numel() - remainder
-    tail = torch.nn.functional.pad(data[aligned:], (0, 8 - remainder), value=remainder)
+    num_words, remainder = divmod(data.numel() // num_rows, 8)
+    body, tail = data.view(num_rows, 8 * num_words + remainder).split([8 * num_words, remainder], dim=1)
+    tail = torch.nn.functional.pad(tail, (0, 8 - remainder), value=remainder)
     mix = torch.ops.outlast.mix_words.default
-    return mix(data[:aligned].view(torch.int64)) + 3 * mix(tail.view(torch.int64))
+    return mix(flat_bytes(body).view(torch.int64).view(num_rows, num_words), first) + 3 * mix(tail.view(torch.int64))
 
 
-def mix_eager(words: Tensor) -> Tensor:
-    """Hash a vector of int64 words into two int64 values, in eager PyTorch instead of Triton."""
-    first, second, third = MULTIPLIERS
-    sums = words.new_zeros(2)
-    for start in range(0, words.numel(), _CHUNK):
-        x = words[start : start + _CHUNK]
-        x = x ^ torch.arange(start + 1, start + 1 + x.numel(), device=x.device).mul_(third)
-        x = (x ^ _shift_right(x, 30)).mul_(first)
-        x = (x ^ _shift_right(x, 27)).mul_(second)
-        x = x ^ _shift_right(x, 31)
-        sums += torch.stack((x.sum(), (x ^ _shift_right(x, 29)).mul_(third).sum()))
+def mix_eager(words: Tensor, first: int = 0) -> Tensor:
+    """Hash each row of int64 words, numbered from `first`, into two int64 values, in PyTorch instead of Triton."""
+    a, b, c = MULTIPLIERS
+    sums = words.new_zeros(*words.shape[:-1], 2)
+    for start in range(0, words.shape[-1], _CHUNK):
+        x, number = words[..., start : start + _CHUNK], first + start + 1
+        x = x ^ torch.arange(number, number + x.shape[-1], device=x.device).mul_(c)
+        x.bitwise_xor_(_shift_right(x, 30)).mul_(a)
+        x.bitwise_xor_(_shift_right(x, 27)).mul_(b)
+        x.bitwise_xor_(_shift_right(x, 31))
+        sums += torch.stack((x.sum(-1), _shift_right(x, 29).bitwise_xor_(x).mul_(c).sum(-1)), -1)
     return sums
 
 
@@ -105,11 +156,11 @@ def _shift_right(x: Tensor, bits: int) -> Tensor:
 
 
 @torch.library.impl("outlast::mix_words", ("CPU", "CUDA"))
-def _mix(words: Tensor) -> Tensor:
+def _mix(words: Tensor, first: int = 0) -> Tensor:
     kernels = triton_kernels() if words.is_cuda else None
-    return kernels.mix(words, MULTIPLIERS) if kernels and words.numel() else mix_eager(words)
+    return kernels.mix(words, MULTIPLIERS, first) if kernels and words.numel() else mix_eager(words, first)
 
 
 @torch.library.impl("outlast::mix_words", "Meta")
-def _mix_meta(words: Tensor) -> Tensor:
-    return words.new_empty(2)
+def _mix_meta(words: Tensor, first: int = 0) -> Tensor:
+    return words.new_empty(*words.shape[:-1], 2)

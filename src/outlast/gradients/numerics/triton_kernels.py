@@ -39,18 +39,19 @@ def _mean(total, grad, count, factor, BLOCK: tl.constexpr):
     tl.store(grad + offsets, mean.to(tl.float32), mask)
 
 
-@triton.jit
-def _mix(words, sums, count, FIRST: tl.constexpr, SECOND: tl.constexpr, THIRD: tl.constexpr, BLOCK: tl.constexpr):
-    program = tl.program_id(0).to(tl.int64)
+@triton.jit(do_not_specialize=["first"])
+def _mix(words, sums, count, first, A: tl.constexpr, B: tl.constexpr, C: tl.constexpr, BLOCK: tl.constexpr):
+    program, row = tl.program_id(0).to(tl.int64), tl.program_id(1).to(tl.int64)
+    words, sums = words + row * count, sums + row * 2 * tl.num_programs(0)
     offsets = program * BLOCK + tl.arange(0, BLOCK)
     mask = offsets < count
-    x = (tl.load(words + offsets, mask, 0) ^ ((offsets + 1) * THIRD)).to(tl.uint64, bitcast=True)
-    x = (x ^ (x >> 30)).to(tl.int64, bitcast=True) * FIRST
+    x = (tl.load(words + offsets, mask, 0) ^ ((offsets + first + 1) * C)).to(tl.uint64, bitcast=True)
+    x = (x ^ (x >> 30)).to(tl.int64, bitcast=True) * A
     x = x.to(tl.uint64, bitcast=True)
-    x = (x ^ (x >> 27)).to(tl.int64, bitcast=True) * SECOND
+    x = (x ^ (x >> 27)).to(tl.int64, bitcast=True) * B
     x = x.to(tl.uint64, bitcast=True)
     x = x ^ (x >> 31)
-    y = (x ^ (x >> 29)).to(tl.int64, bitcast=True) * THIRD
+    y = (x ^ (x >> 29)).to(tl.int64, bitcast=True) * C
     tl.store(sums + 2 * program, tl.sum(tl.where(mask, x.to(tl.int64, bitcast=True), 0), 0))
     tl.store(sums + 2 * program + 1, tl.sum(tl.where(mask, y, 0), 0))
 
@@ -81,11 +82,11 @@ def mean(total: Tensor, grad: Tensor, factor: int) -> None:
         _mean[(triton.cdiv(count, _BLOCK),)](total, grad, count, factor, BLOCK=_BLOCK)
 
 
-def mix(words: Tensor, multipliers: tuple[int, int, int]) -> Tensor:
-    """Hash a vector of int64 words into two int64 values on the GPU; see `tensor_hash.device_hash`."""
-    count = words.numel()
+def mix(words: Tensor, multipliers: tuple[int, int, int], first: int = 0) -> Tensor:
+    """Hash each row of contiguous int64 words into two int64 values on the GPU; see `tensor_hash.device_hash`."""
+    count = words.shape[-1]
     programs = triton.cdiv(count, _BLOCK)
-    sums = words.new_empty(programs, 2)
+    sums = words.new_empty(*words.shape[:-1], programs, 2)
     with torch.cuda.device_of(words):
-        _mix[(programs,)](words, sums, count, *multipliers, BLOCK=_BLOCK)
-    return sums.sum(0)
+        _mix[(programs, words.numel() // count)](words, sums, count, first, *multipliers, BLOCK=_BLOCK)
+    return sums.sum(-2)

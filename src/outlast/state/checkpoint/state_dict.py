@@ -20,9 +20,8 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
 from outlast.errors import DataError
-from outlast.gradients.numerics.tensor_hash import byte_chunks, digest_input, flat_bytes, tensor_bytes
+from outlast.gradients.numerics.tensor_hash import byte_chunks, digest_inputs, flat_bytes, host_bytes
 from outlast.parallel import Ranks
-from outlast.parallel.full_tensors import FullStateView
 from outlast.parallel.shards import full_tensor, local
 from outlast.state.storage import checkpoint_files
 
@@ -46,18 +45,20 @@ def named_state(model: nn.Module, optimizer: torch.optim.Optimizer | None = None
     return dict(sorted(out.items()))
 
 
-def digest(state: Mapping[str, Tensor], device_independent: bool = False) -> str:
+def digest(state: Mapping[str, Tensor], device_independent: bool = False, ranks: Ranks | None = None) -> str:
     """Return the hex SHA-256 of this rank's shards of the training state: names, dtypes, shapes and contents.
 
     Args:
         state: The named tensors.
         device_independent: Whether the digest must be the same on GPU and CPU, at the cost of a copy to the host.
+        ranks: If given, the digest is that of the unsharded state, and all these ranks call this together.
     """
-    h = hashlib.sha256()
-    for name in sorted(state):
+    h, names = hashlib.sha256(), sorted(state)
+    contents = digest_inputs((state[name] for name in names), ranks)
+    for name in names:
         t = state[name]
-        h.update(f"{name} {t.dtype} {tuple(local(t).shape)}\n".encode())
-        for chunk in byte_chunks(t) if device_independent else [digest_input(t)]:
+        h.update(f"{name} {t.dtype} {tuple((t if ranks else local(t)).shape)}\n".encode())
+        for chunk in byte_chunks(full_tensor(t.detach()) if ranks else t) if device_independent else [next(contents)]:
             h.update(chunk)
     return h.hexdigest()
 
@@ -75,7 +76,7 @@ def group_digest(state: Mapping[str, Tensor], ranks: Ranks, lanes: int, device_i
         device_independent: See `digest`.
     """
     if lanes < ranks.size:
-        return digest(FullStateView(state), device_independent)
+        return digest(state, device_independent, ranks)
     digests = ranks.all(digest(state, device_independent))
     return digests[0] if len(digests) == 1 else hashlib.sha256(" ".join(digests).encode()).hexdigest()
 
@@ -85,7 +86,8 @@ def fast_digest(state: Mapping[str, Tensor], ranks: Ranks, by_tensor: dict[str, 
 
     `by_tensor` receives a short hash of this rank's shard of each tensor.
     """
-    hashes = {name: xxhash.xxh3_128_hexdigest(digest_input(t)) for name, t in sorted(state.items())}
+    names = sorted(state)
+    hashes = dict(zip(names, map(xxhash.xxh3_128_hexdigest, digest_inputs(state[name] for name in names)), strict=True))
     if by_tensor is not None:
         by_tensor.update({name: value[:_SHORT_HASH] for name, value in hashes.items()})
     local_hash = xxhash.xxh3_128_hexdigest("".join(hashes.values()).encode())
@@ -106,21 +108,22 @@ def slice_digest(
             ranks must then call this together.
         by_tensor: Receives a short hash of each tensor's part of the slice.
     """
-    h = xxhash.xxh3_128()
-    sizes = {name: t.numel() * t.element_size() if unsharded else local(t).nbytes for name, t in state.items()}
+    h, parts = xxhash.xxh3_128(), dict[str, Tensor]()
+    sizes = {name: t.nbytes if unsharded or type(t) is Tensor else local(t).nbytes for name, t in state.items()}
     lo, offset = step % max(1, -(-sum(sizes.values()) // _SLICE)) * _SLICE, 0
     for name in sorted(state):
         t, size = state[name], sizes[name]
         if offset >= lo + _SLICE:
             break
         if offset + size > lo:
-            part = full_tensor(t.detach()) if unsharded else t
+            parts[name] = part = full_tensor(t.detach()) if unsharded else t
             if offset < lo or offset + size > lo + _SLICE:
-                part = flat_bytes(local(part.detach()))[max(0, lo - offset) : lo + _SLICE - offset]
-            h.update(data := tensor_bytes(part))
-            if by_tensor is not None:
-                by_tensor[name] = xxhash.xxh3_64_hexdigest(data)[:_SHORT_HASH]
+                parts[name] = flat_bytes(local(part.detach()))[max(0, lo - offset) : lo + _SLICE - offset]
         offset += size
+    for name, data in zip(parts, host_bytes([*parts.values()]), strict=True):
+        h.update(data)
+        if by_tensor is not None:
+            by_tensor[name] = xxhash.xxh3_64_hexdigest(data)[:_SHORT_HASH]
     return h.hexdigest()
 
 
