@@ -41,3 +41,8 @@ def test_the_missing_group_benchmark_runs_with_and_without_a_spare() -> None:
 def test_the_rollout_benchmark_measures_all_variants() -> None:
     (result,) = run_benchmark("rollouts.py", "--groups=2", "--items=4", "--steps=3")
     assert all(result[key] > 0 for key in ("one_s", "groups_s", "ddp_s"))
+
+
+def test_the_lora_benchmark_measures_all_variants() -> None:
+    (result,) = run_benchmark("lora.py", "--rounds=1", "--steps=6", "--layers=1")
+    assert all(result[key] > 0 for key in ("plain", "float", "exact"))
