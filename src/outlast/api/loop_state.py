@@ -32,7 +32,7 @@ from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_pref
 from outlast.state.fingerprint.entries import omitted_settings
 from outlast.state.migration import migrate, read_outer
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
-from outlast.state.storage.run_identity import INITIAL_STATE
+from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, is_allowed
 from outlast.state.tracking.stored import KEY
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.uncompared_transfer import export_uncompared, load_uncompared
@@ -71,6 +71,7 @@ class CustomLoopState:
         self._engine, self._ranks, self._may_reopen = engine, engine.ranks, may_reopen
         self.objects, objects.ranks, objects.initial_device = objects, engine.ranks, engine.ranks.device
         config = engine.config
+        objects.extra.may_differ = is_allowed(FROZEN, config.checkpoint.allow_change)
         self._fingerprint = script_fingerprint(config, microbatches, seed, objects, engine.ranks)
         omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
         self.notices = [f"{OMITTED_SETTINGS} {omitted}"] if omitted else []
@@ -88,8 +89,12 @@ class CustomLoopState:
         """The state after the last commit. Peers may ask for it after the loop body has set the next learning rate."""
         self._is_loaded, self._is_restorable, self._has_updated = False, True, False
         self._initial: StoredState | None = None
-        self.tracker = StateTracker(objects, lambda: self._captured.tensors, engine.log)
+        self.tracker = StateTracker(objects, self._saved_tensors, engine.log)
         self.verifier = ResumeVerifier(engine)
+
+    def _saved_tensors(self) -> dict[str, Tensor]:
+        extra = self.objects.extra.newest
+        return self._captured.tensors | {f"model.{key}": t for key, t in extra.items() if isinstance(t, Tensor)}
 
     # Updates ---------------------------------------------------------------------------------------
 
@@ -115,6 +120,8 @@ class CustomLoopState:
         if not self._has_updated:
             self._check_replicas()
             self._has_updated = True
+            self.objects.completed(self._captured)
+            self.objects.extra.unchanged()  # notices a frozen layer whose entries change in every step
         self._engine.sync.check_trained(self._captured.structure["trained"])
         if self._is_restorable and (change := self.objects.unrestorable_change(self._captured)):
             self._is_restorable = False
@@ -190,7 +197,7 @@ class CustomLoopState:
         return self._captured.shared
 
     def export(self, *, for_checkpoint: bool = False) -> StateSnapshot:
-        tensors, layout = export_state(self.objects, self._captured, ())
+        tensors, layout = export_state(self.objects, self._captured)
         tracked, layout["plain"][KEY] = self.tracker.state().export()
         tensors |= tracked
         if for_checkpoint:

@@ -38,19 +38,24 @@ class BufferWrites:
 
     @contextmanager
     def recording(
-        self, modules: Mapping[str, nn.Module], excluded: Collection[str], record: dict[str, Any]
+        self,
+        modules: Mapping[str, nn.Module],
+        owners: Mapping[str, nn.Module],
+        excluded: Collection[str],
+        record: dict[str, Any],
     ) -> Iterator[None]:
         """Context manager for one microbatch, after which `record` holds its writes, if there are any.
 
         Args:
             modules: All submodules, by name.
+            owners: Those that have buffers.
             excluded: The names of the layers whose running statistics are recorded elsewhere.
             record: The microbatch's record.
 
         Raises:
             UserError: The microbatch made a change that can't be undone.
         """
-        slots = _slots(modules, excluded)
+        slots = _slots(owners, excluded)
         copied, versions = _split_by_size(slots)
         attributes = {prefix: dict(vars(modules[prefix])) for prefix in {prefix for prefix, _ in slots}}
         with self._scratch.swapped_in(copied) as committed:

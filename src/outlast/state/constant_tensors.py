@@ -85,11 +85,14 @@ class ConstantTensors:
         All ranks call this together.
         """
         hashes = content_hashes({name: t for name, t in buffers.items() if name not in self._caches})
-        local_hashes = {name: h for name, h in hashes.items() if h != self._hashes.get(name)}
-        gathered = _gather(local_hashes, ranks)
-        return {
-            name: buffers[name] for name, h in local_hashes.items() if all(other.get(name) == h for other in gathered)
-        }
+        changed = agreed({name: h for name, h in hashes.items() if h != self._hashes.get(name)}, ranks)
+        return {name: buffers[name] for name in changed}
+
+
+def agreed(hashes: dict[str, str], ranks: Ranks) -> dict[str, str]:
+    """Return the hashes that all ranks have, or with a mesh, this one. All ranks call this together."""
+    gathered = _gather(hashes, ranks)
+    return {name: h for name, h in hashes.items() if all(other.get(name) == h for other in gathered)}
 
 
 def _gather(value: T, ranks: Ranks) -> list[T]:

@@ -12,18 +12,20 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from outlast.config import remedies
 from outlast.errors import DataError, StorageError, UserError
 from outlast.parallel import first_line
 from outlast.parallel.devices import decode_device
 from outlast.state.checkpoint.serialization import dtype_named, flatten, memory_of, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe, matches
-from outlast.state.constant_tensors import content_hash, content_hashes
+from outlast.state.constant_tensors import agreed, content_hash, content_hashes
+from outlast.state.extra_state import extra_state, is_same_memory
 from outlast.state.object_keys import object_label
 from outlast.state.optimizer_state import exact_loading, set_groups
 from outlast.state.pruning import apply_masks, match_parameters
 from outlast.state.state_diff import differences
-from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name, extra_state, is_same_memory
+from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
 from outlast.state.tensor_inventory import buffers, set_modes, submodules, wrappers
 
 _OPTIMIZER_STATE = re.compile(r"(\d+\.\w+)\.state\.(\d+)\.")
@@ -34,23 +36,30 @@ _UNREPEATABLE = (
 
 
 def export_state(
-    objects: StatefulObjects, capture: CapturedState, also: Collection[str] = ()
+    objects: StatefulObjects, capture: CapturedState, also: Collection[str] | None = None
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Return a training state's distinct tensors, and the JSON metadata that `restore_state` needs to load them.
 
     Args:
         objects: The objects that the state belongs to.
         capture: The state.
-        also: Frozen parameters and non-persistent buffers to include even if they haven't changed.
+        also: Frozen parameters and non-persistent buffers to include even if they haven't changed. If it is given, all
+            extra entries of the frozen layers are included too.
     """
+    whole = objects.completed(capture)
+    unchanged = agreed(objects.extra.unchanged(), objects.ranks) if also is None else {}
     changed = objects.constants.changed_parameters(capture.constant_parameters, objects.ranks)
     changed |= objects.constants.changed_buffers(capture.constant_buffers, objects.ranks)
-    changed |= {name: t for name, t in capture.constants.items() if name in also}
-    tensors = dict(capture.tensors)
+    changed |= {name: t for name, t in capture.constants.items() if also and name in also}
+    extra = dict(whole.structure["extra"]["dict"])
+    omitted = {extra[key].get("tensor") for key in unchanged}
+    extra |= {key: {"unchanged": h} for key, h in unchanged.items()}
+    tensors = {name: t for name, t in whole.tensors.items() if name not in omitted}
     constants = {name: flatten(t, name, tensors) for name, t in changed.items()}
     specs = describe(tensors, objects.initial_storages)
     layout = {
         **capture.structure,
+        "extra": {"dict": [*map(list, extra.items())]},
         "constants": constants,
         "parameters": capture.parameter_names,
         "in_eval_mode": capture.in_eval_mode,
@@ -93,6 +102,9 @@ class _Restore:
         self._plain = {key: node for key, node in stored.facts["plain"].items() if key in objects.named}
         self._is_migrated = bool(layout.get("migrated"))
         self._modules = submodules(objects.named_modules)
+        extra = layout["extra"]["dict"]
+        self._unchanged = {key: node["unchanged"] for key, node in extra if type(node) is dict and "unchanged" in node}
+        self._extra = {"dict": [item for item in extra if item[0] not in self._unchanged]}
         constants = {name: node for name, node in layout["constants"].items() if not objects.constants.is_cache(name)}
         self._registered = layout["registered"] | constants
         self._specs = {name: spec for spec in layout["tensors"] for name in (spec["name"], *spec.get("aliases", ()))}
@@ -121,7 +133,8 @@ class _Restore:
         del targets, targets_to_read, tensors
         capture = self._verified()
         changed = objects.constants.changed_parameters(capture.constant_parameters, objects.ranks)
-        if stale := [name for name in changed if name not in self._registered and not self._is_migrated]:
+        stale = [name for name in changed if name not in self._registered and not self._is_migrated]
+        if stale := stale + self._check_unchanged():
             raise StorageError(
                 f"this process has modified the frozen parameter {stale[0]}, and {self._stored.source} can't reset "
                 "it, because unmodified frozen parameters aren't stored; restart the process to get the initial "
@@ -140,6 +153,20 @@ class _Restore:
         if error := self._objects.ranks.error(error):
             raise DataError(f"{self._stored.source} can't be loaded: {error}")
 
+    def _check_unchanged(self) -> list[str]:
+        """Check the frozen layers' entries that the state omits. Return those that this process has modified."""
+        extra = self._objects.extra
+        initial = extra.unchanged()
+        unequal = [key for key, h in self._unchanged.items() if initial.get(key) != h]
+        modified = [f"model.{key}" for key in unequal if key in extra.newest and key not in initial]
+        with self._on_all_ranks():
+            if unequal and not (modified or extra.may_differ):
+                raise UserError(
+                    f"model.{unequal[0]} of a frozen layer isn't stored, and has other values than when the run "
+                    f"began; build the model as then, or pass {remedies.allow_change(['frozen_parameters'])}"
+                )
+        return modified
+
     def _check_parameters(self) -> None:
         stored = set(self._layout["parameters"])
         for name in self._objects.parameters():
@@ -151,7 +178,7 @@ class _Restore:
 
     def _targets(self) -> dict[str, Tensor]:
         """Return a destination for each stored tensor: the live tensor where that is safe, otherwise a new one."""
-        capture, parameters = self._objects.capture(), self._objects.parameters()
+        capture, parameters = self._objects.completed(self._objects.capture()), self._objects.parameters()
         live = live_tensors(capture, self._registered.keys())
         allocator, targets, used = Allocator(parameters.values()), dict[str, Tensor](), set[Any]()
         for spec in self._layout["tensors"]:
@@ -252,9 +279,9 @@ class _Restore:
         objects, parameters = self._objects, self._objects.parameters()
         state = objects.model.state_dict()
         if not self._is_migrated:
-            for key in extra_state(state, parameters | buffers(self._modules)[0]):
+            for key in extra_state(state, parameters | buffers(self._modules)[0]).keys() - self._unchanged.keys():
                 del state[key]
-        state.update(unflatten(self._layout["extra"], tensors, objects.references))
+        state.update(unflatten(self._extra, tensors, objects.references))
         load_object(objects.model, "the model", state)
         for key, o in objects.named.items():
             if key not in self._plain:
@@ -282,7 +309,7 @@ class _Restore:
         found = self._differences(capture, unequal)
         if not ranks.any(bool(found)):
             return capture
-        live = live_tensors(capture, self._registered.keys())
+        live = live_tensors(objects.completed(capture), self._registered.keys())
         if not ranks.layout:  # whose ranks may use the same name for different tensors
             unequal = {name: loaded for rank_unequal in ranks.all(unequal) for name, loaded in rank_unequal.items()}
         self._stored.read_into(  # a `load_state_dict` may have ignored them, or overwritten them with rounded copies
@@ -314,6 +341,7 @@ class _Restore:
 
         Each differing tensor is also recorded in `unequal`, as stored name -> loaded name.
         """
+        capture = self._objects.completed(capture)
         live, hashes = dict(capture.tensors), dict[Any, str]()
         constants = {name: flatten(t, name, live) for name, t in capture.constants.items() if name in self._registered}
         registered = capture.structure["registered"] | constants
@@ -333,7 +361,7 @@ class _Restore:
             for key, node in self._plain.items()
             if getattr(self._objects.named[key], "compared", True)
         }
-        found["model"] = [*differences(self._layout["extra"], capture.structure["extra"], "model", same_tensor)]
+        found["model"] = [*differences(self._extra, capture.structure["extra"], "model", same_tensor)]
         for name, node in self._registered.items():
             found["model"] += differences(node, registered[name], name, same_tensor) if name in registered else ()
         return {key: paths for key, paths in found.items() if paths}

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from outlast.state.buffer_writes import BufferWrites
 from outlast.state.changing_caches import ChangingCaches
 from outlast.state.running_statistics import STATISTICS, RunningStatistics, tracks_statistics
-from outlast.state.tensor_inventory import submodules
+from outlast.state.tensor_inventory import ModuleTree, submodules, with_buffers
 
 
 class BufferRecorder:
@@ -32,7 +32,7 @@ class BufferRecorder:
     """For its use as a `MicrobatchHook`, like the `slot` of `recording`."""
 
     def __init__(self, roots: Mapping[str, nn.Module], num_ranks: int, log: Callable[[str], None]) -> None:
-        self.roots, warn = roots, functools.cache(log)
+        self.roots, self._tree, warn = roots, ModuleTree(roots), functools.cache(log)
         self._statistics, self._writes = RunningStatistics(num_ranks, warn), BufferWrites(warn)
         self._caches = ChangingCaches(warn)
         self.records_writes = self.watches_caches = True
@@ -44,13 +44,13 @@ class BufferRecorder:
         Raises:
             UserError: The microbatch changed a buffer in a way that can't be recorded.
         """
-        modules = submodules(self.roots)
-        owners = {name: module for name, module in modules.items() if len(module._buffers)}
+        modules = self._tree.submodules()
+        owners = with_buffers(modules)
         with ExitStack() as stack:
             if layers := _norm_layers(owners):
                 stack.enter_context(self._statistics.recording(layers, record))
             if self.records_writes:
-                stack.enter_context(self._writes.recording(modules, layers, record))
+                stack.enter_context(self._writes.recording(modules, owners, layers, record))
             if self.watches_caches and owners:
                 stack.enter_context(self._caches.watching(owners))
             yield
@@ -63,9 +63,9 @@ class BufferRecorder:
         """
         if not any(records):
             return
-        modules = submodules(self.roots)
+        modules = self._tree.submodules()
         if statistics := [record for record in records if "offsets" in record]:
-            self._statistics.apply(_norm_layers(modules), statistics)
+            self._statistics.apply(_norm_layers(with_buffers(modules)), statistics)
         self._writes.apply(modules, records)
 
 

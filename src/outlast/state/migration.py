@@ -59,7 +59,7 @@ class _Renamer:
     """Renames a state that was saved with other wrappers of `torch.compile` or activation checkpointing."""
 
     def __init__(self, objects: StatefulObjects, stored: StoredState, outer: Mapping[str, Tensor]) -> None:
-        self._stored, self._layout, self._live = stored, stored.facts["layout"], objects.capture()
+        self._stored, self._layout, self._live = stored, stored.facts["layout"], objects.completed(objects.capture())
         self._modules = submodules(objects.named_modules)
         by_position = {key.partition(".")[0]: key for key in objects.named_modules}
         wrapped = {*self._layout["wrappers"], *wrappers(objects.named_modules)}
@@ -164,7 +164,7 @@ def _infer_layout(objects: StatefulObjects, stored: StoredState, outer: Mapping[
 
     State that the checkpoint doesn't contain keeps its initial value.
     """
-    capture, in_files = objects.capture(), stored.layout()
+    capture, in_files = objects.completed(objects.capture()), stored.layout()
     live = live_tensors(capture, in_files.keys())
     specs = {
         name: {"name": name, "dtype": str(dtype), "shape": [*shape], "in_place": True}

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -20,10 +20,11 @@ from outlast.parallel import Ranks
 from outlast.state.checkpoint.encoding_cache import EncodingCache
 from outlast.state.checkpoint.serialization import References, flatten, memory_of, unflatten
 from outlast.state.constant_tensors import ConstantTensors
+from outlast.state.extra_state import ExtraState
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.object_keys import object_key, object_label
 from outlast.state.pruning import is_renamed
-from outlast.state.tensor_inventory import ParameterInventory, buffers, submodules
+from outlast.state.tensor_inventory import ModuleTree, ParameterInventory, buffers
 
 _MAX_NAMED_ITEMS = 64
 
@@ -44,6 +45,8 @@ class CapturedState:
         in_eval_mode: The submodules in eval mode. Groups don't compare this, because the leader may evaluate alone.
         constant_parameters: The model's parameters that have been frozen from the start.
         constant_buffers: The non-persistent buffers.
+        all_extra: The model's extra entries, if those of its frozen layers were read too. Only
+            `StatefulObjects.completed` adds these to `structure` and the tensors.
     """
 
     plain: dict[str, Any]
@@ -54,6 +57,7 @@ class CapturedState:
     in_eval_mode: list[str]
     constant_parameters: dict[str, Tensor]
     constant_buffers: dict[str, Tensor]
+    all_extra: dict[str, Any] | None
 
     @property
     def constants(self) -> dict[str, Tensor]:
@@ -108,15 +112,14 @@ class StatefulObjects:
         self.named_modules = {"model": self.model} | {k: o for k, o in self.named.items() if isinstance(o, nn.Module)}
         for module in self.named_modules.values():
             _without_ddp(module)
+        self._tree = ModuleTree(self.named_modules)
         self._check_objects()
-        self._fsdp_modules = [m for m in submodules(self.named_modules).values() if isinstance(m, FSDPModule)]
+        self._fsdp_modules = [m for m in self._tree.submodules().values() if isinstance(m, FSDPModule)]
         self._standalone: dict[str, Tensor] = {}
         self._initial_parameters = self._resharded_inventory().parameters
-        in_modules = ParameterInventory.of(self.named_modules, {}, {}).parameters
+        in_modules = ParameterInventory.of(self._tree, {}, {}).parameters
         self._standalone = {name: p for name, p in self._initial_parameters.items() if name not in in_modules}
-        self.initial_slots = {
-            prefix: {*m._parameters, *m._buffers} for prefix, m in submodules(self.named_modules).items()
-        }
+        self.initial_slots = {prefix: {*m._parameters, *m._buffers} for prefix, m in self._tree.submodules().items()}
         """Maps each submodule to the names of the parameters and buffers that it had when the run started."""
         self._averages = tuple(f"{key}." for key, o in self.named.items() if isinstance(o, AveragedModel))
         self._frozen_names = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
@@ -124,7 +127,8 @@ class StatefulObjects:
         """The names of the trained parameters. Loading a state replaces them."""
         self.references = References({"model": self.model, **self.named})
         self._encodings = EncodingCache()
-        initial = self.capture()
+        self.extra = ExtraState(self.model, self._registered())
+        initial = self.completed(self.capture())
         self.references.close()
         self.constants = ConstantTensors(initial.constants)
         dense = {name: t for name, t in initial.constants.items() if t.layout == torch.strided}
@@ -140,7 +144,7 @@ class StatefulObjects:
                     "define both methods, or put plain values in run.state"
                 )
         self._check_schedulers()
-        for prefix, module in submodules(self.named_modules).items():
+        for prefix, module in self._tree.submodules().items():
             for name, t in (module._parameters | module._buffers).items():
                 if t is not None and is_lazy(t):
                     raise UserError(
@@ -178,16 +182,16 @@ class StatefulObjects:
 
     def split_parameters(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return the result of `trained_parameters`, and all other parameters."""
-        if self._watches_buffers:
-            self.constants.before_forward(buffers(submodules(self.named_modules))[1])
         inventory = self._resharded_inventory()
+        if self._watches_buffers:
+            self.constants.before_forward(buffers(inventory.modules)[1])
         trained = self._trained(inventory)
         return trained, {name: p for name, p in inventory.parameters.items() if name not in trained}
 
     def microbatches_done(self) -> None:
         """Record which non-persistent buffers the step's forward passes changed, so that they count as caches."""
         if self._watches_buffers:
-            self.constants.after_forward(buffers(submodules(self.named_modules))[1])
+            self.constants.after_forward(buffers(self._tree.submodules())[1])
 
     def parameters(self) -> dict[str, Tensor]:
         """Return all parameters of modules and optimizers, frozen ones included, by their names in the state."""
@@ -199,7 +203,7 @@ class StatefulObjects:
 
     def inventory(self) -> ParameterInventory:
         """Return all current parameters by name, and which of them are in each optimizer's parameter groups."""
-        return ParameterInventory.of(self.named_modules, self.named_optimizers, self._standalone)
+        return ParameterInventory.of(self._tree, self.named_optimizers, self._standalone)
 
     def is_fused(self) -> bool:
         """Return whether an optimizer uses fused kernels, whose rounding on a CPU depends on the sharding."""
@@ -220,6 +224,10 @@ class StatefulObjects:
             module.reshard()
         return self.inventory()
 
+    def _registered(self) -> dict[str, Tensor]:
+        inventory = self._resharded_inventory()
+        return inventory.parameters | buffers(inventory.modules)[0]
+
     def unrestorable_change(self, capture: CapturedState) -> str | None:
         """Describe an added or removed parameter or buffer that a restart couldn't reproduce, or return None."""
         now, initial = set(capture.parameter_names), self._initial_parameters
@@ -234,22 +242,23 @@ class StatefulObjects:
     # State -----------------------------------------------------------------------------------------
 
     def capture(self) -> CapturedState:
-        """Return the current training state of all objects, calling each one's `state_dict()` once.
+        """Return the current training state of all objects, calling each one's `state_dict()` at most once.
 
         Raises:
             UserError: A part of the state can't be serialized.
         """
-        inventory, modules = self._resharded_inventory(), submodules(self.named_modules)
-        parameters, trained = inventory.parameters, self._trained(inventory)
+        inventory = self._resharded_inventory()
+        parameters, trained, modules = inventory.parameters, self._trained(inventory), inventory.modules
         persistent, non_persistent = buffers(modules)
         self.references.set_parameters(parameters)
         constant = {name: p for name, p in parameters.items() if name in self._frozen_names and name not in trained}
         registered, tensors = parameters | persistent, dict[str, Tensor]()
+        extra, all_extra = self.extra.read(modules, registered, constant)
         self._encodings.begin_capture()
         context = self.references, self._encodings
         structure = {
             "registered": {name: flatten(t, name, tensors) for name, t in registered.items() if name not in constant},
-            "extra": flatten(extra_state(self.model.state_dict(), registered), "model", tensors, *context),
+            "extra": flatten(extra, "model", tensors, *context),
             "trained": list(trained),
             "frozen": [name for name, p in parameters.items() if not p.requires_grad],
             "groups": inventory.groups,
@@ -264,8 +273,20 @@ class StatefulObjects:
             }
         in_eval_mode = [name for name, module in modules.items() if not module.training]
         return CapturedState(
-            plain, structure, tensors, shared, list(parameters), in_eval_mode, constant, non_persistent
+            plain, structure, tensors, shared, list(parameters), in_eval_mode, constant, non_persistent, all_extra
         )
+
+    def completed(self, capture: CapturedState) -> CapturedState:
+        """Return the newest capture with the extra entries of the frozen layers, which `capture` omits."""
+        constant = capture.constant_parameters
+        entries = (capture.all_extra or self.extra.read_all(self._registered())) if self.extra.frozen(constant) else {}
+        if not self.extra.of_frozen(entries, constant):
+            return capture
+        captured, tensors = dict(capture.structure["extra"]["dict"]), dict[str, Tensor]()
+        added = flatten({k: v for k, v in entries.items() if k not in captured}, "model", tensors, self.references)
+        nodes = dict.fromkeys(entries) | captured | dict(added["dict"])  # in the order of `state_dict()`
+        structure = capture.structure | {"extra": {"dict": [*map(list, nodes.items())]}}
+        return replace(capture, structure=structure, tensors=capture.tensors | tensors, shared=capture.shared | tensors)
 
     def expanded(self, capture: CapturedState) -> dict[str, Any]:
         """Return the newest capture's `plain` with each summary replaced by the complete state."""
@@ -286,6 +307,7 @@ class StatefulObjects:
 
         With a mesh, nothing is gathered, and the hash is one of all ranks' parts.
         """
+        capture = self.completed(capture)
         h, tensors = xxhash.xxh3_128(), dict(capture.shared)
         for name, p in self.constants.changed_parameters(capture.constant_parameters, self.ranks).items():
             flatten(p, name, tensors)
@@ -316,26 +338,6 @@ class UserValues(dict[str, Any]):
 
 def _step_state(stateful: Any) -> Any:
     return stateful.summary() if isinstance(stateful, SummarizedState) else stateful.state_dict()
-
-
-def extra_state(state: Mapping[str, Any], registered: Mapping[str, Tensor]) -> dict[str, Any]:
-    """Return the entries of a module's `state_dict()` that aren't just its parameters and buffers."""
-    extra = {key: value for key, value in state.items() if not is_same_memory(value, registered.get(f"model.{key}"))}
-    if any(isinstance(value, Tensor) for value in extra.values()):  # tied weights, or keys that a wrapper renames
-        known = {_identity(t) for t in registered.values()}
-        extra = {key: v for key, v in extra.items() if not (isinstance(v, Tensor) and _identity(v) in known)}
-    return extra
-
-
-def is_same_memory(value: Any, t: Tensor | None) -> bool:
-    """Return whether a value is a tensor with the same memory as `t`."""
-    return t is not None and isinstance(value, Tensor) and _identity(value) == _identity(t)
-
-
-def _identity(t: Tensor) -> tuple[Any, ...]:
-    if t.layout == torch.strided:
-        return memory_of(t.detach() if t.requires_grad and type(t) is not nn.Parameter else t)
-    return memory_of((t._values() if t.is_sparse else t.detach().values()).detach())
 
 
 def _without_ddp(module: nn.Module) -> nn.Module:

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.state.object_keys import named_objects
-from outlast.state.tensor_inventory import submodules
+from outlast.state.tensor_inventory import ModuleTree
 from outlast.state.unregistered_optimizers import holds_reference
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -71,7 +71,7 @@ class StructureChanges:
 
     def __init__(self, objects: Sequence[Any], is_allowed: bool) -> None:
         roots = named_objects(objects[0], objects[1:])
-        self._modules = partial(submodules, {name: o for name, o in roots.items() if isinstance(o, nn.Module)})
+        self._modules = ModuleTree({name: o for name, o in roots.items() if isinstance(o, nn.Module)}).submodules
         self._objects, self._is_allowed = objects, is_allowed
         self.log: Callable[[str], None] = logger.warning
         initial = self._modules()

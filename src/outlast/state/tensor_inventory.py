@@ -2,11 +2,34 @@
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import chain
+from operator import is_
 
 import torch
 from torch import Tensor, nn
 
 from outlast.utils.module_wrappers import unwrap
+
+
+class ModuleTree:
+    """Lists the descendants of some modules, and walks them again only if one's children have changed.
+
+    It compares each module's children with a copy, because PyTorch has no hook for a deletion or an insertion.
+    """
+
+    def __init__(self, roots: Mapping[str, nn.Module]) -> None:
+        self.roots, self._modules = roots, dict[str, nn.Module]()
+        self._children, self._order = list[dict[str, nn.Module | None]](), list[nn.Module | None]()
+
+    def submodules(self) -> Mapping[str, nn.Module]:
+        """Return `submodules(roots)`."""
+        children = [module._modules for module in self._modules.values()]
+        order = chain.from_iterable(each.values() for each in children if each)  # which `==` ignores
+        if not (children and children == self._children and all(map(is_, order, self._order))):
+            self._modules = submodules(self.roots)
+            self._children = [dict(module._modules.items()) for module in self._modules.values()]
+            self._order = [child for each in self._children for child in each.values()]
+        return self._modules
 
 
 @dataclass(frozen=True)
@@ -17,24 +40,23 @@ class ParameterInventory:
         parameters: Each parameter once, under its first name. One that is in no module is named after its optimizer and
             position.
         groups: Optimizer key -> the parameter names of each of its parameter groups.
+        modules: All submodules, by name.
     """
 
     parameters: dict[str, Tensor]
     groups: dict[str, list[list[str]]]
+    modules: Mapping[str, nn.Module]
 
     @classmethod
     def of(
-        cls,
-        modules: Mapping[str, nn.Module],
-        optimizers: Mapping[str, torch.optim.Optimizer],
-        standalone: Mapping[str, Tensor],
+        cls, tree: ModuleTree, optimizers: Mapping[str, torch.optim.Optimizer], standalone: Mapping[str, Tensor]
     ) -> "ParameterInventory":
         """Build the inventory of the given modules and optimizers.
 
         `standalone` holds known parameters that are in no module. They keep their names even if their position in an
         optimizer has changed.
         """
-        parameters, names = dict[str, Tensor](), dict[int, str]()
+        parameters, names, modules = dict[str, Tensor](), dict[int, str](), tree.submodules()
 
         def add(name: str, p: Tensor) -> str:
             if id(p) not in names:
@@ -43,10 +65,7 @@ class ParameterInventory:
                 parameters[name], names[id(p)] = p, name
             return names[id(p)]
 
-        for prefix, module in modules.items():
-            for name, p in _named_parameters(module, prefix):
-                add(name, p)
-        for name, p in standalone.items():
+        for name, p in chain(_named_parameters(tree.roots, modules), standalone.items()):
             add(name, p)
         groups = {}
         for key, optimizer in optimizers.items():
@@ -55,15 +74,15 @@ class ParameterInventory:
                 numbered = enumerate(group["params"], position)
                 groups[key].append([names.get(id(p)) or add(f"{key}.params.{i}", p) for i, p in numbered])
                 position += len(group["params"])
-        return cls(parameters, groups)
+        return cls(parameters, groups, modules)
 
 
-def _named_parameters(root: nn.Module, prefix: str) -> Iterable[tuple[str, Tensor]]:
-    """Return `root.named_parameters(prefix)`, but faster because tied parameters may be repeated."""
-    if getattr(root.named_parameters, "__func__", None) is not nn.Module.named_parameters:
-        return root.named_parameters(prefix)
-    members = ((path, module._parameters) for path, module in root.named_modules(prefix=prefix))
-    return ((f"{path}.{name}", p) for path, each in members for name, p in each.items() if p is not None)
+def _named_parameters(roots: Mapping[str, nn.Module], modules: Mapping[str, nn.Module]) -> Iterable[tuple[str, Tensor]]:
+    """Return the `named_parameters` of all roots, given their submodules. Tied parameters may be repeated."""
+    if any(getattr(r.named_parameters, "__func__", None) is not nn.Module.named_parameters for r in roots.values()):
+        return chain.from_iterable(root.named_parameters(prefix) for prefix, root in roots.items())
+    members = [(path, each) for path, module in modules.items() if len(each := module._parameters)]
+    return [(f"{path}.{name}", p) for path, each in members for name, p in each.items() if p is not None]
 
 
 def submodules(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
@@ -77,10 +96,15 @@ def wrappers(modules: Mapping[str, nn.Module]) -> list[str]:
     return [name for name, module in submodules(modules).items() if unwrap(module) is not module]
 
 
+def with_buffers(modules: Mapping[str, nn.Module]) -> dict[str, nn.Module]:
+    """Return those of the modules that have buffers of their own."""
+    return {name: module for name, module in modules.items() if len(module._buffers)}
+
+
 def buffers(modules: Mapping[str, nn.Module]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the persistent and the non-persistent buffers by name. `modules` must list every submodule."""
     persistent, others = dict[str, Tensor](), dict[str, Tensor]()
-    for prefix, module in modules.items():
+    for prefix, module in with_buffers(modules).items():
         for name, buffer in module._buffers.items():
             if buffer is not None:
                 (others if name in module._non_persistent_buffers_set else persistent)[f"{prefix}.{name}"] = buffer

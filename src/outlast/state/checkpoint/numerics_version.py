@@ -17,7 +17,7 @@ event, and adopts the fingerprint entries that it lacks. A run with a newer one 
 SCRIPT_NUMERICS = "0.3.0"
 """Like `NUMERICS`, for `outlast.run` and the integrations. Also raise it when their run fingerprint keys change."""
 
-ARITHMETIC = 3
+ARITHMETIC = 4
 """The version of how reported losses and lineage hashes are computed, which doesn't affect the weights.
 
 It is in every `start` event; absent means 1. `outlast audit` compares those values bitwise only within one version.
