@@ -3,6 +3,7 @@
     python bench/link.py [--mbit 500] [--microbatches 1 4] [--variants ddp exact exact-deferred float]
     python bench/link.py --microbatches 1 --variants exact --steps 5        # one measurement, in about 30 s
     python bench/link.py --rtt-ms 30 --layer-size 4096 --compute-s 0.3 --microbatches 1 --steps 30     # latency
+    python bench/link.py --mbit 2000 --flow-mbit 250 --connections 1 8 --microbatches 1    # a limit per connection
 
 Two groups train in network namespaces of their own, which needs root privileges and iproute2. The model's layers sleep
 instead of computing, a third of the time in the forward pass and the rest in the backward pass, so the result doesn't
@@ -44,6 +45,7 @@ from netns import NamespaceError, connect, inside, namespaces
 from torch import Tensor, nn
 
 import outlast
+from outlast.replication.transport import cross_group
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.safe_stdout import fast_exit
 
@@ -60,7 +62,9 @@ class Setting:
 
     variant: str
     microbatches: int
+    connections: int
     mbit: int
+    flow_mbit: int
     rtt_ms: float
     layers: int
     layer_size: int
@@ -132,7 +136,9 @@ def train_outlast(
     setting: Setting, model: nn.Module, optimizer: torch.optim.Optimizer, update: Callable[[], None], directory: Path
 ) -> None:
     """Train as one replica group."""
-    microbatches = GROUPS * setting.microbatches
+    microbatches, cross_group.CONNECTIONS = GROUPS * setting.microbatches, setting.connections
+    if setting.flow_mbit:  # a small host can't fill a cloud's link, so this one is scaled down from 5 Gbit/s per flow
+        cross_group.FAST_RATE *= min(1, setting.flow_mbit / 5000)
     options: dict[str, Any] = {"exact": setting.variant != "float", "accumulate_in_backward": True}
     options = {} if setting.variant == "exact-deferred" else options
     run_dir = str(directory / "run")
@@ -180,7 +186,9 @@ def python_in(namespace: str, args: Sequence[str], env: dict[str, str]) -> Itera
 def run_groups(setting: Setting) -> list[dict[str, Any]]:
     """Train in two new namespaces, and return the first process's record of each step."""
     with namespaces(GROUPS) as names, tempfile.TemporaryDirectory(prefix="outlast-link-") as directory:
-        interface, addresses = connect(names[0], names[1], setting.mbit, rtt_s=setting.rtt_ms / 1e3)
+        interface, addresses = connect(
+            names[0], names[1], setting.mbit, rtt_s=setting.rtt_ms / 1e3, flow_mbit=setting.flow_mbit
+        )
         lighthouse = f"{addresses[0]}:29510"
         env = {"GLOO_SOCKET_IFNAME": interface, "TORCH_CPP_LOG_LEVEL": "ERROR", "WORLD_SIZE": "1"}
         with ExitStack() as stack:
@@ -202,7 +210,9 @@ def run_groups(setting: Setting) -> list[dict[str, Any]]:
 
 def wait_for(children: Sequence[subprocess.Popen[bytes]], setting: Setting) -> None:
     """Wait until all processes have succeeded, and exit if one fails or they take far too long."""
-    limit_s = 120 + 5 * setting.steps * (setting.compute_s + 64 * setting.parameters / (1e6 * setting.mbit))
+    limit_s = 120 + 5 * setting.steps * (
+        setting.compute_s + 64 * setting.parameters / (1e6 * (setting.flow_mbit or setting.mbit))
+    )
     deadline = time.monotonic() + limit_s
     while (codes := [child.poll() for child in children]) != [0] * len(children):
         if any(codes):
@@ -243,7 +253,9 @@ def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) 
         result["bytes_ratio"] = round(measured.num_bytes / ddp.num_bytes, 3)
         result["matches_ddp"] = torch.allclose(measured.weights, ddp.weights, atol=1e-5 * GRADIENT_SCALE)
     return result | {
+        "connections": setting.connections,
         "mbit": setting.mbit,
+        "flow_mbit": setting.flow_mbit,
         "rtt_ms": setting.rtt_ms,
         "parameters": setting.parameters,
         "compute_s": setting.compute_s,
@@ -256,6 +268,8 @@ def main() -> None:
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS, help="ratios need ddp")
     parser.add_argument("--microbatches", nargs="+", type=int, default=[1, 4], help="per group and step")
     parser.add_argument("--mbit", type=int, default=500, help="the link's rate in each direction, in Mbit/s")
+    parser.add_argument("--flow-mbit", type=int, default=0, help="a lower limit for each TCP connection")
+    parser.add_argument("--connections", nargs="+", type=int, default=[cross_group.CONNECTIONS], help="of outlast")
     parser.add_argument("--rtt-ms", type=float, default=0.0, help="a round-trip time to add to the link")
     parser.add_argument("--layers", type=int, default=16, help="number of layers")
     parser.add_argument("--layer-size", type=int, default=2**21, help="parameters per layer")
@@ -269,19 +283,31 @@ def main() -> None:
         return
     if args.steps <= WARM_UP_STEPS:
         parser.error(f"--steps is {args.steps}: expected more than the {WARM_UP_STEPS} warm-up steps")
-    if min(*args.microbatches, args.mbit, args.layers, args.layer_size, args.compute_s) <= 0:
+    if (
+        min(
+            *args.microbatches,
+            *args.connections,
+            args.mbit,
+            args.flow_mbit + 1,
+            args.layers,
+            args.layer_size,
+            args.compute_s,
+        )
+        <= 0
+    ):
         parser.error("a size, rate or time is 0 or negative: expected positive values")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-    sizes = (args.mbit, args.rtt_ms, args.layers, args.layer_size, args.compute_s, args.steps)
+    sizes = (args.mbit, args.flow_mbit, args.rtt_ms, args.layers, args.layer_size, args.compute_s, args.steps)
     for microbatches in args.microbatches:
         measured: dict[str, Measurement] = {}
         for variant in (name for name in VARIANTS if name in args.variants):
-            setting = Setting(variant, microbatches, *sizes)
-            try:
-                measured[variant] = measure(setting)
-            except NamespaceError as e:
-                sys.exit(f"bench/link.py: {e}")
-            print(json.dumps(summarize(setting, measured[variant], measured.get("ddp"))), flush=True)
+            for connections in [1] if variant == "ddp" else args.connections:
+                setting = Setting(variant, microbatches, connections, *sizes)
+                try:
+                    measured[variant] = measure(setting)
+                except NamespaceError as e:
+                    sys.exit(f"bench/link.py: {e}")
+                print(json.dumps(summarize(setting, measured[variant], measured.get("ddp"))), flush=True)
 
 
 if __name__ == "__main__":

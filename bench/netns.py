@@ -35,7 +35,7 @@ def namespaces(count: int) -> Iterator[list[str]]:
 
 
 def connect(
-    first: str, second: str, mbit: int, number: int = 0, burst_kb: int = 256, rtt_s: float = 0.0
+    first: str, second: str, mbit: int, number: int = 0, burst_kb: int = 256, rtt_s: float = 0.0, flow_mbit: int = 0
 ) -> tuple[str, tuple[str, str]]:
     """Connect two namespaces with a link that carries `mbit` Mbit/s in each direction.
 
@@ -46,6 +46,7 @@ def connect(
         number: Distinguishes the links of one namespace.
         burst_kb: How much may pass at once, above the rate.
         rtt_s: The round-trip time. Threads of this process then forward the packets, since not all kernels have netem.
+        flow_mbit: A lower limit for each TCP connection, as clouds have. 0 for none.
 
     Returns:
         The name of the interface, which is the same in both namespaces, and their addresses.
@@ -57,10 +58,33 @@ def connect(
     for name, address in zip((first, second), addresses, strict=True):
         configure(f"ip -n {name} addr add {address}/24 dev {interface}")
         configure(f"ip -n {name} link set {interface} up")
-        configure(f"tc -n {name} qdisc add dev {interface} root tbf rate {mbit}mbit burst {burst_kb}kb latency 100ms")
+        if flow_mbit:
+            _limit_flows(name, interface, mbit, flow_mbit, burst_kb)
+        else:
+            configure(
+                f"tc -n {name} qdisc add dev {interface} root tbf rate {mbit}mbit burst {burst_kb}kb latency 100ms"
+            )
     for source, target in zip(ends, reversed(ends), strict=True):
         threading.Thread(target=_forward, args=(source, target, rtt_s / 2), daemon=True).start()
     return interface, addresses
+
+
+def _limit_flows(namespace: str, interface: str, mbit: int, flow_mbit: int, burst_kb: int) -> None:
+    """Limit an interface's rate, and that of each connection.
+
+    Not all kernels have fq, so eight bits of the client's port select a class. Now and then two connections share one.
+    """
+    bursts, device = f"burst {burst_kb}kb cburst {burst_kb}kb quantum 65536", f"dev {interface}"
+    lines = [
+        f"qdisc add {device} root handle 1: htb",
+        f"class add {device} parent 1: classid 1:1 htb rate {mbit}mbit {bursts}",
+    ]
+    for bits in range(0, 512, 2):  # Linux prefers odd ports for listening, and even ones for connecting
+        name = f"1:{bits + 2:x}"
+        lines.append(f"class add {device} parent 1:1 classid {name} htb rate 8kbit ceil {flow_mbit}mbit {bursts}")
+        for end in ("sport", "dport"):
+            lines.append(f"filter add {device} protocol ip prio 1 u32 match ip {end} {bits} 0x1ff flowid {name}")
+    configure(f"tc -n {namespace} -batch -", "\n".join(lines) + "\n")
 
 
 def _open_tun(namespace: str, interface: str) -> int:
@@ -96,10 +120,12 @@ def inside(namespace: str) -> list[str]:
     return ["ip", "netns", "exec", namespace]
 
 
-def configure(command: str) -> str:
+def configure(command: str, stdin: str = "") -> str:
     """Run a command that sets up or inspects a namespace, and return its output."""
     try:
-        return subprocess.run(command.split(), check=True, capture_output=True, text=True, timeout=30).stdout
+        return subprocess.run(
+            command.split(), input=stdin, check=True, capture_output=True, text=True, timeout=30
+        ).stdout
     except (OSError, subprocess.CalledProcessError) as e:
         reason = e.stderr.strip() if isinstance(e, subprocess.CalledProcessError) else e
         raise NamespaceError(

@@ -614,7 +614,7 @@ class ReplicatedCoordinator(Coordinator):
             links = direct_links(engine, self.name, self.heartbeat, timeouts)
         self._links, self.membership, self.collectives = links, links.membership, links.collectives
         self.recovery, self.items = links.recovery, links.items
-        self.quorums = QuorumClient(engine, self.name, self.lighthouse, self.membership, self.heartbeat, timeouts)
+        self.quorums = QuorumClient(engine, self.name, self.lighthouse, links, self.heartbeat, timeouts)
         self._away = ExitStack()
         set_hang_limits(engine, self.name, self.heartbeat, timeouts)
 

@@ -38,6 +38,7 @@ class PeerLinks:
         address: Where peers fetch this group's state. Empty with a bucket.
         store_address: Where its rendezvous store listens. Empty with a bucket.
         store: That store, which stops with its last reference.
+        transport: The process group between replicas. None with a bucket.
     """
 
     membership: MembershipWatcher
@@ -47,6 +48,7 @@ class PeerLinks:
     address: str = ""
     store_address: str = ""
     store: object = None
+    transport: CrossGroupTransport | None = None
 
 
 def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Timeouts) -> PeerLinks:
@@ -70,7 +72,7 @@ def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Time
     address = json.dumps({"ranks": ranks.all(server.address), "token": generated_token})
     items = ItemSharing(name, timeouts, lambda: engine.step, membership.has_left)
     server.answer = items.serve
-    return PeerLinks(membership, collectives, recovery, items, address, store_address, store)
+    return PeerLinks(membership, collectives, recovery, items, address, store_address, store, transport)
 
 
 def open_bucket(engine: Engine, name: str, timeouts: Timeouts) -> "BucketStore":

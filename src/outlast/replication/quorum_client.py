@@ -19,7 +19,7 @@ from outlast.parallel.rendezvous import PATIENCE_S
 from outlast.replication.lighthouse import messages
 from outlast.replication.lighthouse.client import SOCKET_CLOSED, LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
-from outlast.replication.lighthouse.membership import MembershipWatcher
+from outlast.replication.peer_links import PeerLinks
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed, Participant, QuorumResult
 from outlast.utils.log import logger
@@ -103,7 +103,7 @@ class QuorumClient:
         engine: The engine.
         name: This incarnation's member name.
         lighthouse: The connection.
-        membership: Tracks which members have left since the last quorum.
+        links: Their membership and transport learn of each quorum.
         heartbeat: Its watchdog is told that the group is waiting, not hanging.
         timeouts: The job's timeouts.
     """
@@ -113,13 +113,13 @@ class QuorumClient:
         engine: Engine,
         name: str,
         lighthouse: LighthouseConnection,
-        membership: MembershipWatcher,
+        links: PeerLinks,
         heartbeat: Heartbeat,
         timeouts: Timeouts,
     ) -> None:
         self._engine, self._ranks, self._name = engine, engine.ranks, name
-        self._lighthouse, self._membership = lighthouse, membership
-        self._heartbeat, self._timeouts = heartbeat, timeouts
+        self._lighthouse, self._membership = lighthouse, links.membership
+        self._heartbeat, self._timeouts, self._transport = heartbeat, timeouts, links.transport
         self._logged_step = -1
         self.requested_at = time.perf_counter()
 
@@ -128,8 +128,10 @@ class QuorumClient:
         timeouts, self.requested_at = self._timeouts, time.perf_counter()
         self._membership.reset()
         own, workload = effect.request, self._engine.workload
+        data = {**own.data, "rate": self._transport.measure_rate() if self._transport else 0}
         if (summary := workload.tracked_summary()) is not None:
-            effect = replace(effect, request=replace(own, data={**own.data, "tracked": summary}))
+            data["tracked"] = summary
+        effect = replace(effect, request=replace(own, data=data))
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
             wait_phase = partial(self._heartbeat.phase, timeouts.phase, timeouts.exchange)  # of the other ranks
             reply = self._ranks.wait_first(partial(self._call, effect), timeouts.heartbeat, wait_phase)
@@ -142,6 +144,8 @@ class QuorumClient:
             workload.compare_tracked(
                 [p.data["tracked"] for p in answer.participants if p.step == own.step and "tracked" in p.data]
             )
+        if self._transport:
+            self._transport.adapt_to(rate for p in answer.participants if type(rate := p.data.get("rate")) is int)
         peers = {p.name: p.store for p in answer.participants if p.name != self._name}
         self._membership.on_quorum(reply["created_ns"], peers)
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}

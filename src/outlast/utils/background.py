@@ -3,7 +3,8 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
+from queue import SimpleQueue
+from typing import Any, TypeVar
 
 POLL_INTERVAL_S = 0.1
 """Interval between checks of whether to abandon the call."""
@@ -30,6 +31,28 @@ def run_cancellable(
             raise error
         thread.join(POLL_INTERVAL_S)
     return future.result()
+
+
+class DaemonThreadPool:
+    """Runs each call at once, in an idle thread or a new one. Unlike an executor's, the threads never delay an exit."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self._idle = name, list[None]()
+        self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]]]()
+
+    def submit(self, call: Callable[[], T]) -> Future[T]:
+        """Start a call. Thread-safe."""
+        try:
+            self._idle.pop()
+        except IndexError:
+            threading.Thread(target=self._work, name=self._name, daemon=True).start()
+        self._calls.put((future := Future[T](), call))
+        return future
+
+    def _work(self) -> None:
+        while True:
+            run_into_future(*self._calls.get())
+            self._idle.append(None)
 
 
 def run_into_future(future: Future[T], call: Callable[[], T]) -> None:

@@ -111,14 +111,17 @@ def raise_open_file_limit(ranks: int = 0, groups: int = 0) -> int:
 
     Args:
         ranks: The number of ranks per group. Each connects to its group's store, and to rank 0 in three Gloo groups.
-        groups: The number of replica groups. All their ranks connect to the first one's store.
+        groups: The number of replica groups. Their ranks connect to the first one's store, several times if few.
 
     Raises:
         ConfigError: The hard limit is too low for rank 0 of such a group.
     """
     import resource  # not at the top: commands that run on Windows import this module
 
-    hard, needed = resource.getrlimit(resource.RLIMIT_NOFILE)[1], ranks * (4 + groups) + _OTHER_FILES
+    hard, needed = (
+        resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        ranks * (4 + max(groups, 16 * (groups > 1))) + _OTHER_FILES,
+    )
     if ranks and 0 <= hard < needed:
         raise ConfigError(
             f"the hard limit on open files is {hard}: expected at least {needed} for {ranks * max(groups, 1)} ranks; "
@@ -261,19 +264,19 @@ def shut_down(sockets: dict[int, str]) -> None:
                 s.shutdown(socket.SHUT_RDWR)
 
 
-def hosts_sending_data(sockets: dict[int, str], within_s: float) -> set[str]:
-    """Return the remote hosts from which every connection has received data within the last `within_s` seconds.
+def hosts_sending_data(sockets: dict[int, str], within_s: float, per_peer: int = 1) -> set[str]:
+    """Return the remote hosts from which data has arrived within the last `within_s` seconds.
 
-    A host with even one silent connection is excluded, because that connection may lead to a stopped process.
+    Each peer has `per_peer` connections. A host with fewer active ones than peers is excluded: one may be stopped.
     """
-    is_active = dict[str, bool]()
+    surplus = dict[str, int]()
     for fd in [*sockets]:
         with contextlib.suppress(OSError, struct.error), socket.socket(fileno=os.dup(fd)) as s:
             host = str(s.getpeername()[0])
             # `tcpi_last_data_recv` of `struct tcp_info` (linux/tcp.h), in ms
             (last,) = struct.unpack_from("<L", s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 52)
-            is_active[host] = is_active.get(host, True) and last < 1000 * within_s
-    return {host for host, active in is_active.items() if active and not is_loopback(host)}
+            surplus[host] = surplus.get(host, 0) + per_peer * (last < 1000 * within_s) - 1
+    return {host for host, count in surplus.items() if count >= 0 and not is_loopback(host)}
 
 
 def all_open(sockets: dict[int, str]) -> bool:

@@ -5,9 +5,8 @@ import math
 import os
 import socket
 import statistics
-import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -19,10 +18,12 @@ from torch.distributed import AllreduceOptions, AllToAllOptions, ReduceOp, Work
 from outlast.config import host_and_port
 from outlast.config.timeouts import Timeouts
 from outlast.gradients.accumulator import Wait
+from outlast.gradients.numerics.sum_codec import PACKING_RATE
 from outlast.parallel import first_line
 from outlast.parallel.devices import set_thread_device
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.transport.process_groups import Gloo, Nccl, PinnedCopies, connect_store
+from outlast.utils.background import DaemonThreadPool
 from outlast.utils.cpu_cores import deprioritize_gloo_threads
 from outlast.utils.sockets import (
     TrafficCounter,
@@ -30,12 +31,17 @@ from outlast.utils.sockets import (
     any_open,
     count_unanswered,
     delivery_rate,
-    gloo_address,
     has_peer,
     hosts_sending_data,
+    is_loopback,
     open_sockets,
     shut_down,
 )
+
+CONNECTIONS = 8
+"""The TCP connections over which a rank spreads its data on a fast link. Clouds limit each to 5 or 10 Gbit/s."""
+FAST_RATE = PACKING_RATE
+"""Bytes per second from which a link counts as fast. On a slower one, several connections would only compete."""
 
 
 class TransportError(Exception):
@@ -72,7 +78,7 @@ class CrossGroupTransport:
         self, name: str, times: Timeouts, kind: str = "gloo", device: torch.device | None = None, host: str = ""
     ) -> None:
         _protect_forked_children()
-        self._name, self._times, self._host = name, times, host
+        self._times, self._host, self._threads = times, host, DaemonThreadPool(f"exchange of {name}")
         self._device = device or torch.device("cpu")
         self.uses_nccl = kind == "nccl"
         self._copies = PinnedCopies(self._device) if self._device.type == "cuda" else None
@@ -82,7 +88,7 @@ class CrossGroupTransport:
         self._joining: Callable[[], dict[int, str]] | None = None  # during a rendezvous: returns its sockets so far
         self._connected = futures.Future[None]()
         self._pending: list[futures.Future[None]] = []
-        self._swaps, self._rates = 0, deque[int](maxlen=3)
+        self._swaps, self._rates, self._is_fast = 0, deque[int](maxlen=3), False
         self.traffic = TrafficCounter().total
         """Returns the bytes that this process has sent and received."""
         self.rank, self.size = 0, 1
@@ -121,7 +127,8 @@ class CrossGroupTransport:
             return {fd: link for fd, link in open_sockets().items() if before.get(fd) != link and has_peer(fd, others)}
 
         self._joining = partial(new_sockets, others - {address[1]})
-        group = Gloo(timedelta(seconds=self._times.connect), gloo_address(self._host) if self._host else "")
+        per_peer = 1 if self.uses_nccl or is_loopback(self._host) else max(1, CONNECTIONS // (size - 1))
+        group = Gloo(timedelta(seconds=self._times.connect), self._threads, self._host, per_peer)
         if departure := missing():
             self._joining = None
             raise TransportError(departure)
@@ -159,7 +166,7 @@ class CrossGroupTransport:
             with suppress(futures.InvalidStateError):  # the rendezvous was abandoned
                 future.set_exception(error) if error else future.set_result(None)
 
-        threading.Thread(target=rendezvous, name=f"rendezvous of {self._name}", daemon=True).start()
+        self._threads.submit(rendezvous)
         return future
 
     def exchange(self, heartbeat: Heartbeat | None, arrival_s: float, overlaps: bool = False) -> "TimedExchange":
@@ -180,7 +187,7 @@ class CrossGroupTransport:
         options = AllreduceOptions()
         options.reduceOp = ReduceOp(ReduceOp.SUM)
         options.timeout = timedelta(seconds=timeout_s)
-        return self._start([lambda: group.backend.allreduce([tensor], options)], timeout_s)
+        return self._start((backend.allreduce([tensor], options) for backend in group.backends[:1]), timeout_s)
 
     def swap(self, give: Sequence[torch.Tensor], take: Sequence[torch.Tensor], timeout_s: float) -> Wait:
         """Start an all-to-all: send `give[r]` to each peer r, and receive `take[r]` from it. Return a wait function."""
@@ -192,20 +199,15 @@ class CrossGroupTransport:
         if nccl:  # point-to-point NCCL sends would wait for each other
             sizes = [[0 if r == me else len(t) for r, t in enumerate(ts)] for ts in (take, give)]
             out, outgoing = take[me].new_empty(sum(sizes[0])), torch.cat([t for r, t in enumerate(give) if r != me])
-            operations: list[Callable[[], Work]] = [
-                partial(nccl.backend.alltoall_base, out, outgoing, *sizes, AllToAllOptions())
-            ]
+            operations = (each.alltoall_base(out, outgoing, *sizes, AllToAllOptions()) for each in [nccl.backend])
             received = dict(enumerate(out.split(sizes[0])))
         else:
-            # A unique tag, so that a late message can't be mistaken for another.
-            self._swaps = tag = self._swaps + 1
+            self._swaps += 1  # so that a late message can't be mistaken for another
             sent, received = [give[r] for r in peers], {r: take[r] for r in peers}
             if self._copies:
                 sent, ready = self._copies.start_copies(sent)
                 received = {r: self._copies.buffer_for(t) for r, t in received.items()}
-            # Receive first, so that data lands in place.
-            operations = [partial(group.backend.recv, [received[r]], r, tag) for r in peers]
-            operations += [partial(group.backend.send, [t], r, tag) for r, t in zip(peers, sent, strict=True)]
+            operations = group.swap(zip(peers, sent, strict=True), received.items(), self._swaps, self._is_fast)
         wait = self._start(operations, timeout_s, ready)
 
         def wait_and_copy() -> None:
@@ -216,15 +218,12 @@ class CrossGroupTransport:
 
         return wait_and_copy
 
-    def _start(
-        self, operations: Sequence[Callable[[], Work]], timeout_s: float, ready: Callable[[], None] | None = None
-    ) -> Wait:
-        """Start communication operations, after `ready()` if it is given, and return a function that waits for them."""
+    def _start(self, operations: Iterable[Work], timeout_s: float, ready: Callable[[], None] | None = None) -> Wait:
+        """Start a generator's operations, after `ready()` if it is given, and return a function that waits for them."""
         pending = _PendingOperations(self._group, self._nccl, self._sockets, timedelta(seconds=timeout_s))
         if not ready:
             pending.begin(operations)
         nccl = self._nccl
-        future = futures.Future[None]()
 
         def run() -> None:
             try:
@@ -236,11 +235,11 @@ class CrossGroupTransport:
                     error = pending.wait()
             except Exception as e:  # any error must reach the waiting thread
                 error = first_line(e)
-            future.set_exception(TransportError(error)) if error else future.set_result(None)
+            if error:
+                raise TransportError(error)
 
         # Wait in a separate thread, so that this one can handle signals and abandon the operations.
-        threading.Thread(target=run, name="exchange", daemon=True).start()
-        self._pending.append(future)
+        self._pending.append(future := self._threads.submit(run))
 
         def wait() -> None:
             self._wait_for(future)
@@ -258,19 +257,27 @@ class CrossGroupTransport:
                 raise TransportError("another group stopped responding", unanswered=count)
         future.result()
 
-    def rate(self) -> float:
-        """Return the median of the last few measurements of the bytes per second sent to all peers. Call it per step.
-
-        The result is infinite for NCCL, which needs each message's exact size in advance, so packing is impossible.
-        Gloo accepts a message that is shorter than the receive buffer.
-        """
+    def measure_rate(self) -> int:
+        """Measure the bytes per second sent to all peers, and return the least of the last few results, or 0."""
         if not self.uses_nccl and (measured := delivery_rate(self._sockets)):
             self._rates.append(measured)
-        return statistics.median_high(self._rates) if self._rates else math.inf
+        return min(self._rates, default=0)
+
+    def adapt_to(self, rates: Iterable[int]) -> None:
+        """Use all connections if all members' rates are high. They must call this alike, between the same two swaps."""
+        self._is_fast = min(filter(None, rates), default=0) >= FAST_RATE
+
+    def rate(self) -> float:
+        """Return the median of the last few measurements, or infinity if a message must fill its receive buffer.
+
+        NCCL needs each message's exact size in advance, and so does splitting it. Packing is impossible then.
+        """
+        return statistics.median_high(self._rates) if self._rates and not self._is_fast else math.inf
 
     def sending(self, within_s: float) -> set[str]:
         """Return the other hosts from which data arrived within the last `within_s` seconds. Thread-safe."""
-        return hosts_sending_data(self._sockets, within_s)
+        group = self._group
+        return hosts_sending_data(self._sockets, within_s, len(group.backends) if group else 1)
 
     def interrupt(self, gone: bool = False) -> None:
         """Make pending operations, and any started before the next `connect`, fail immediately. Thread-safe.
@@ -350,11 +357,11 @@ class _PendingOperations:
         self._works: list[Work] = []
         self._error = ""
 
-    def begin(self, operations: Sequence[Callable[[], Work]]) -> None:
+    def begin(self, operations: Iterable[Work]) -> None:
         """Start the operations, stopping at the first error."""
         try:
-            for start in operations:
-                self._works.append(start())
+            for work in operations:
+                self._works.append(work)
         except RuntimeError as e:
             self._error = first_line(e)
 
