@@ -14,10 +14,10 @@ from torch import Tensor
 
 from outlast.gradients.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
 from outlast.gradients.exchange import AttemptInfo
-from outlast.gradients.folding import Expected
 from outlast.gradients.numerics import sum_codec
 from outlast.gradients.numerics.sum_codec import Encoding
 from outlast.gradients.overlap import Background
+from outlast.gradients.watcher import Expected
 from outlast.parallel.devices import on_stream, side_stream
 
 SIZES, CHUNK = (30_001, 3, 12_289, 5000), 8209
@@ -62,7 +62,7 @@ def make_sums(device: str, dtype: torch.dtype, units: int, folds: bool) -> Exact
     """Return an empty accumulator whose memory holds garbage, as it does after a step."""
     params = [torch.zeros(size, dtype=dtype, device=device, requires_grad=True) for size in SIZES]
     sums = ExactAccumulator(params, units, TOKENS, in_place=folds)
-    sums.buffer.chunk_size = CHUNK
+    sums.buffer.chunk_size, sums.buffer.num_chunks = CHUNK, -(-sums.size // CHUNK)
     sums.buffer.sums.fill_(-12345)
     return sums
 

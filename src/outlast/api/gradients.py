@@ -12,12 +12,12 @@ from torch.amp.grad_scaler import GradScaler
 from outlast.engine.core import Engine
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.errors import UserError
-from outlast.gradients.accumulator import GradientAccumulator, make_accumulator
-from outlast.gradients.folding import DISABLED_MESSAGE, Expected
+from outlast.gradients.accumulator import ExactAccumulator
+from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.interface import Accumulator
 from outlast.gradients.mesh_gradients import MeshGradients, check_replicas
 from outlast.gradients.microbatch_stats import SPARSE
-from outlast.gradients.norms import norm_by_rows
+from outlast.gradients.norms import norm_by_rows, norm_by_tensors
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
 from outlast.gradients.rank_accumulator import (
     ReplicatedModelAccumulator,
@@ -25,14 +25,19 @@ from outlast.gradients.rank_accumulator import (
     check_layout,
     is_sharded,
 )
+from outlast.gradients.share_accumulator import ShardedShareAccumulator, ShareAccumulator
+from outlast.gradients.watcher import Expected
 from outlast.parallel import Ranks
+from outlast.parallel.shards import local
 from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.stateful_objects import StatefulObjects
+from outlast.utils.startup_notices import LARGE_SUMS
 
 NOMINAL_TARGETS = 4096
 """The nominal number of targets in a microbatch, which sets `microbatch.scale` and the initial fixed-point range."""
 RETAINED_BYTES = 16 << 20
 """If a step's microbatch gradients fit in this size, they are kept, so a change of range recomputes nothing."""
+LARGE_SUM_BYTES = 1 << 30
 
 
 class GradientManager:
@@ -45,20 +50,22 @@ class GradientManager:
 
     Attributes:
         may_fold: Whether they are accumulated during the backward pass, unless that turns out to be wrong. Without
-            `frees`, that is worthwhile only if it lets an all-reduce with other groups start early.
+            `frees`, that is worthwhile only if it lets an all-reduce with other groups start early. With float
+            accumulation, autograd always does that.
+        is_exact: Whether they are summed as integers.
 
     Raises:
         ConfigError: The model is parallelized in an unsupported way.
     """
 
     def __init__(self, engine: Engine, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
-        self._kind, self._num_microbatches = engine.config.training.accumulation, microbatches
-        self._objects, self._ranks, self._log, self.frees = objects, engine.ranks, engine.log, frees
+        self.is_exact, self._num_microbatches = engine.config.training.accumulation == "exact", microbatches
+        self._objects, self._ranks, self._log, self.frees = objects, engine.ranks, engine.log, frees and self.is_exact
         has_peers = not (
             isinstance(engine.coordinator, LocalCoordinator) or engine.config.fault_tolerance.semi_sync_method
         )
         is_replicated = self._ranks.size > 1 and not (self._ranks.layout or any(map(is_sharded, objects.modules())))
-        self.may_fold = frees or (has_peers and not is_replicated)
+        self.may_fold = frees or not self.is_exact or (has_peers and not is_replicated)
         self.warns_of_fallback = True
         """Whether to log that folding has stopped. An integration doesn't, unless the user asked for folding."""
         # An overflow must be found and removed before its gradient is summed.
@@ -70,7 +77,7 @@ class GradientManager:
         self._prior_grads: dict[str, tuple[Tensor, Tensor]] = {}
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
-        self._aliases = set[int]()
+        self._aliases, self._uses_nccl = set[int](), engine.config.fault_tolerance.process_group == "nccl"
         if not self._ranks.layout:
             check_layout(objects.parameters(), objects.modules(), self._ranks)
         self._build(trained := objects.trained_parameters())
@@ -83,24 +90,47 @@ class GradientManager:
         self.num_elements = mesh.num_elements if mesh else sum(p.numel() for p in self.params)
         ranges = GradientRanges(mesh.slots if mesh else trained, self._num_microbatches, "tracking")
 
-        def make(params: Sequence[Tensor]) -> GradientAccumulator:
-            ranks, count = self._ranks if mesh else Ranks(device=self._ranks.device), self._num_microbatches
-            return make_accumulator(self._kind, params, count, NOMINAL_TARGETS, ranks, 0, ranges, in_place=True)
+        self.accumulator: Accumulator = (self._build_exact if self.is_exact else self._build_float)(ranges)
 
-        self.accumulator: Accumulator
+    def _build_exact(self, ranges: GradientRanges) -> Accumulator:
+        mesh = self.mesh
+
+        def make(params: Sequence[Tensor]) -> ExactAccumulator:
+            ranks, count = self._ranks if mesh else Ranks(device=self._ranks.device), self._num_microbatches
+            return ExactAccumulator(params, count, NOMINAL_TARGETS, ranks, 0, ranges, in_place=True)
+
         if mesh:
-            self.accumulator = make(list(mesh.slots.values()))
+            accumulator = make(list(mesh.slots.values()))
             self._folds &= mesh.is_complete_in_backward
         elif self._ranks.size == 1:
-            self.accumulator = accumulator = make(self.params)
-            is_small = accumulator.grad.nbytes * self._num_microbatches <= RETAINED_BYTES
-            accumulator.retains = is_small and self._kind == "exact"
+            accumulator = make(self.params)
+            accumulator.retains = accumulator.grad.nbytes * self._num_microbatches <= RETAINED_BYTES
         elif any(map(is_sharded, self._objects.modules())):
-            self.accumulator = ShardedModelAccumulator(make, self.params, self._objects.modules(), self._ranks)
+            accumulator = ShardedModelAccumulator(make, self.params, self._objects.modules(), self._ranks)
         else:
-            self.accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks)
-        folder = self.accumulator.folder
+            accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks)
+        folder = accumulator.folder
         folder.is_enabled, folder.on_disabled, folder.hooks.frees = self._folds, self._stop_folding, self.frees
+        return accumulator
+
+    def _build_float(self, ranges: GradientRanges) -> Accumulator:
+        ranks, modules, sizes = self._ranks, self._objects.modules(), (self._num_microbatches, NOMINAL_TARGETS)
+        if mesh := self.mesh:
+            accumulator = ShareAccumulator(list(mesh.slots.values()), *sizes, ranks, ranges=ranges)
+            accumulator.complete = None if mesh.is_complete_in_backward else mesh.complete
+        elif ranks.size > 1 and any(map(is_sharded, modules)):
+            accumulator = ShardedShareAccumulator(self.params, modules, ranks, *sizes, ranges=ranges)
+        else:
+            accumulator = ShareAccumulator(self.params, *sizes, ranks, ranges=ranges, divides=ranks.size > 1)
+        accumulator.reduction.on_device = self._uses_nccl
+        return accumulator
+
+    def notices(self) -> list[str]:
+        """Return a line that recommends float accumulation, if exact sums take much memory."""
+        num_bytes = 8 * sum(local(p).numel() for p in self.params)
+        if not self.is_exact or num_bytes <= LARGE_SUM_BYTES:
+            return []
+        return [f"{LARGE_SUMS} {num_bytes / 1e9:.1f} GB, which --data-parallel saves; see `outlast docs costs`"]
 
     def _stop_folding(self) -> None:
         self._folds = False
@@ -162,8 +192,9 @@ class GradientManager:
         (trained, self._untrained), self._aliases = self._objects.split_parameters(), set()
         has_changed = _signature(trained) != self._signature
         if self._ranks.any(has_changed) if self.mesh else has_changed:
-            self._loaded_ranges = self._current_ranges()
+            self._loaded_ranges, old = self._current_ranges(), self.accumulator
             self._build(trained)
+            self.accumulator.shares, self.accumulator.adds_separately = old.shares, old.adds_separately
         if self._loaded_ranges is not None:
             self.accumulator.ranges.load_state_dict(self._loaded_ranges)
             self._loaded_ranges = None
@@ -184,8 +215,14 @@ class GradientManager:
         if not self.mesh or self.accumulator.is_trial:
             return self.accumulator.backward_pass(expected)
         # Starting the all-reduce is a collective of the ranks, so it can't wait for the first gradient.
-        now = expected() if self.may_fold and self.mesh.is_complete_in_backward else None
-        return self.accumulator.folder.folding(now) if now else nullcontext()
+        is_useful = self.may_fold if self.is_exact else self.accumulator.folder.background
+        now = expected() if is_useful and self.mesh.is_complete_in_backward else None
+        return self.accumulator.backward_pass(now) if now else nullcontext()
+
+    def complete_microbatch(self) -> None:
+        """Finish a mesh's reduction of each `p.grad`, unless that waits for the end of a share."""
+        if self.mesh and self.is_exact:
+            self.mesh.complete()
 
     def verify_folding(self) -> bool:
         """Return whether a trial microbatch's gradients could have been folded. All ranks of a mesh agree on it."""
@@ -201,14 +238,9 @@ class GradientManager:
         return folder.hooks.watching_reads(folder.disable) if folder.is_enabled and self.frees else nullcontext()
 
     @property
-    def has_folded_gradients(self) -> bool:
-        """Whether the current microbatch's backward pass has added gradients to the sums."""
-        return bool(self.accumulator.folder.hooks.taken)
-
-    @property
     def has_freed_gradients(self) -> bool:
-        """Whether it has also freed them."""
-        return self.frees and self.has_folded_gradients
+        """Whether the current microbatch's backward pass has added gradients to the sums, and freed them."""
+        return self.frees and bool(self.accumulator.folder.hooks.taken)
 
     def check_untrained(self, number: int) -> None:
         """Check that a microbatch gave no gradient to a parameter that the other groups consider frozen.
@@ -240,14 +272,16 @@ class GradientManager:
         """
         prior, self._prior_grads = self._prior_grads, {}
         earlier = [pair for name, pair in prior.items() if name not in cleared]
-        norm = None if earlier else norm_by_rows(self.accumulator.means, self._ranks)
+        norm = None if earlier or not self.is_exact else norm_by_rows(self.accumulator.means, self._ranks)
         self.accumulator.hand_out(reuses_memory=self.frees)
         for p, grad in earlier:
             p.grad = grad if p.grad is None else p.grad + grad if grad.is_sparse else grad + p.grad
         for name, p in self._trained.items():
             if cleared.get(name) and p.grad is None:
                 p.grad = prior[name][1].zero_() if name in prior else torch.zeros_like(p)
-        return norm_by_rows(self.assigned(), self._ranks) if norm is None else norm
+        return (
+            (norm_by_rows if self.is_exact else norm_by_tensors)(self.assigned(), self._ranks) if norm is None else norm
+        )
 
     def assign_zeros(self) -> None:
         """Give a zero gradient to each trained parameter whose gradient wasn't sparse in the last step."""

@@ -52,7 +52,9 @@ class LossScaling:
     @contextmanager
     def recording(self, record: dict[str, Any], slot: int) -> Iterator[None]:
         yield
-        if not self._scalers or self._loop.accumulator.scatters_in_backward:
+        if not (self._scalers and self._loop.gradients.is_exact):
+            return  # an overflow reaches a float sum by itself
+        if self._loop.accumulator.scatters_in_backward:
             return  # FSDP2 has already sent the gradients, so an overflow flags the entire microbatch
         params = self._loop.gradients.params
         grads = {i: _stored_values(p.grad) for i, p in enumerate(params) if p.grad is not None}

@@ -20,7 +20,6 @@ from outlast.api.step import BATCH, Microbatch, Scaling
 from outlast.api.workload import CustomLoop
 from outlast.engine.tasks import Task
 from outlast.errors import UserError
-from outlast.gradients.folding import PADDING, Expected
 from outlast.gradients.numerics.microbatch_check import (
     check_unchanged,
     differ_by_rounding,
@@ -28,6 +27,7 @@ from outlast.gradients.numerics.microbatch_check import (
     impure_error,
     module_hashes,
 )
+from outlast.gradients.watcher import PADDING, Expected
 from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tracking.ownership import summarize
@@ -56,6 +56,7 @@ class MicrobatchRunner:
         buffers: The one of them for the modules' buffers.
         phase: How many loops over the current step's microbatches have ended.
         is_skipping: Whether microbatches are counted as empty without being yielded.
+        is_hashed: Whether the gradient of the current microbatch is hashed, for a recheck.
         accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast.
     """
 
@@ -69,7 +70,7 @@ class MicrobatchRunner:
         # Unchecked microbatches may write buffers directly, if this process computes all those of its steps.
         buffers.records_writes = check is not False or engine.sync.shares_steps or engine.ranks.size > 1
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]
-        self.phase, self.is_skipping, self.accelerate_steps = 0, False, 1
+        self.phase, self.is_skipping, self.is_hashed, self.accelerate_steps = 0, False, False, 1
         self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
         self.trial_batch: int | None = None
         """The hash of the last trial's batch, if it was taken."""
@@ -257,6 +258,8 @@ class MicrobatchRunner:
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
             with self.watcher.collecting() as losses, ExitStack() as folding:
+                # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
+                folding.enter_context(loop.accumulator.computing(microbatch.is_void or self.is_hashed, not is_marked))
                 if not (is_marked or layout):  # a mesh's microbatch encloses only its backward pass
                     folding.enter_context(microbatch.backward_pass())
                 if not is_marked:

@@ -2,7 +2,7 @@
 
 The protocol knows only the first loop. The later ones, the *phases*, are part of the update: the groups that committed
 the step together divide a phase's microbatches and all-reduce its gradient. If that fails, or if a group replays the
-step, it computes the missing microbatches itself. Exact accumulation makes the result the same.
+step, it computes the missing microbatches itself. Exact sums or fixed shares make the result the same.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -41,10 +41,12 @@ def reduce_phase(
             engine.join_ranks()
         loop.before_reduce()
 
-    held, settle, totals = slots[position::groups], partial(accumulator.settle, units=num_slots), None
+    size = accumulator.shares.term_size if accumulator.shares else 1
+    held = [slot for slot in slots if slot // size % groups == position]
+    settle, totals = partial(accumulator.settle, units=num_slots), None
     yield from accumulate(held)
     if groups > 1:
-        exchange = partial(engine.coordinator.exchange, settle, len(slots[::groups]))
+        exchange = partial(engine.coordinator.exchange, settle, len(slots[:: size * groups]) * size)
         totals = yield from reduce_in_range(engine, exchange, partial(accumulate, held))
         if totals is None:  # a peer has failed
             yield from accumulate([slot for slot in slots if slot not in held])

@@ -54,6 +54,7 @@ from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.storage import checkpoint_files
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.cpu_cores import standalone_thread_count
+from outlast.utils.gpus import pin_nccl_algorithm
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import RankEnv
 
@@ -106,8 +107,9 @@ def run(
         seed: The seed for shuffling and each microbatch's RNG state, which ignore `torch.manual_seed`. Default: 0.
         checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, or 100.
         digest_every: Steps between the state digests that `outlast audit` compares. 0: only at the end.
-        exact: Whether to sum gradients as integers, which makes the result independent of the groups. False sums
-            floats, which is a few percent faster. Default: `training.accumulation`, which is exact.
+        exact: Whether to sum gradients as integers, which gives the same bits for any number of groups and ranks.
+            False sums floats in a fixed order, with the memory and speed of plain PyTorch. Default: exact, unless the
+            launcher has `--data-parallel` or `--training.accumulation=float`.
         allow_change: What may differ from the run that is resumed, such as `["steps"]` to train for longer.
         check: Whether to verify that microbatches are reproducible. Each process computes its first one twice more,
             and a group that has healed recomputes one of a peer's. `"buffers"` only verifies that the first microbatch
@@ -123,8 +125,8 @@ def run(
             once that run's state is loaded.
         check_data: Whether a resume verifies that the data and the computation are the same, by comparing losses.
         accumulate_in_backward: Whether to free each gradient as soon as backward has produced it and it is accumulated.
-            That saves memory, and changes no bit. Each microbatch should run one backward pass and not use `p.grad`;
-            otherwise the option turns itself off.
+            That saves memory with exact accumulation, and changes no bit. Each microbatch should run one backward pass
+            and not use `p.grad`; otherwise the option turns itself off.
         mesh: A `DeviceMesh` of all ranks of the group, which then compute each microbatch together: for tensor,
             pipeline, context and expert parallelism, and HSDP. Along dimensions named `dp`, `dp_replicate`, `dp_shard`,
             `ep` and `cp`, each rank reports its own targets; along `tp`, the same; along `pp`, one stage reports them.
@@ -153,6 +155,8 @@ def run(
         is_required = config.training.require_deterministic if deterministic is None else deterministic
         device = device_of([model, *others])
         settings.push(use_script_device(device, is_deterministic, is_required))
+        if exact is False and is_deterministic and device.type == "cuda":
+            pin_nccl_algorithm()
         ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)
         if mesh is not None:
             ranks.layout = MeshLayout.of(mesh, ranks.rank, ranks.size)
@@ -208,7 +212,7 @@ def run(
             recheck_rate=recheck,
             recheck_after_heal=check is True,
         )
-        loop.state.notices += notices
+        loop.state.notices += notices + loop.gradients.notices()
         loop.tracker.program.untracked = check_names("untracked", untracked)
         loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":

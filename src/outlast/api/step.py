@@ -54,6 +54,7 @@ class Microbatch:
         number: The microbatch's index among all microbatches of the run, from 0.
         values: Nested plain values and tensors that the script attaches. All groups receive them in `step.values`.
         is_repeat: Whether this is an additional computation of the microbatch, whose result is not reported.
+        is_void: Whether its gradient is discarded, because it only keeps the ranks of a sharded model in step.
         factor: The multiplier applied to each `p.grad` when it is accumulated. None until a backward pass is declared.
         backward_pass: Returns the context manager with which an integration encloses its only backward pass, after
             `expect`. It may accumulate the gradients meanwhile, and with `accumulate_in_backward` frees them.
@@ -68,7 +69,7 @@ class Microbatch:
         is_repeat: bool = False,
         ranks: Ranks | None = None,
     ) -> None:
-        self.number, self.is_repeat = number, is_repeat
+        self.number, self.is_repeat, self.is_void = number, is_repeat, not scale
         self.loss, self.weight, self.counted = 0.0, 0, False
         self.values: dict[str, Any] = {}
         self.records: dict[str, Any] = {}
@@ -79,7 +80,6 @@ class Microbatch:
         self._is_inspected = bool(loop and loop.is_inspected)
         self._gradients = loop.gradients if loop else None
         self._scale, self._scaling = scale, scaling or Scaling()
-        self._params = loop.gradients.params if loop else []
         self._sharded = loop.accumulator if loop and loop.accumulator.scatters_in_backward else None
         self._is_scaled = self._is_closed = False
         self._ranks = ranks = ranks or (loop.engine.ranks if loop else Ranks())
@@ -189,7 +189,13 @@ class Microbatch:
                 the script uses `microbatch.scale`.
         """
         self._check(weight, 1.0 if scale is None else scale)
-        if weight and self._scale and (scale is not None or self._sharded or self._has_gradients()):
+        if (
+            weight
+            and self._scale
+            and (
+                scale is not None or self._sharded or (self._gradients and self._gradients.accumulator.has_gradients())
+            )
+        ):
             if scale is None and self._scaling.was_read:
                 factor = 1.0
             else:
@@ -258,8 +264,8 @@ class Microbatch:
                 self._ranks.all(report), self._ranks.rank, self.number
             )
             self.counted = True
-            if self._gradients and self._gradients.mesh:
-                self._gradients.mesh.complete()
+            if self._gradients:
+                self._gradients.complete_microbatch()
         if not self.counted:
             raise UserError(
                 f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) or "
@@ -290,22 +296,14 @@ class Microbatch:
                 "for backward"
             )
 
-    def _has_gradients(self) -> bool:
-        is_folded = self._gradients is not None and self._gradients.has_folded_gradients
-        return is_folded or any(p.grad is not None for p in self._params)
-
     def _convert(self, factor: float) -> None:
         """Rescale the microbatch's existing `p.grad`, so that a backward with a different loss scale can add to it."""
         if self._sharded:
             self._sharded.expect(factor if self._scale else 0.0)
         if not factor:
             return
-        if self.factor is not None and self.factor != factor:
-            if self._gradients and self._gradients.has_folded_gradients:
-                self._gradients.accumulator.folder.disable()
-            for p in self._params:
-                if p.grad is not None:
-                    p.grad.detach().mul_(self.factor / factor)
+        if self._gradients:
+            self._gradients.accumulator.change_factor(self.factor, factor)
         self.factor = factor
 
 

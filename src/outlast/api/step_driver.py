@@ -173,10 +173,11 @@ class StepDriver:
         if task.kind is TaskKind.RECHECK:
             plan.gradient_hashes[task.index] = combine_hashes((yield from runner.trial(slot, number, before)))
             return
-        needs_hash = engine.needs_gradient_hash(task)
+        needs_hash = runner.is_hashed = engine.needs_gradient_hash(task)
         if needs_hash:
             loop.accumulator.start_hash()
         microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
+        runner.is_hashed = False
         if needs_hash:
             result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             plan.gradient_hashes[task.index] = combine_hashes(result)

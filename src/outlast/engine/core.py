@@ -29,6 +29,7 @@ from torch import Tensor
 from outlast.config import Settings
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
+from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import MicrobatchResult, StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import TrainState, Workload
@@ -80,6 +81,7 @@ class Engine:
     workload: Workload
     sync: SyncStrategy
     checkpoints: CheckpointManager
+    shares: ShareSetup
 
     def __init__(
         self, config: Settings, events: EventLog, ranks: Ranks, make_coordinator: Callable[["Engine"], Coordinator]
@@ -102,6 +104,7 @@ class Engine:
         """Finish setting up the engine with the state and workload to train, once the model has its initial weights."""
         self.state, self.workload = state, workload
         self.sync = make_strategy(self)
+        self.shares = ShareSetup(self.config, workload, self.ranks, self.events, self.log)
         uses_flags = not workload.spec.is_user_program
         interval, on_saved = workload.spec.checkpoint_interval, workload.on_checkpoint_saved
         self.checkpoints = CheckpointManager(
@@ -139,6 +142,7 @@ class Engine:
         if self.config.fault_tolerance.mixed_hardware:
             self.note_nondeterminism("its groups may have different hardware")
             self.log(MIXED_HARDWARE_NOTICE)
+        self.shares.on_start()
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
         self.events.emit(
@@ -158,6 +162,7 @@ class Engine:
             host=socket.gethostname(),
             platform=describe_platform(self.ranks.device, self.config.training.deterministic),
             program=record_program(self.run_dir) if has_user_code and self.ranks.rank == 0 else None,
+            **({"shares": counts} if (counts := self.shares.counts) else {}),
         )
 
     # Steps -----------------------------------------------------------------------------------------
@@ -451,6 +456,7 @@ class Engine:
             "changes": self.changes,
             "ranks": self.ranks.size,
             **({"nondeterminism": self.nondeterminism} if self.nondeterminism else {}),
+            **self.shares.metadata(),
             **self.state.metadata(),
             **self.coordinator.metadata(),
             **self.sync.metadata(),
@@ -460,6 +466,7 @@ class Engine:
         """Restore the non-tensor training state, after the tensors were loaded or a peer's update was replayed."""
         self.consecutive_skips, self.changes = metadata["skipped_in_a_row"], metadata["changes"]
         self.note_nondeterminism(metadata.get("nondeterminism", ""))
+        self.shares.load_metadata(metadata)
         self.coordinator.load_metadata(metadata)
         self.sync.load_metadata(metadata)
         self.state.load_metadata(metadata)

@@ -1,4 +1,4 @@
-"""Redoing a step whose gradients don't fit the fixed-point range."""
+"""Redoing a step whose gradients don't fit the fixed-point range, or were summed in a way that was wrong for it."""
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import TypeVar

@@ -1,17 +1,25 @@
 """The path of a gradient from the backward pass to `p.grad`.
 
-Callers use only `Accumulator`, so read `interface.py` first. The other modules follow in the order of a step:
+Callers use only `Accumulator`, so read `interface.py` first. Both modes count each microbatch (`microbatch_stats.py`,
+`side_values.py`), and all-reduce those counters and then the gradient (`reduction.py`), through an `Exchange`
+(`exchange.py`). `watcher.py` and `overlap.py` let that begin during the last backward pass. A mesh completes the
+gradient among its ranks (`mesh_gradients.py`). Finally, `hand_out` sets each `p.grad` to the mean.
 
-1. **Backward.** Hooks take each gradient as it appears (`gradient_hooks.py`), and `folding.py` adds it to the sums at
-   once, if that is safe. A mesh first completes the gradient among its ranks (`mesh_gradients.py`).
-2. **`add`** adds the remaining gradients (`accumulator.py`) to one flat buffer (`sum_buffer.py`), and counts the
-   microbatch (`microbatch_stats.py`, `side_values.py`).
-3. **`join`** combines the ranks of a group, including their sums if each has computed other microbatches
+Float accumulation fixes the order of the additions (`shares.py`):
+
+1. Autograd adds a share's microbatches in `p.grad` (`share_accumulator.py`), and `share_watcher.py` notices a program
+   for which that is wrong.
+2. `join` adds the ranks' shares to a term (`terms.py`).
+3. `settle` adds the terms of all groups in their order (`term_reduction.py`, `term_exchange.py`).
+
+Exact accumulation adds integers, in any order:
+
+1. Hooks take each gradient as it appears (`gradient_hooks.py`), and `folding.py` adds it to the sums at once, if that
+   is safe. `add` adds the remaining ones (`accumulator.py`) to one flat buffer (`sum_buffer.py`).
+2. `join` combines the ranks of a group, including their sums if each has computed other microbatches
    (`rank_accumulator.py`).
-4. **`settle`** all-reduces the counters and then the sums between groups (`reduction.py`), through an `Exchange`
-   (`exchange.py`). `chunk_plan.py` decides which chunks to send, `chunk_exchange.py` sends them, and `overlap.py` lets
-   that begin during the last backward pass. If the sums don't fit their range, `engine/rescaling.py` returns to 1.
-5. **`hand_out`** sets each `p.grad` to the mean (`interface.py`).
+3. `settle` all-reduces the sums (`sum_reduction.py`). `chunk_plan.py` decides which chunks to send, and
+   `chunk_exchange.py` sends them. If the sums don't fit their range, `engine/rescaling.py` returns to 1.
 
 `numerics/` has the arithmetic, the encodings and the hashes.
 """

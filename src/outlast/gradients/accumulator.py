@@ -1,8 +1,7 @@
-"""The accumulators that sum the gradients, losses and token counts of a step's microbatches in a flat buffer.
+"""The accumulators that leave a step's mean gradient in one flat buffer.
 
 `ExactAccumulator` sums in int64 fixed point. Integer addition is associative, so the result is bitwise identical in any
-order and however the microbatches are divided among groups. `FloatAccumulator` sums the same samples in floating point,
-with order-dependent rounding.
+order and however the microbatches are divided among groups. `FloatAccumulator` sums the same samples in shares.
 
 Both keep counters (the *ledger*) beside the gradients (`microbatch_stats.py`). In a group with several ranks, each
 rank holds the sums of its shards, and all ranks hold the same counters.
@@ -10,32 +9,37 @@ rank holds the sums of its shards, and all ranks hold the same counters.
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.events import HASH_BITS
 from outlast.gradients import side_values
 from outlast.gradients.chunk_exchange import IN_FLIGHT as IN_FLIGHT
 from outlast.gradients.exchange import Exchange as Exchange
 from outlast.gradients.exchange import Wait as Wait
 from outlast.gradients.folding import Folder
-from outlast.gradients.interface import SPARSE_KEY, Accumulator, Observer
+from outlast.gradients.interface import SPARSE_KEY, Accumulator
 from outlast.gradients.interface import Totals as Totals
 from outlast.gradients.microbatch_stats import ABSENT, BAD, COUNT, DATA, DENSE, SPARSE, TOKENS
 from outlast.gradients.microbatch_stats import IncompleteStepError as IncompleteStepError
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, peak_exponents
-from outlast.gradients.numerics.flat_gradients import flatten_bucket, shaped_like, sparse_indices
-from outlast.gradients.reduction import Reduction
+from outlast.gradients.numerics.flat_gradients import flat_dtype, flat_size, flatten_bucket, shaped_like, sparse_indices
+from outlast.gradients.share_accumulator import ShareAccumulator
 from outlast.gradients.sum_buffer import PIECE_BYTES as PIECE_BYTES
-from outlast.gradients.sum_buffer import FixedPointBuffer, SumBuffer
+from outlast.gradients.sum_buffer import SumBuffer
+from outlast.gradients.sum_reduction import SumReduction
 from outlast.parallel import Ranks
 
 
-class GradientAccumulator(Accumulator):
-    """Base class of the accumulators for a single rank, or for ranks that compute each microbatch together.
+class ExactAccumulator(Accumulator):
+    """Accumulator in int64 fixed point, for a single rank, or for ranks that compute each microbatch together.
+
+    A gradient element `g` is stored as `round(g * 2**(precision - limit))`; see `fixed_point_ranges.py`. With 16
+    microbatches and the default limit the resolution is 2**-48 = 3.6e-15, which keeps every bit of a float32 gradient
+    of 1e-7.
 
     Args:
         params: The trainable parameters, in a fixed order. Their gradients must be None when a microbatch starts.
@@ -49,7 +53,8 @@ class GradientAccumulator(Accumulator):
             must then leave `grad` unchanged until the step is committed.
     """
 
-    _buffer_type: type[SumBuffer]
+    reduction: SumReduction
+    folder: Folder
 
     def __init__(
         self,
@@ -64,11 +69,12 @@ class GradientAccumulator(Accumulator):
         params, ranks = list(params), ranks or Ranks()
         ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, units, "shared")
         self.device = params[0].device if params else ranks.device
-        self.buffer = self._buffer_type(params, ranges, self.device, in_place)
+        self.buffer = SumBuffer(params, ranges, self.device, in_place)
         self.num_slots, self.size = units + validation_units, len(self.buffer.grad)
-        reduction = Reduction(self.buffer, ranges, units, self.num_slots, 2.0 ** -math.ceil(math.log2(unit_tokens)))
+        reduction = SumReduction(self.buffer, ranges, units, self.num_slots, 2.0 ** -math.ceil(math.log2(unit_tokens)))
         means = [shaped_like(part, p) for part, p in zip(self.split(self.buffer.grad), params, strict=True)]
         super().__init__(params, means, ranks, Folder(params, reduction, ranks, self._add_bucket), reduction)
+        self.grad = self.buffer.grad
         self._device_stats = torch.zeros(2 * self.num_slots + len(self.params), dtype=torch.float64, device=self.device)
         """Losses, non-finite flags and largest gradient magnitudes, kept on the device until `join` to avoid syncs."""
         self._losses, self._flags, self._peaks = self._device_stats.split(
@@ -76,12 +82,8 @@ class GradientAccumulator(Accumulator):
         )
         self.retains = False
         """Whether to keep a copy of each microbatch's gradients, so that `rescale` needs no recomputation."""
-        self._observer: Observer | None = None
         self._retained: list[tuple[dict[int, Tensor], float]] = []
         self._copies: dict[int, Tensor] = {}
-
-    def observe(self, observer: Observer | None) -> None:
-        self._observer = observer
 
     def join(self) -> None:
         """Copy all ranks' losses, non-finite flags and largest gradient magnitudes from the device to the counters."""
@@ -137,7 +139,7 @@ class GradientAccumulator(Accumulator):
         np.maximum(self.ledger.layouts, np.array(layouts, np.int16), out=self.ledger.layouts)
         if encoded:
             self.ledger.set_values(microbatch, encoded)
-        return self._count(microbatch, loss_sum, tokens, data)
+        return self._record(microbatch, loss_sum, tokens, data)
 
     def accumulate(self, grads: Sequence[Tensor | None], factor: float) -> Tensor:
         """Add each parameter's gradient times `factor`, and return a device bool that is true if one isn't finite."""
@@ -169,19 +171,10 @@ class GradientAccumulator(Accumulator):
         """Mark a microbatch's gradient as non-finite if the device bool `is_bad` is true."""
         self._flags[microbatch] += is_bad
 
-    def add_validation(self, microbatch: int, loss_sum: Tensor, tokens: int) -> None:
-        """Record the summed loss and target count of a validation microbatch, numbered after the training ones."""
-        self._count(microbatch, loss_sum, tokens, 0)
-
-    def _count(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
-        """Record a microbatch's loss, target count and data hash. Return the last two, summed over the ranks."""
+    def _record(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
         loss = loss_sum.detach().to(self.device, torch.float64, non_blocking=self._losses.is_cuda)
         self._losses[microbatch] += loss.reshape(())
-        if self.ranks.size > 1:
-            counts = torch.tensor([tokens, data % 2**HASH_BITS], device="cpu")
-            self.ranks.sum_(counts)
-            tokens, data = counts.tolist()
-        data %= 2**HASH_BITS
+        tokens, data = self._sum_over_ranks(tokens, data)
         self.ledger.slots[microbatch, [COUNT, TOKENS, DATA]] += (1, int(tokens), data)
         return tokens, data
 
@@ -221,27 +214,68 @@ class GradientAccumulator(Accumulator):
             self._end_term()
         return False
 
-    def settle_validation(self) -> float | None:
-        """Return the mean loss over this group's validation microbatches, or None if it has none."""
-        self.join()
-        return self._validation(self.ledger)
+
+GradientAccumulator = ExactAccumulator
+"""The original name of the class."""
 
 
-class ExactAccumulator(GradientAccumulator):
-    """Accumulator in int64 fixed point, whose result doesn't depend on the order of the microbatches.
+class FloatAccumulator(ShareAccumulator):
+    """A `ShareAccumulator` that takes the arguments of `ExactAccumulator`, and also has its flat `grad`.
 
-    A gradient element `g` is stored as `round(g * 2**(precision - limit))`; see `fixed_point_ranges.py`. With 16
-    microbatches and the default limit the resolution is 2**-48 = 3.6e-15, which keeps every bit of a float32 gradient
-    of 1e-7.
+    That buffer exists only from `settle` to `clear`. Without `in_place`, `p.grad` never holds more than one microbatch.
     """
 
-    _buffer_type = FixedPointBuffer
+    keeps_mean = False
 
+    def __init__(
+        self,
+        params: Sequence[Tensor],
+        units: int,
+        unit_tokens: int,
+        ranks: Ranks | None = None,
+        validation_units: int = 0,
+        ranges: GradientRanges | None = None,
+        in_place: bool = False,
+    ) -> None:
+        super().__init__(params, units, unit_tokens, ranks, validation_units, ranges)
+        self._in_place, self._sizes = in_place, [flat_size(p) for p in self.params]
+        self.size = sum(self._sizes)
 
-class FloatAccumulator(GradientAccumulator):
-    """Accumulator in floating point. Non-finite gradients reach the sum, so they aren't flagged per microbatch."""
+    def computing(self, is_alone: bool = False, is_watched: bool = False) -> AbstractContextManager[None]:
+        return super().computing(is_alone or not self._in_place, is_watched)
 
-    _buffer_type = SumBuffer
+    def split(self, flat: Tensor) -> list[Tensor]:
+        """Split a flat tensor into one view per parameter."""
+        return list(flat.split(self._sizes))
+
+    def _allocate(self) -> list[Tensor]:
+        self.grad = torch.empty(self.size, dtype=flat_dtype(self.params), device=self._layout.device)
+        self.means = [*map(shaped_like, flats := self.split(self.grad), self.params)]
+        return flats
+
+    def _finish_mean(self) -> None:
+        flats = self._allocate()
+        for chunk in self._layout.own:
+            chunk.write(flats, self.reduction.mean_of(chunk))
+
+    def commit(self, totals: Totals) -> None:
+        super().commit(totals)
+        self.reduction.terms = []
+
+    def export_mean(self) -> Tensor:
+        return self.grad
+
+    def _load_mean(self, mean: Tensor) -> None:
+        self.reduction.clear()
+        self._allocate()
+        self.grad.copy_(mean)
+
+    def hand_out(self, reuses_memory: bool = False) -> None:
+        Accumulator.hand_out(self)
+
+    def clear(self) -> None:
+        super().clear()
+        self.grad = self.grad.new_empty(0)
 
 
 def make_accumulator(
@@ -253,7 +287,7 @@ def make_accumulator(
     validation_units: int = 0,
     ranges: GradientRanges | None = None,
     in_place: bool = False,
-) -> GradientAccumulator:
+) -> ExactAccumulator | FloatAccumulator:
     """Create the accumulator that `training.accumulation` names: `kind` is "exact" or "float"."""
     return {"exact": ExactAccumulator, "float": FloatAccumulator}[kind](
         params, units, unit_tokens, ranks, validation_units, ranges, in_place

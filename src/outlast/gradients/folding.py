@@ -9,17 +9,15 @@ result is always bitwise identical to that of adding the gradients after the bac
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from outlast.gradients.gradient_hooks import GradientHooks
-from outlast.gradients.microbatch_stats import COUNT, TOKENS
 from outlast.gradients.numerics.flat_gradients import view_like
-from outlast.gradients.overlap import Background
-from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID, Reduction, Words
+from outlast.gradients.reduction import HAS_UNFOLDED, IS_INVALID, Words
+from outlast.gradients.sum_reduction import SumReduction
+from outlast.gradients.watcher import Expected, GradientWatcher
 from outlast.parallel import Ranks
 from outlast.parallel.shards import local
 
@@ -30,25 +28,7 @@ DISABLED_MESSAGE = (
 )
 
 
-@dataclass(frozen=True)
-class Expected:
-    """What is known of a microbatch before its backward pass.
-
-    Attributes:
-        slot: Its position in the step. None for padding.
-        factor: The multiplier of its gradients; see `Accumulator.add`.
-        tokens: Its number of targets on this rank. If that is None, the all-reduce doesn't overlap with it.
-    """
-
-    slot: int | None
-    factor: float
-    tokens: int | None
-
-
-PADDING = Expected(None, 0.0, 0)
-
-
-class Folder:
+class Folder(GradientWatcher):
     """Folds the gradients of an accumulator's microbatches, and starts the all-reduce during the last one.
 
     Args:
@@ -56,23 +36,19 @@ class Folder:
         reduction: Has their sums, and all-reduces them.
         ranks: The ranks that share each microbatch.
         add: Adds the gradients of the bucket with the given index to the sums.
-
-    Attributes:
-        is_enabled: Whether to fold. The first microbatch for which that goes wrong resets it.
-        on_disabled: Called then.
-        background: Set by the coordinator during a step's last microbatch, if the all-reduce may overlap with it.
     """
 
     def __init__(
-        self, params: Sequence[Tensor], reduction: Reduction, ranks: Ranks, add: Callable[[int, Sequence[Tensor]], None]
+        self,
+        params: Sequence[Tensor],
+        reduction: SumReduction,
+        ranks: Ranks,
+        add: Callable[[int, Sequence[Tensor]], None],
     ) -> None:
         self._buffer = buffer = reduction.buffer
-        self._reduction, self._ranks, self._add = reduction, ranks, add
-        self.hooks = GradientHooks(params, buffer.buckets)
+        super().__init__(GradientHooks(params, buffer.buckets), reduction, ranks)
+        self._add = add
         self._index_of, self._memory = {id(p): i for i, p in enumerate(params)}, buffer.grad.split(buffer.sizes)
-        self.is_enabled = buffer.in_place
-        self.on_disabled: Callable[[], None] = lambda: None
-        self.background: Background | None = None
         self._folded: Expected | None = None
         """The microbatch of which some gradients are in the sums."""
         self._announced_tokens: int | None = None
@@ -81,13 +57,6 @@ class Folder:
     # A microbatch ----------------------------------------------------------------------------------
 
     def folding(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
-        """Return a context manager for a backward pass whose gradients are folded. Call the accumulator's `add` next.
-
-        Args:
-            expected: The microbatch, or, unless ranks share it, a function that is asked when a gradient appears.
-                While that returns None, nothing is folded.
-        """
-
         def accept(index: int, grads: Sequence[Tensor]) -> bool:
             if grads[0].device != self._buffer.sums.device:  # its hook runs in another device's thread and stream
                 return False
@@ -112,7 +81,6 @@ class Folder:
             self.start_overlap(microbatch)
 
     def discarding(self) -> AbstractContextManager[None]:
-        """Return a context manager for a backward pass whose gradients are taken, but not added."""
         return self.hooks.taking(lambda index, grads: True) if self.is_enabled else nullcontext()
 
     def parking(self) -> AbstractContextManager[None]:
@@ -126,7 +94,6 @@ class Folder:
         return self.hooks.moving(self._memory) if self.is_enabled and self._buffer.is_unused else nullcontext()
 
     def zeros_like(self, param: Tensor) -> Tensor:
-        """Return a zero gradient for a parameter. Between steps it borrows the memory of the sums; see `owns`."""
         index = self._index_of.get(id(param))
         if index is None or not (self._buffer.in_place and self.hooks.frees and self._buffer.is_unused):
             return torch.zeros_like(param)
@@ -134,18 +101,15 @@ class Folder:
         return torch.zeros_like(param) if view is None else view.zero_()
 
     def owns(self, grad: Tensor) -> bool:
-        """Return whether a gradient is in the accumulator's memory, which the next step overwrites."""
         address = self._buffer.grad.untyped_storage().data_ptr()
         return grad.layout is torch.strided and local(grad).untyped_storage().data_ptr() == address
 
     def verify(self) -> bool:
-        """Return whether the current microbatch's gradients were complete when the hooks saw them. If not, disable."""
         if not (is_intact := self.hooks.is_intact() and (self.is_enabled or not self.hooks.taken)):
             self.disable()
         return is_intact
 
     def disable(self) -> None:
-        """Stop folding. If the current microbatch was folded, the step is computed again."""
         if self._folded or self._reduction.overlap:
             self._reduction.status[IS_INVALID] = True
         if self.is_enabled:
@@ -177,28 +141,10 @@ class Folder:
 
     # Overlap ---------------------------------------------------------------------------------------
 
-    def start_overlap(self, last: Expected | None, own: Words | None = None, ranks: Ranks | None = None) -> None:
-        """Start the all-reduce between groups, if the coordinator has allowed that. All ranks call this together.
-
-        Args:
-            last: This rank's last microbatch.
-            own: If ranks compute different microbatches, the counts and targets of those that this one has finished.
-            ranks: The ranks of the group in that case.
-        """
-        background, self.background, ranks = self.background, None, ranks or self._ranks
-        if background is None or not self._buffer.in_place:
-            return
-        joined = self._reduction.counters.slots[:, [COUNT, TOKENS]]
-        pending = np.zeros((len(joined) + 1, 2), np.int64)
-        pending[:-1] = 0 if own is None else own
-        if last is None or last.tokens is None or not self.is_enabled or self._reduction.is_invalid:
-            pending[-1] = 1
-        elif last.slot is not None:
-            pending[last.slot] += (own is not None or ranks.rank == 0, last.tokens)
-        ranks.sum_(torch.from_numpy(pending))
-        if last and not pending[-1].any():
-            self._reduction.start(background, *(joined + pending[:-1]).T)
+    def start_overlap(self, last: Expected | None, own: Words | None = None, ranks: Ranks | None = None) -> bool:
+        if (is_announced := super().start_overlap(last, own, ranks)) and last:
             self._announced_tokens = last.tokens
+        return is_announced
 
     def release(self, indices: Collection[int]) -> None:
         """Let the all-reduce send these parameters' sums, to which FSDP2 has delivered the last gradient shards."""

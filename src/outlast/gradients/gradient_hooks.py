@@ -87,7 +87,7 @@ class GradientHooks:
                 for j, grad in enumerate(grads, bucket.start):
                     self._free(j, grad) if self.frees else self._hash(j, grad)
 
-        return self._installed(hook)
+        return self.installed(hook)
 
     def _free(self, index: int, grad: Tensor) -> None:
         for summary in self._summaries:
@@ -110,7 +110,7 @@ class GradientHooks:
                 self._moved[i], self._version = (view, memory[i]), memory[i]._version
                 self._hash(i, view)
 
-        return self._installed(hook)
+        return self.installed(hook)
 
     def watching_reads(self, on_read: Callable[[], None]) -> AbstractContextManager[Any]:
         """Return a context manager that calls `on_read` whenever Python code reads a `p.grad` that was freed."""
@@ -139,7 +139,7 @@ class GradientHooks:
         return torch.equal(now, before)
 
     @contextmanager
-    def _installed(self, hook: Callable[[int], None]) -> Iterator[None]:
+    def installed(self, hook: Callable[[int], None]) -> Iterator[None]:
         """Register the hooks only for the block, so that they run after any that the user has registered."""
 
         def call(i: int, _: Tensor) -> None:

@@ -5,7 +5,7 @@ import math
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -18,7 +18,6 @@ from outlast.engine.tasks import Task
 from outlast.events import HASH_BITS
 from outlast.gradients import side_values
 from outlast.gradients.exchange import AttemptInfo, Exchange
-from outlast.gradients.folding import Expected, Folder
 from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, LENGTH, SPARSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
 from outlast.gradients.numerics.flat_gradients import gradient_of, view_like
@@ -26,6 +25,8 @@ from outlast.gradients.numerics.microbatch_check import combine_hashes, tensor_h
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import Reduction
+from outlast.gradients.shares import Shares
+from outlast.gradients.watcher import Expected, GradientWatcher
 from outlast.parallel import Ranks
 from outlast.parallel.shards import local
 
@@ -45,7 +46,7 @@ class Totals:
         tokens: Number of targets that contributed to the loss.
         data: Sum of the hashes of the step's samples; see `Accumulator.add`.
         grad: Flat mean gradient of this rank's shards, in parameter order; each `p.grad` is a view or a copy of it.
-            float32, unless a parameter has double precision.
+            float32, unless a parameter has double precision. Empty in a script with float accumulation.
         bad_units: Microbatches whose gradient wasn't finite. If there are any, `grad` is invalid.
         seal: Sum of the `seal` values that the participants passed to `Accumulator.settle`.
         hash: `COUNTERS:GRADIENT`: the hashes of the step counters and, after an exchange, of `grad`. Equal for
@@ -77,7 +78,7 @@ class Accumulator(ABC):
     A step uses the methods in the order in which they are defined:
 
         for task in accumulator.rank_tasks(indices):
-            with accumulator.backward_pass(expected):
+            with accumulator.computing(), accumulator.backward_pass(expected):
                 loss.backward()
             accumulator.add(task.index, loss, tokens)
         accumulator.join()                     # within the group
@@ -87,14 +88,13 @@ class Accumulator(ABC):
         accumulator.hand_out()                 # each p.grad is the mean
         accumulator.clear()
 
-    Subclasses decide how a group sums its microbatches, which is everything up to `join`. The rest is the same for all.
-    In member names, a *unit* is a microbatch.
+    Subclasses decide how microbatches are summed: as integers, or in shares. In member names, a *unit* is a microbatch.
 
     Attributes:
         params: The trainable parameters, in a fixed order.
         means: The mean gradient of each of them, after `spread`.
         ranks: The ranks of this group.
-        folder: Adds gradients during the backward pass.
+        folder: Acts on gradients during the backward pass.
         reduction: The all-reduce between groups, on which a coordinator begins and aborts attempts.
         units: Microbatches per step, M.
         scale: The sums hold the gradient of `loss_sum * scale`. It is a power of two, so scaling is exact.
@@ -112,13 +112,21 @@ class Accumulator(ABC):
     its multiplier beforehand; see `expect`."""
     factor = 1.0
     """In that case, the multiplier for the gradients of the next backward pass."""
+    keeps_mean = False
+    """Whether the result of `export_mean` stays unchanged while it is referenced, so that it needn't be copied."""
+    shares: Shares | None = None
+    """With float accumulation, the fixed division of a step, if there is one. The engine sets it."""
+    adds_separately = False
+    """With float accumulation, whether `p.grad` holds only the current microbatch's gradient, and not its share's."""
+    grad: Tensor
 
     def __init__(
-        self, params: list[Tensor], means: list[Tensor], ranks: Ranks, folder: Folder, reduction: Reduction
+        self, params: list[Tensor], means: list[Tensor], ranks: Ranks, folder: GradientWatcher, reduction: Reduction
     ) -> None:
         self.params, self.means, self.ranks, self.folder, self.reduction = params, means, ranks, folder, reduction
         self.units, self.scale, self.ranges = reduction.num_microbatches, reduction.scale, reduction.ranges
-        self.grad, self.settled = reduction.buffer.grad, reduction.counters
+        self.settled = reduction.counters
+        self._observer: Observer | None = None
         self.always_hashes = self.is_trial = self._keeps_trial_gradients = False
         self._lent: list[weakref.ref[Tensor]] = []
         """The gradients that `hand_out` has assigned since the last `clear`."""
@@ -133,14 +141,42 @@ class Accumulator(ABC):
         """Let the all-reduce start during the next microbatch, which is this group's last. None ends that."""
         self.folder.background = background
 
+    def computing(self, is_alone: bool = False, is_watched: bool = False) -> AbstractContextManager[None]:
+        """Return a context manager for a microbatch, in which `p.grad` may start from the sum of earlier ones.
+
+        It is optional, but saves memory with float accumulation.
+
+        Args:
+            is_alone: Whether `p.grad` must hold only this microbatch's gradient, as for its hash.
+            is_watched: Whether the same holds for all microbatches, once the program uses `p.grad` within one.
+        """
+        return nullcontext()
+
+    def has_gradients(self) -> bool:
+        """Return whether the current microbatch has produced any gradient so far."""
+        return bool(self.folder.hooks.taken) or any(p.grad is not None for p in self.params)
+
+    def change_factor(self, previous: float | None, factor: float) -> None:
+        """Rescale each `p.grad`, so that a backward pass with another multiplier can add to it; see `add`.
+
+        `previous` is the multiplier of the current microbatch's earlier passes, if it has declared any.
+        """
+        if previous is None or previous == factor:
+            return
+        if self.folder.hooks.taken:
+            self.folder.disable()
+        for p in self.params:
+            if p.grad is not None:
+                p.grad.detach().mul_(previous / factor)
+
     def expect(self, factor: float) -> None:
         """Announce the multiplier for the gradients of the next backward pass."""
         self.factor = factor
 
-    def backward_pass(self, expected: Callable[[], Expected | None]) -> AbstractContextManager[None]:
+    def backward_pass(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
         """Return a context manager for a microbatch's backward pass, which may add gradients as they appear.
 
-        It is optional. `expected` describes the microbatch, and returns None while its weight isn't known.
+        It is optional. For `expected`, see `GradientWatcher.folding`.
         """
         if self.is_trial:
             return self.folder.parking() if self._keeps_trial_gradients else self.folder.discarding()
@@ -173,6 +209,21 @@ class Accumulator(ABC):
             The number of targets over the ranks that share the microbatch, and the sum of their sample hashes
             modulo 2**`HASH_BITS`.
         """
+
+    def add_validation(self, microbatch: int, loss_sum: Tensor, tokens: int) -> None:
+        """Record the summed loss and target count of a validation microbatch, numbered after the training ones."""
+        self._record(microbatch, loss_sum, tokens, 0)
+
+    def _record(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
+        """Record a microbatch's loss, target count and data hash. Return the last two, as `add` does."""
+        raise NotImplementedError
+
+    def _sum_over_ranks(self, tokens: int, data: int) -> tuple[int, int]:
+        """Return the target count and the data hash of a microbatch that all ranks share."""
+        if self.ranks.size > 1:
+            self.ranks.sum_(counts := torch.tensor([tokens, data % 2**HASH_BITS], device="cpu"))
+            tokens, data = counts.tolist()
+        return tokens, data % 2**HASH_BITS
 
     def add_padding(self) -> None:
         """Discard the gradients of a padding microbatch, which a rank computes only to take part in collectives."""
@@ -214,8 +265,9 @@ class Accumulator(ABC):
         bad, tokens = tuple(training[:, BAD].nonzero()[0].tolist()), int(training[:, TOKENS].sum())
         ledger.gather_values(exchange.add if exchange else lambda _: None, self.ledger.values)
         counters_hash = xxhash.xxh3_128_hexdigest(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
-        is_hashed = (exchange or self.always_hashes) and not bad
-        grad_hash = xxhash.xxh3_128_hexdigest(digest_input(self.grad)) if is_hashed else ""
+        if not bad:
+            self._finish_mean()
+        grad_hash = self._hash_mean() if (exchange or self.always_hashes) and not bad else ""
         self.settled = ledger
         loss = math.nan if bad else ledger.mean_loss(slice(self.units))
         return Totals(
@@ -237,6 +289,18 @@ class Accumulator(ABC):
             },
         )
 
+    def _finish_mean(self) -> None:
+        """Set `grad` after the all-reduce, unless that has done so."""
+        return
+
+    def _hash_mean(self) -> str:
+        return xxhash.xxh3_128_hexdigest(digest_input(self.grad))
+
+    def settle_validation(self) -> float | None:
+        """Return the mean loss over this group's validation microbatches, or None if it has none."""
+        self.join()
+        return self._validation(self.ledger)
+
     def _validation(self, ledger: StepCounters) -> float | None:
         if not ledger.slots[self.units :, TOKENS].any():
             return None
@@ -245,16 +309,23 @@ class Accumulator(ABC):
 
     @abstractmethod
     def rescale(self, limits: Exponents) -> bool:
-        """Change the fixed-point ranges in which this step's gradients are summed, after an `OutOfRangeError`.
+        """Change how this step's gradients are summed, such as their fixed-point ranges, after an `OutOfRangeError`.
 
         Returns:
             Whether the sums were cleared, in which case their microbatches must be recomputed.
         """
 
+    def export_mean(self) -> Tensor:
+        """Return this rank's part of the mean gradient after `settle`, for the `replay` of a group that missed it."""
+        return self.grad
+
+    def _load_mean(self, mean: Tensor) -> None:
+        self.grad.copy_(mean)
+
     def replay(self, totals: Totals) -> Totals:
         """Adopt the gradient and loss of a step that other groups all-reduced, so that this group can catch up."""
         if not totals.bad_units:
-            self.grad.copy_(totals.grad)
+            self._load_mean(totals.grad)
         details = totals.details
         self.settled = StepCounters.empty(len(self.ledger.slots), len(self.params))
         self.settled.layouts[:] = details["layouts"]
@@ -333,9 +404,9 @@ class Accumulator(ABC):
         own = combine_hashes(self._hashes.results())
         return combine_hashes(self.ranks.all(own)) if self.ranks.layout else own
 
-    @abstractmethod
     def observe(self, observer: Observer | None) -> None:
-        """Pass each gradient to a function before it is added. None ends that."""
+        """Pass each gradient to a function before it is added; with float accumulation, each term. None ends that."""
+        self._observer = observer
 
 
 def _is_same_memory(grad: Tensor, mean: Tensor) -> bool:

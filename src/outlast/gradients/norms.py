@@ -1,6 +1,7 @@
 """L2 norms of gradients, bitwise identical for any number of threads and ranks."""
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 
 import numpy as np
@@ -121,3 +122,17 @@ def folded_row_norms(matrix: Tensor) -> Tensor:
         squares[:, : width // 2].add_(squares[:, width - width // 2 :])
         squares = squares[:, : width - width // 2]
     return squares.sum(1).sqrt_()
+
+
+def norm_by_tensors(grads: Sequence[Tensor], ranks: Ranks) -> float:
+    """Return the global L2 norm of gradients with torch's batched kernel. Its rounding depends on their sharding."""
+    layout = ranks.layout
+    counted = [g for g in grads if (layout.is_primary(g) if layout else isinstance(g, DTensor) or ranks.rank == 0)]
+    by_kind = defaultdict[tuple[torch.device, torch.dtype], list[Tensor]](list)
+    with torch.no_grad():
+        for part in map(local, counted):
+            part = part if part.layout is torch.strided else part.to_sparse_coo().coalesce().values()
+            by_kind[part.device, torch.promote_types(part.dtype, torch.float32)].append(part)
+        norms = [torch.stack(torch._foreach_norm(parts, 2, dtype)).tolist() for (_, dtype), parts in by_kind.items()]
+    norm = math.hypot(*ranks.all(math.hypot(*(norm for each in norms for norm in each))))
+    return norm if _SMALLEST_SQUARE**0.5 < norm < math.inf else norm_by_rows(grads, ranks)

@@ -1,19 +1,34 @@
 """An all-reduce that runs in a background thread while the step's last backward pass produces its chunks."""
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Sized
 from concurrent import futures
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import torch
 
 from outlast.gradients.exchange import Exchange
 from outlast.gradients.microbatch_stats import IncompleteStepError, StepCounters
-from outlast.gradients.sum_buffer import SumBuffer
 
 T = TypeVar("T")
+
+
+class Chunks(Protocol):
+    """A gradient that the backward pass produces by *bucket* of parameters, and that is sent by *chunk*."""
+
+    device: torch.device
+    num_chunks: int
+
+    @property
+    def buckets(self) -> Sized:
+        """The buckets."""
+        ...
+
+    def chunks_of(self, index: int) -> range:
+        """Return the chunks that hold elements of the bucket with this index."""
+        ...
 
 
 @dataclass(frozen=True)
@@ -33,14 +48,14 @@ class Overlap:
     """Hands chunks from the backward pass to the thread that exchanges them.
 
     Args:
-        buffer: The sums.
+        buffer: The gradient.
         timeout_s: How long `wait` blocks.
     """
 
     future: futures.Future[Any]
     """The background exchange."""
 
-    def __init__(self, buffer: SumBuffer, timeout_s: float) -> None:
+    def __init__(self, buffer: Chunks, timeout_s: float) -> None:
         self._buffer, self._timeout_s = buffer, timeout_s
         self._missing = [set[int]() for _ in range(buffer.num_chunks)]
         """The buckets of each chunk to which something may still be added."""
@@ -53,8 +68,8 @@ class Overlap:
 
     def release(self, buckets: Iterable[int]) -> None:
         """Record that nothing more is added to these buckets, beyond what is queued on the current stream."""
-        sums = self._buffer.sums
-        events = [torch.cuda.current_stream(sums.device).record_event()] if sums.is_cuda else []
+        device = self._buffer.device
+        events = [torch.cuda.current_stream(device).record_event()] if device.type == "cuda" else []
         with self._changed:
             for index in buckets:
                 for chunk in self._buffer.chunks_of(index):
@@ -83,7 +98,7 @@ class Overlap:
         """
         self._wait_for(lambda: not self._missing[chunk])
         for event in self._events[chunk]:
-            torch.cuda.current_stream(self._buffer.sums.device).wait_event(event)
+            torch.cuda.current_stream(self._buffer.device).wait_event(event)
 
     def _wait_for(self, get: Callable[[], T | None]) -> T:
         with self._changed:
@@ -101,7 +116,7 @@ class Overlap:
         futures.wait([self.future])
 
 
-def completion_times(buffer: SumBuffer, arrivals: Sequence[int]) -> np.ndarray[Any, np.dtype[np.int64]]:
+def completion_times(buffer: Chunks, arrivals: Sequence[int]) -> np.ndarray[Any, np.dtype[np.int64]]:
     """Return for each chunk how many buckets precede its last in a backward pass that produces them in this order.
 
     Buckets that aren't listed count as last.

@@ -1,6 +1,6 @@
-"""Gradient accumulators for groups in which each rank computes different microbatches.
+"""Exact accumulators for groups in which each rank computes different microbatches.
 
-In the built-in trainer all ranks share each microbatch, which `GradientAccumulator` handles. In a user's script each
+In the built-in trainer all ranks share each microbatch, which `ExactAccumulator` handles. In a user's script each
 microbatch is computed by one rank, so its result doesn't depend on the number of ranks per group. `join` combines the
 ranks' sums once all are done. Each rank then holds its part of the group's sums, and exchanges it with the same rank of
 the other groups.
@@ -21,8 +21,8 @@ from torch.distributed.tensor import DTensor, Shard
 
 from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import ConfigError
-from outlast.gradients.accumulator import GradientAccumulator
-from outlast.gradients.folding import Expected
+from outlast.gradients.accumulator import ExactAccumulator
+from outlast.gradients.folding import Folder
 from outlast.gradients.interface import Accumulator, Observer
 from outlast.gradients.microbatch_stats import COUNT, DENSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
@@ -31,11 +31,12 @@ from outlast.gradients.numerics.microbatch_check import gradient_hash
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import IS_INVALID
+from outlast.gradients.watcher import Expected
 from outlast.parallel import Ranks
 from outlast.parallel.collectives import PairwiseExchange, UnreducedScatter
 from outlast.parallel.shards import fsdp_parameter_ids, local, use_sum_reduction
 
-AccumulatorFactory = Callable[[Sequence[Tensor]], GradientAccumulator]
+AccumulatorFactory = Callable[[Sequence[Tensor]], ExactAccumulator]
 """Creates a single-rank accumulator with one entry per trainable parameter. All results share one `GradientRanges`."""
 
 
@@ -50,12 +51,13 @@ class PerRankAccumulator(Accumulator):
     """
 
     divides_microbatches = True
+    folder: Folder
 
     def __init__(
-        self, rank_sums: GradientAccumulator, group: GradientAccumulator, model_sums: GradientAccumulator, ranks: Ranks
+        self, rank_sums: ExactAccumulator, group: ExactAccumulator, model_sums: ExactAccumulator, ranks: Ranks
     ) -> None:
         super().__init__(model_sums.params, model_sums.means, ranks, model_sums.folder, group.reduction)
-        self.rank_sums, self.group = rank_sums, group
+        self.rank_sums, self.group, self.grad = rank_sums, group, group.grad
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return this rank's round-robin share of its group's microbatches, as tasks."""
@@ -185,8 +187,8 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self._accumulate_pending()
         self.factor = factor
 
-    def backward_pass(self, expected: Callable[[], Expected | None]) -> AbstractContextManager[None]:
-        self._expected = expected
+    def backward_pass(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
+        self._expected = expected if callable(expected) else lambda: expected
         return nullcontext()  # FSDP2's reduce-scatter delivers the gradients
 
     def _receive(self, output: Tensor, shards: Tensor) -> None:

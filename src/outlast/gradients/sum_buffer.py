@@ -24,7 +24,7 @@ Segment = tuple[int, int, float | Tensor]
 """A start and an end in the flat sums, and the factor (or one per element) that turns that range into means."""
 
 
-def _chunk_size(size: int, itemsize: int, device: torch.device) -> int:
+def chunk_size(size: int, itemsize: int, device: torch.device) -> int:
     """Return the elements per chunk. On a CPU, the fixed cost of a chunk competes with the training for a core."""
     largest = PIECE_BYTES.get(device.type, _ACCELERATOR_PIECE_BYTES) // itemsize
     smallest = largest * 3 // 4 if device.type == "cpu" else largest // 4
@@ -32,7 +32,7 @@ def _chunk_size(size: int, itemsize: int, device: torch.device) -> int:
 
 
 class SumBuffer:
-    """The flat gradient sums of some parameters, in floating point. That needs no ranges, so every magnitude is zero.
+    """The flat gradient sums of some parameters. An element `g` is stored as `round(g * 2**(precision - limit))`.
 
     Gradients are added by *bucket*: one parameter, or several consecutive small ones. Sums are all-reduced by *chunk*,
     a range of `chunk_size` elements.
@@ -50,16 +50,17 @@ class SumBuffer:
     """
 
     def __init__(self, params: Sequence[Tensor], ranges: GradientRanges, device: torch.device, in_place: bool) -> None:
-        self.in_place, self._ranges = in_place, ranges
+        self.in_place, self._ranges, self.device = in_place, ranges, device
         self.sizes = [flat_size(p) for p in params]
         self._starts = [0, *accumulate(self.sizes)]
         size, dtype = self._starts[-1], flat_dtype(params)
-        self.sums = torch.zeros(size, dtype=self._sum_dtype(dtype), device=device)
+        self.sums = torch.zeros(size, dtype=torch.int64, device=device)
         self.grad = self.sums.view(dtype)[:size] if in_place else torch.zeros(size, dtype=dtype, device=device)
-        self.buckets = self._make_buckets(params)
+        self.buckets = buckets(params) if self.sums.is_cpu else [slice(i, i + 1) for i in range(len(params))]
         self._spans = [(self._starts[bucket.start], self._starts[bucket.stop]) for bucket in self.buckets]
         self._bucket_sums = [self.sums[lo:hi] for lo, hi in self._spans]
-        self.chunk_size = _chunk_size(size, self.sums.itemsize, device)
+        self.chunk_size = chunk_size(size, self.sums.itemsize, device)
+        self.num_chunks = -(-size // self.chunk_size)
         self._is_bfloat16 = all(getattr(p, "grad_dtype", p.dtype) is torch.bfloat16 for p in params)
         self._peaks = self.grad.new_zeros(len(params), dtype=torch.float64)
         self._term = self.grad.new_zeros(len(params)), 1.0
@@ -137,11 +138,6 @@ class SumBuffer:
 
     # Chunks ----------------------------------------------------------------------------------------
 
-    @property
-    def num_chunks(self) -> int:
-        """The number of chunks."""
-        return -(-len(self.sums) // self.chunk_size)
-
     def bounds(self, chunk: int) -> tuple[int, int]:
         """Return the first element of a chunk, and the one after its last."""
         return chunk * self.chunk_size, min((chunk + 1) * self.chunk_size, len(self.sums))
@@ -191,42 +187,13 @@ class SumBuffer:
             lo, hi = max(first, start), min(last, end)
             if lo < hi:
                 part = factor[lo - first : hi - first] if isinstance(factor, Tensor) else factor
-                self._mean(total[lo - start : hi - start], out[lo - start : hi - start], part)
+                fixed_point.mean(total[lo - start : hi - start], out[lo - start : hi - start], part)
         return out
 
     # Arithmetic ------------------------------------------------------------------------------------
 
     def segments(self, limits: Exponents, factor: float) -> list[Segment]:
         """Split the sums into ranges, each with what multiplies it to get `factor` times the summed gradient."""
-        return [(0, len(self.sums), factor)]
-
-    def encoding(self, link_rate: float) -> Encoding:
-        """Return the lossless encoding of the sums that is fastest over a link with these bytes per second."""
-        return Encoding.RAW if self.num_terms else Encoding.ZEROS
-
-    def _make_buckets(self, params: Sequence[Tensor]) -> list[slice]:
-        return [slice(i, i + 1) for i in range(len(params))]
-
-    def _sum_dtype(self, mean_dtype: torch.dtype) -> torch.dtype:
-        return mean_dtype
-
-    def _add(self, bucket: slice, sums: Tensor, flat: Tensor, peaks: Tensor, factor: float, first: bool) -> None:
-        """Add `flat * factor` to `sums`, or overwrite them if `first`. Write the largest magnitudes to `peaks`."""
-        if not first:
-            sums.add_(flat, alpha=factor)
-        elif flat.dtype == sums.dtype:
-            torch.mul(flat, factor, out=sums)
-        else:
-            sums.copy_(flat).mul_(factor)
-
-    def _mean(self, total: Tensor, out: Tensor, factor: float | Tensor) -> None:
-        torch.mul(total, factor, out=out)
-
-
-class FixedPointBuffer(SumBuffer):
-    """Sums in int64: a gradient element `g` is stored as `round(g * 2**(precision - limit))`."""
-
-    def segments(self, limits: Exponents, factor: float) -> list[Segment]:
         factors, segments = np.ldexp(factor, limits - self._ranges.precision), list[Segment]()
         for bucket, (lo, hi) in zip(self.buckets, self._spans, strict=True):
             values = factors[bucket]
@@ -240,25 +207,18 @@ class FixedPointBuffer(SumBuffer):
         return segments
 
     def encoding(self, link_rate: float) -> Encoding:
+        """Return the lossless encoding of the sums that is fastest over a link with these bytes per second."""
         if not self.num_terms or self.grad.dtype is not torch.float32:
-            return super().encoding(link_rate)
+            return Encoding.RAW if self.num_terms else Encoding.ZEROS
         if self.num_terms > 1:
             return Encoding.PACKED if link_rate < PACKING_RATE else Encoding.RAW
         is_power_of_two = abs(math.frexp(self._term[1])[0]) == 0.5
         return Encoding.BFLOAT16 if self._is_bfloat16 and is_power_of_two else Encoding.FLOAT32
 
-    def _make_buckets(self, params: Sequence[Tensor]) -> list[slice]:
-        return buckets(params) if self.sums.is_cpu else super()._make_buckets(params)
-
-    def _sum_dtype(self, mean_dtype: torch.dtype) -> torch.dtype:
-        return torch.int64
-
     def _add(self, bucket: slice, sums: Tensor, flat: Tensor, peaks: Tensor, factor: float, first: bool) -> None:
+        """Add `flat * factor` to `sums`, or overwrite them if `first`. Write the largest magnitudes to `peaks`."""
         bits = (self._ranges.precision - self._ranges.limits[bucket]).tolist()
         if len(bits) == 1:
             fixed_point.add(sums, flat, peaks, factor, bits[0], first)
         else:
             fixed_point.add_bucket(sums, flat, self.sizes[bucket], peaks, factor, bits, first)
-
-    def _mean(self, total: Tensor, out: Tensor, factor: float | Tensor) -> None:
-        fixed_point.mean(total, out, factor)

@@ -110,6 +110,7 @@ class LaunchOptions:
         nodes: Number of hosts per group. Above 1, `groups` counts the groups of all hosts.
         uses_store: Whether the hosts share the checkpoint store, and no run directory.
         has_host: Whether the command line sets `fault_tolerance.host`, even to its default.
+        is_open: Whether other hosts add an unknown number of groups, so that `group_size` is only a lower bound.
         ray: The Ray cluster on which the groups run, if any.
     """
 
@@ -127,6 +128,7 @@ class LaunchOptions:
     nodes: int = 1
     uses_store: bool = False
     has_host: bool = False
+    is_open: bool = False
     ray: RaySettings | None = None
 
     @property
@@ -313,6 +315,7 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         nodes=nodes,
         uses_store=uses_store,
         has_host=last_value(args, "fault_tolerance.host") is not None,
+        is_open=not (counts_all_groups or size_is_fixed),
         ray=ray,
     )
 

@@ -10,6 +10,7 @@ from outlast.config import FaultToleranceSettings, host_and_port, lighthouse_add
 from outlast.config.settings import S
 from outlast.config.timeouts import Timeouts
 from outlast.errors import ConfigError
+from outlast.utils.gpus import pin_nccl_algorithm
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import (
     address_of,
@@ -79,6 +80,8 @@ def configure_network(config: S, rank_env: RankEnv) -> S:
     )
     if ft.enable or rank_env.size == 1 or single_host:
         select_interface(ft.host)
+    if config.training.accumulation == "float" and config.training.deterministic:
+        pin_nccl_algorithm()
     return dataclasses.replace(config, fault_tolerance=ft)
 
 

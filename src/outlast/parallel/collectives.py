@@ -68,6 +68,26 @@ class DirectReduceScatter(_BufferAllocator):
             output_tensor.add_(part)
 
 
+class WeightedReduceScatter(DirectReduceScatter):
+    """A reduce-scatter that first passes this rank's gradient to `weight`, which may change it in place."""
+
+    def __init__(self, weight: Callable[[Tensor], None]) -> None:
+        self._weight = weight
+
+    def __call__(
+        self,
+        output_tensor: Tensor,
+        input_tensor: Tensor,
+        group: ProcessGroup,
+        op: dist.ReduceOp | dist.ReduceOp.RedOpType,
+        async_op: bool = False,
+    ) -> None:
+        """Run the reduce-scatter. On a GPU it is the backend's, as without outlast."""
+        self._weight(input_tensor)
+        reduce_scatter = super().__call__ if input_tensor.is_cpu else dist.reduce_scatter_single
+        reduce_scatter(output_tensor, input_tensor, group=group, op=op)
+
+
 class UnreducedScatter(_BufferAllocator):
     """A reduce-scatter that also passes each rank its shard of every rank's gradient, unsummed.
 

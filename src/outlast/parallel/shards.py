@@ -24,13 +24,13 @@ def blocks(model: nn.Module) -> list[nn.Module]:
 def use_sum_reduction(model: nn.Module, ranks: Ranks, reduce_scatter: DirectReduceScatter | UnreducedScatter) -> None:
     """Make FSDP2 sum the ranks' gradients instead of averaging them.
 
-    On CPUs, FSDP2 also gets the point-to-point all-gather and `reduce_scatter`. An `UnreducedScatter` is installed on
-    any device.
+    On CPUs, FSDP2 also gets the point-to-point all-gather and `reduce_scatter`. One that does more than a sum is
+    installed on any device.
     """
     for module in fsdp_modules(model):
         module.set_gradient_divide_factor(1.0)
         module.set_force_sum_reduction_for_comms(True)
-        if isinstance(reduce_scatter, UnreducedScatter):
+        if type(reduce_scatter) is not DirectReduceScatter:
             module.set_custom_reduce_scatter(typing.cast(Any, reduce_scatter))
         if ranks.device.type == "cpu":
             with suppress(ValueError):  # a block whose experts have another mesh accepts only torch's collectives

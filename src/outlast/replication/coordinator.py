@@ -31,7 +31,7 @@ from outlast.gradients.exchange import AttemptInfo, Exchange
 from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.parallel.devices import check_nccl, synchronize
 from outlast.replication.deadlines import set_hang_limits
-from outlast.replication.join_declaration import make_rules
+from outlast.replication.join_declaration import make_rules, with_shares
 from outlast.replication.leader_copy import receive_leader_state
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
@@ -39,7 +39,7 @@ from outlast.replication.peer_links import bucket_links, direct_links, open_buck
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.history import ROOT_LINEAGE, History
-from outlast.replication.protocol.quorum import Attempt
+from outlast.replication.protocol.quorum import Attempt, next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
@@ -87,6 +87,8 @@ class ReplicatedCoordinator(Coordinator):
         """Whether the current attempt's all-reduce may start during a backward pass, here or on a peer."""
         self._is_warm = False
         """Whether a microbatch has run. The first one's duration would make a restarted group idle as a straggler."""
+        self._had_peers_at = -math.inf
+        """The number of committed steps when a peer last took part in an attempt."""
         self._step_began_at = 0.0
         self._previous_lineage = self._gradient_hash = ""
         self._step_lineage = ""
@@ -197,6 +199,8 @@ class ReplicatedCoordinator(Coordinator):
         self._history = History.from_metadata(metadata, self.engine.step)
         if self.replica:
             self._protocol.load_history(self._history, self._changed_at)
+        if self.replica and self.engine.sync.is_synchronous:
+            self._protocol.rules = with_shares(self._protocol.rules, self.engine)
 
     @property
     def _changed_at(self) -> int:
@@ -297,13 +301,15 @@ class ReplicatedCoordinator(Coordinator):
             checked = {"checked": len(self._plan.checks)} if self._plan.checks else {}
             hashes = {"lineage": effect.lineage, "gradient": self._gradient_hash}
             plan.commit_fields = {"key": effect.key, "by": by, **hashes, **checked}
-        self._step_recovery.before_update(self.totals)
+        self._step_recovery.before_update(self.totals, has_peers=self._had_peers_at >= engine.step - 1)
 
     def _begin_attempt(self, effect: effects.Compute) -> None:
         """Tell the accumulator what its all-reduce needs to know of the current attempt."""
         p, reduction = self._protocol, self.engine.workload.accumulator.reduction
         reduction.begin_attempt(AttemptInfo(p.expected_seal, len(p.rollbacks), self.collectives.link_rate(), p.seal))
         self._overlaps = effect.overlaps and reduction.can_overlap
+        if p.plan is None or len(p.plan.active) > 1:  # without a plan, this group has just healed
+            self._had_peers_at = self.engine.step
 
     def _compute(self, indices: Sequence[int], overlaps: bool = False) -> Generator[Task, None, list[float]]:
         """Yield this rank's share of the microbatches in `indices`. Return the microseconds that each took.
@@ -537,7 +543,7 @@ class ReplicatedCoordinator(Coordinator):
 
     def _publish_tensor_hashes(self, by_tensor: Mapping[str, str]) -> None:
         """Sum the ranks' hashes of each tensor, and pass the result to the protocol."""
-        if not self._protocol.rules.exact:
+        if not self._protocol.rules.reproducible:
             return
         sums = {name: 1 + int(text, 16) for name, text in by_tensor.items()}
         while self.ranks.size > 1:
@@ -624,6 +630,8 @@ class ReplicatedCoordinator(Coordinator):
                 window = {0: cast("SemiSync", engine.sync).outer.hash()}
             elif engine.config.fault_tolerance.mixed_hardware:
                 window = {0: fast_digest(engine.replicated_tensors(), self.ranks)}
+            elif counts := engine.shares.counts:  # a group that was started with other ones heals
+                window = {0: next_lineage(ROOT_LINEAGE, str(counts))}
         rules = make_rules(engine, self.name, links.address, links.store_address)
         compares_updates = has_custom_update(engine)
         protocol = StepStateMachine(rules, max(window), window, work=engine.sync.work, custom_loop=compares_updates)

@@ -46,7 +46,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
         steps=engine.total_steps,
         num_groups=ft.group_size,
         min_groups=ft.min_replica_size,
-        exact=False,
+        reproducible=False,
         fingerprint=fingerprint,
         floor=ranks.first(_floor(engine)),
         address=address,
@@ -69,13 +69,20 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     if ft.mixed_hardware:
         del numerics["numerics probe"]
     return replace(
-        rules,
+        with_shares(rules, engine),
         mixed_hardware=ft.mixed_hardware,
-        exact=config.training.accumulation == "exact",
         fingerprint=fingerprint | numerics | checks,
         recheck=workload.recheck_rate(),
         recheck_after_heal=spec.recheck_after_heal,
     )
+
+
+def with_shares(rules: ProtocolRules, engine: Engine) -> ProtocolRules:
+    """Return the rules of synchronous training with the shares of the engine's state, which a heal can change."""
+    shares = engine.workload.accumulator.shares
+    is_reproducible = bool(shares or engine.config.training.accumulation == "exact") and not rules.nondeterminism
+    term_size, share_size = (shares.term_size, shares.size) if shares else (1, 1)
+    return replace(rules, reproducible=is_reproducible, term_size=term_size, share_size=share_size)
 
 
 def _bucket_label(bucket: str) -> str:

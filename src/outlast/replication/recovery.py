@@ -57,7 +57,7 @@ class Recovery(StateLoader):
         last_update = HostBuffer(self._ranks.device) if self._keeps_last_update else None
         self._cache = SnapshotCache(server, self._buffer, timeouts.phase, last_update, not engine.sync.is_synchronous)
         engine.checkpoints.is_serving_state = partial(self._cache.is_serving_state, timeouts.exchange)
-        self._has_updated = self._keeps_round = False
+        self._has_updated = self._keeps_update = False
         self._serves_unsharded = False
         """Whether the lagging groups have another number of ranks."""
         self._replayed_metadata: Mapping[str, Any] = {}
@@ -98,11 +98,18 @@ class Recovery(StateLoader):
             self._sync.exchanger.records = self._cache.has_lagging_peers
         return self.first_kept_step
 
-    def before_update(self, totals: Totals) -> None:
-        """Prepare for a weight update: finish copying the state for peers, and copy the gradient for them to replay."""
+    def before_update(self, totals: Totals, has_peers: bool) -> None:
+        """Prepare for a weight update: finish copying the state for peers, and copy the gradient for them to replay.
+
+        `has_peers` is whether any group could have the state from before this update.
+        """
         self._cache.wait_for_copy()
-        if not totals.bad_units:
-            self._cache.stage({"gradient": totals.grad})
+        self._keeps_update = self._cache.has_lagging_peers or (has_peers and self._keeps_last_update)
+        if not self._keeps_update:
+            self._cache.clear()
+        elif not totals.bad_units:
+            accumulator = self._engine.workload.accumulator
+            self._cache.stage({"gradient": accumulator.export_mean()}, is_constant=accumulator.keeps_mean)
 
     def keep_update(self, previous_lineage: str, plan: StepPlan) -> None:
         """Offer the synchronous update that was just applied to peers that have missed it."""
@@ -110,6 +117,8 @@ class Recovery(StateLoader):
         if not self._has_updated:  # optimizers create their state in the first update
             self._has_updated = True
             self._buffer.reserve(shard_bytes(engine.tensors()))
+        if not self._keeps_update:
+            return
         assert plan.totals is not None
         update = {
             "hash": plan.totals.hash,
@@ -124,8 +133,8 @@ class Recovery(StateLoader):
     def before_round(self, mean: "FragmentMean") -> None:
         """Prepare for an outer update: finish copying the state for peers, and copy the update for them to replay."""
         self._cache.wait_for_copy()
-        self._keeps_round = self._ranks.first(self._cache.has_lagging_peers)
-        if self._keeps_round:
+        self._keeps_update = self._ranks.first(self._cache.has_lagging_peers)
+        if self._keeps_update:
             gathers = self._serves_unsharded and self._ranks.size > 1
             with self._heartbeat.phase(self._timeouts.phase):
                 tensors, metadata = self._sync.pack_update(mean, gathers)
@@ -133,7 +142,7 @@ class Recovery(StateLoader):
 
     def keep_round(self, previous_step: int, previous_lineage: str) -> None:
         """Offer the outer update that was just applied to peers that have missed it."""
-        if self._keeps_round:
+        if self._keeps_update:
             with self._heartbeat.phase(self._timeouts.phase):
                 metadata = self._sync.replay_metadata()
             self._cache.add_update(previous_step, previous_lineage, metadata, self._serves_unsharded)

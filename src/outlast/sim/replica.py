@@ -54,7 +54,7 @@ class SimReplica(SimGroup):
             steps=c.steps,
             num_groups=c.groups,
             min_groups=c.min_groups,
-            exact=c.exact,
+            reproducible=c.exact,
             fingerprint={"config": "the same"},
             floor=floor,
             validation_units=c.validation_units,

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-from outlast.gradients.folding import Expected
 from outlast.gradients.gradient_hooks import GradientSummary
 from outlast.gradients.numerics.microbatch_check import combine_hashes, tensor_hash
+from outlast.gradients.watcher import Expected
 from outlast.trainer.trainer_type import AnyTrainer
 
 GRADIENT_READERS = ("gradients_of", "hash_of_gradients", "make_sums", "settle")
@@ -29,17 +29,20 @@ class BackwardPass:
         """Return the context manager for the backward pass of a microbatch with this many targets."""
         return self._use(num_targets)
 
-    def folding(self, slot: int, is_hashed: bool) -> AbstractContextManager[None]:
-        """Return a context manager for a microbatch that is added to the sums next."""
-        folder = self._trainer.sums.folder
-        return self._using(lambda num_targets: folder.folding(Expected(slot, 1.0, int(num_targets))), is_hashed)
+    @contextmanager
+    def folding(self, slot: int, is_hashed: bool) -> Iterator[None]:
+        """Context manager for a microbatch that is added to the sums next."""
+        sums = self._trainer.sums
+        use = self._using(lambda num_targets: sums.backward_pass(Expected(slot, 1.0, int(num_targets))), is_hashed)
+        with sums.computing(is_alone=is_hashed), use:
+            yield
 
     def hashing(self) -> AbstractContextManager[None]:
         """Return a context manager for a microbatch of which only `gradient_hash` is needed."""
         return self._using(lambda _: self._trainer.sums.folder.discarding(), is_hashed=True)
 
     def parking(self) -> AbstractContextManager[None]:
-        """Return a context manager for trial passes while the sums are empty; see `Folder.parking`."""
+        """Return a context manager for trial passes while the sums are empty; see `GradientWatcher.parking`."""
         return self._using(lambda _: self._trainer.sums.folder.parking(), is_hashed=False)
 
     def gradient_hash(self) -> int:

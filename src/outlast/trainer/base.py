@@ -26,7 +26,7 @@ from outlast.engine.step_plan import MicrobatchResult
 from outlast.engine.tasks import TaskKind
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
-from outlast.gradients.accumulator import Exchange, GradientAccumulator, Totals, make_accumulator
+from outlast.gradients.accumulator import ExactAccumulator, Exchange, FloatAccumulator, Totals, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.norms import sum_of_squares
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
@@ -198,7 +198,7 @@ class Trainer(ReleasedTrainerApi):
         """Build the optimizer. A parameter group's optional `lr_factor` scales the scheduled learning rate."""
         return build_optimizer(self.model, self.config.optimizer)
 
-    def make_sums(self, units: int) -> GradientAccumulator:
+    def make_sums(self, units: int) -> ExactAccumulator | FloatAccumulator:
         """Build the gradient accumulator for steps of `units` microbatches."""
         training = self.config.training
         names = {id(p): name for name, p in self.model.named_parameters()}

@@ -12,7 +12,7 @@ from outlast.config.skipped_batches import SkippedBatches
 from outlast.engine.core import Engine
 from outlast.engine.workload import Workload, WorkSpec
 from outlast.errors import ConfigError
-from outlast.gradients.accumulator import GradientAccumulator, Totals
+from outlast.gradients.interface import Accumulator, Totals
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.numerics_version import NUMERICS
 from outlast.state.checkpoint.state_dict import StoredState, group_digest
@@ -110,7 +110,7 @@ class TrainerWorkload(Workload):
         )
 
     @property
-    def accumulator(self) -> GradientAccumulator:
+    def accumulator(self) -> Accumulator:
         return self.trainer.sums
 
     def recheck_rate(self) -> float:

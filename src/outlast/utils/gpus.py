@@ -1,5 +1,6 @@
-"""Checks that a host has the GPUs that a run needs. Imports no torch."""
+"""Checks that a host has the GPUs that a run needs, and configures NCCL. Imports no torch."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -42,3 +43,8 @@ def gpu_shortage_error(num_gpus: int, device: str, nccl_ranks: int, gpus_per_ran
             'start fewer ranks, or use single-rank groups with fault_tolerance.process_group = "gloo"'
         )
     return ""
+
+
+def pin_nccl_algorithm() -> None:
+    """Fix the order in which NCCL adds floats, unless the user has. It affects only communicators created later."""
+    os.environ.setdefault("NCCL_ALGO", "Ring")

@@ -15,6 +15,8 @@ STORE = "OUTLAST_STORE"
 """Environment variable with the host:port of a rendezvous store that the ranks' parent process hosts."""
 GROUP_ENV = "REPLICA_GROUP_ID"
 """Environment variable with this group's number. A command-line flag overrides it."""
+OPEN_POOL = "OUTLAST_OPEN_POOL"
+"""Environment variable that the launcher sets if other hosts add an unknown number of groups."""
 RENDEZVOUS_ID = "OUTLAST_RENDEZVOUS_ID"
 """Environment variable with the incarnation id of a group that `outlast launch` has spread over several hosts."""
 

@@ -13,6 +13,9 @@ MIXED_HARDWARE_NOTICE = (
     "notice: with mixed hardware, all groups hold identical weights, but not those of a run without faults, and "
     "rechecks are off; see `outlast docs gpus`"
 )
+NO_SHARES = "notice: faults can change the rounding of this run's float accumulation, because"
+OTHER_SHARES = "notice: from now on, gradients are added as by"
+LARGE_SUMS = "notice: exact accumulation takes"
 NO_TRITON = "outlast: Triton can't run here"
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
@@ -22,4 +25,5 @@ def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
     starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
     warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON
-    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings))
+    accumulation = NO_SHARES, OTHER_SHARES, LARGE_SUMS
+    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *accumulation))

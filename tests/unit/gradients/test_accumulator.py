@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
+from outlast.gradients import sum_buffer, terms
 from outlast.gradients.accumulator import (
     ExactAccumulator,
     FloatAccumulator,
@@ -53,9 +55,11 @@ def make_microbatches(count: int, seed: int, spread: float = 6.0, peak: float = 
 
 def new_accumulator(kind: type[GradientAccumulator], units: int, piece: int = PIECE) -> GradientAccumulator:
     """Return an empty accumulator for parameters of `SHAPES`, with small chunks."""
-    sums = kind([nn.Parameter(torch.zeros(s)) for s in SHAPES], units, TOKENS)
-    sums.buffer.chunk_size = piece
-    return sums
+    with (
+        mock.patch.object(sum_buffer, "chunk_size", lambda *_: piece),
+        mock.patch.object(terms, "chunk_size", lambda *_: piece),
+    ):
+        return kind([nn.Parameter(torch.zeros(s)) for s in SHAPES], units, TOKENS)
 
 
 def add(sums: GradientAccumulator, number: int, unit: Microbatch) -> bool:
@@ -163,7 +167,7 @@ def test_float_sums_do_depend_on_the_order():
     """Otherwise the order-independence tests would prove nothing about exact sums."""
     units = make_microbatches(8, seed=1)
     one = distribute(FloatAccumulator, units, [0] * 8, range(8))[0].settle()
-    other = distribute(FloatAccumulator, units, [0] * 8, range(7, -1, -1))[0].settle()
+    other = distribute(FloatAccumulator, units[::-1], [0] * 8, range(8))[0].settle()
     assert not torch.equal(one.grad, other.grad)
 
 
@@ -397,6 +401,13 @@ def test_means_corrupted_in_transit_change_the_hash(kind: type[GradientAccumulat
 # --- Failed attempts -------------------------------------------------------------------------------
 
 
+def local_sums(holder: Any) -> Tensor:
+    if isinstance(holder, ExactAccumulator):
+        return holder.buffer.sums
+    layout = holder.reduction.layout
+    return torch.cat([term.read(chunk, layout.device) for term in holder.reduction.terms for chunk in layout.own])
+
+
 @BOTH
 @pytest.mark.parametrize("call", range(9))
 def test_failed_exchange_leaves_the_local_sums_intact(kind: type[GradientAccumulator], call: int):
@@ -405,10 +416,10 @@ def test_failed_exchange_leaves_the_local_sums_intact(kind: type[GradientAccumul
     owners = [0, 1, 2, 0, 1, 2]
     expected = settle_together(distribute(kind, units, owners, range(6)))
     holders = distribute(kind, units, owners, range(6))
-    before = [h.buffer.sums.clone() for h in holders]
+    before = [local_sums(h).clone() for h in holders]
     errors = settle_together(holders, FakeNetwork(3, fails_at=call))
     assert all(isinstance(e, ConnectionError) for e in errors)
-    assert all(torch.equal(h.buffer.sums, b) for h, b in zip(holders, before, strict=True))
+    assert all(torch.equal(local_sums(h), b) for h, b in zip(holders, before, strict=True))
     # The survivors recompute only the dead holder's microbatches.
     add(holders[0], 2, units[2])
     add(holders[1], 5, units[5])

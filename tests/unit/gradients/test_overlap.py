@@ -5,17 +5,19 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 from fake_network import FakeExchange, FakeNetwork
 from torch import Tensor, nn
 
-from outlast.gradients.accumulator import ExactAccumulator, FloatAccumulator, GradientAccumulator, Totals, Wait
+from outlast.gradients import sum_buffer
+from outlast.gradients.accumulator import ExactAccumulator, Totals, Wait
 from outlast.gradients.exchange import AttemptInfo
-from outlast.gradients.folding import Expected
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges, OutOfRangeError
 from outlast.gradients.overlap import Background
+from outlast.gradients.watcher import Expected
 
 UNITS = 6
 
@@ -23,12 +25,15 @@ UNITS = 6
 class Group:
     """A model with its accumulator. Its parameters aren't in the order of the backward pass, and one is seldom used."""
 
-    def __init__(self, in_place: bool, kind: type[GradientAccumulator] = ExactAccumulator, scale: float = 1.0) -> None:
+    def __init__(self, in_place: bool, scale: float = 1.0) -> None:
         torch.manual_seed(0)
         self.layers = nn.ModuleList(nn.Linear(*shape) for shape in [(50, 3), (3, 3), (4, 50), (50, 50)])
         params = dict(self.layers.named_parameters())
-        self.sums = kind(list(params.values()), UNITS, 4, None, 0, GradientRanges(params, UNITS, "tracking"), in_place)
-        self.sums.buffer.chunk_size, self.scale = 400, scale
+        with mock.patch.object(sum_buffer, "chunk_size", lambda *_: 400):
+            self.sums = ExactAccumulator(
+                list(params.values()), UNITS, 4, None, 0, GradientRanges(params, UNITS, "tracking"), in_place
+            )
+        self.scale = scale
         self.held: list[int] = []
         self.computed = Counter[int]()
         self.twice: int | None = None
@@ -106,7 +111,7 @@ def alone(twice: int | None = None, **options: Any) -> Tensor:
 @pytest.mark.parametrize("seed", range(24))
 def test_survivors_keep_their_work_through_two_failures(seed: int) -> None:
     rng = random.Random(seed)
-    options: dict[str, Any] = {"kind": FloatAccumulator} if seed % 6 == 5 else {"scale": 1e9 if seed % 6 == 4 else 1.0}
+    options: dict[str, Any] = {"scale": 1e9 if seed % 6 == 4 else 1.0}
     groups, units = [Group(True, **options) for _ in range(4)], rng.sample(range(UNITS), UNITS)
     for _ in range(2):
         victim = rng.randrange(len(groups))
@@ -116,7 +121,7 @@ def test_survivors_keep_their_work_through_two_failures(seed: int) -> None:
             groups.append(Group(True, **options))
     one, *others = attempt(groups, units)
     assert all(other.hash == one.hash for other in others)
-    torch.testing.assert_close(one.grad, alone(**options), **({} if seed % 6 == 5 else {"rtol": 0, "atol": 0}))
+    torch.testing.assert_close(one.grad, alone(**options), rtol=0, atol=0)
     if seed % 6 != 4:  # there the range changes
         assert all(count == 1 for group in groups for count in group.computed.values())
 

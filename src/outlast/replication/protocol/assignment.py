@@ -23,7 +23,11 @@ def accept_held(claims: Mapping[str, frozenset[int]]) -> dict[str, frozenset[int
 
 
 def assign_units(
-    units: int, held: Mapping[str, frozenset[int]], paces: Mapping[str, float], validation_units: int = 0
+    units: int,
+    held: Mapping[str, frozenset[int]],
+    paces: Mapping[str, float],
+    validation_units: int = 0,
+    term_size: int = 1,
 ) -> dict[str, frozenset[int]]:
     """Assign each microbatch of a step to one replica group, so that all finish at about the same time.
 
@@ -36,20 +40,21 @@ def assign_units(
         held: Member -> microbatches that it has already accumulated, which cost no time.
         paces: Member -> time per microbatch. A member with 0 (unknown) gets one first and then counts as the median.
         validation_units: The number of validation microbatches, which are numbered from `units`.
+        term_size: The number of consecutive training microbatches that must go to one member.
     """
     known = sorted(pace for pace in paces.values() if pace > 0) or [1.0]
     median = median_high(known)
     taken = set().union(*held.values())
     assignment = {name: held.get(name, frozenset()) for name in sorted(paces)}
-    for kind in (range(units), range(units, units + validation_units)):
+    for kind, size in ((range(units), term_size), (range(units, units + validation_units), 1)):
         free = sorted(set(kind) - taken)
         counts = dict.fromkeys(assignment, 0)
         next_done = [(paces[name] or 0.99 * known[0], name) for name in assignment]
         heapq.heapify(next_done)
-        for _ in free:
+        for _ in free[::size]:
             _, name = next_done[0]
-            counts[name] += 1
-            heapq.heapreplace(next_done, ((counts[name] + 1) * (paces[name] or median), name))
+            counts[name] += size
+            heapq.heapreplace(next_done, ((counts[name] // size + 1) * (paces[name] or median), name))
         first = 0
         for name in assignment:
             assignment[name] |= frozenset(free[first : first + counts[name]])

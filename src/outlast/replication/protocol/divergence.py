@@ -1,4 +1,4 @@
-"""Detection of groups whose state diverged despite exact gradient accumulation.
+"""Detection of groups whose state diverged although the run is reproducible.
 
 A diverged group has contributed gradients computed from a corrupt state, so its peers' weights can't be trusted
 either, even where they agree with each other. All groups roll back.

@@ -8,7 +8,7 @@ from outlast.events import from_ranges
 from outlast.events.suspect_steps import UncheckedWork, parse_unchecked
 from outlast.replication.protocol.effects import Participant
 
-PROTOCOL_VERSION = 12  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 13  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -21,7 +21,7 @@ class ProtocolRules:
     steps: int  # total steps of the run
     num_groups: int  # expected number of groups
     min_groups: int  # no step is committed with fewer groups
-    exact: bool  # accumulation is exact, so two lineages at one step mean corruption
+    reproducible: bool  # sums are exact or have a fixed order, so two lineages at one step mean corruption
     fingerprint: Mapping[str, str]  # fields that must be equal on all members
     floor: int = 0  # the highest step known to be committed when this incarnation started
     address: str = ""  # where this group's snapshots are served
@@ -38,15 +38,17 @@ class ProtocolRules:
     has_log: bool = False  # committed rounds are kept in a bucket, which a lagging group tries to replay first
     nondeterminism: str = ""  # why a microbatch may have another gradient each time, if it may
     mixed_hardware: bool = False  # a joiner can't replay an update, because it may round it differently
+    term_size: int = 1  # consecutive microbatches that one group must compute; see `gradients.shares`
+    share_size: int = 1  # the first of this many can be rechecked: `p.grad` sums the later ones with it
 
     def with_nondeterminism(self, reason: str) -> "ProtocolRules":
         """Return the rules for a run that isn't reproducible: there are no rechecks, and a minority heals."""
-        return replace(self, nondeterminism=reason, exact=False, recheck=0.0, recheck_after_heal=False)
+        return replace(self, nondeterminism=reason, reproducible=False, recheck=0.0, recheck_after_heal=False)
 
     @property
     def verifies(self) -> bool:
         """Whether groups compare their complete states before a checkpoint, and roll back when they diverge."""
-        return self.exact and self.checkpoints
+        return self.reproducible and self.checkpoints
 
     def validation_units_after(self, step: int) -> int:
         """Return the number of validation microbatches in step `step + 1`, or 0 if that step doesn't validate."""
@@ -99,6 +101,8 @@ class MemberInfo:
     step_us: int = 0  # microseconds per step; 0 if unknown
     nondeterminism: str = ""  # as in `ProtocolRules`
     items_hash: str | None = None  # hash of the items' results that its microbatches use; None before those begin
+    term_size: int = 1  # as in `ProtocolRules`; it is part of the state, so a group that is behind may have another
+    share_size: int = 1  # likewise
 
     @property
     def lineage(self) -> str:
@@ -162,6 +166,8 @@ def parse_member(p: Participant) -> MemberInfo:
             step_us=min(max(int(d.get("step_us", 0)), 0), 1 << 50),
             nondeterminism=str(d.get("nondeterminism", "")),
             items_hash=None if d.get("items") is None else str(d["items"]),
+            term_size=max(int(d.get("term_size", 1)), 1),
+            share_size=max(int(d.get("share_size", 1)), 1),
         )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:
         raise ValueError(f"{p.name}: {type(e).__name__}: {e}") from None

@@ -257,7 +257,7 @@ def decide(
     valid = [m for m in compatible if work or m.step <= rules.steps]
     valid = [m for m in valid if all(unit < rules.units + rules.validation_units_after(m.step) for unit in m.held)]
 
-    credible = agreeing_members(valid) if rules.exact else valid
+    credible = agreeing_members(valid) if rules.reproducible else valid
     tensor = name_diverged_tensor(me, valid, tensor_hashes or {}) if len(credible) < len(valid) else ""
     if rules.verifies and (divergence := find_divergence(valid, credible, rollbacks)):
         if divergence.keys.get(me.name) == me.machine:
@@ -338,7 +338,9 @@ def decide(
         assignment = work.assign(accepted, names, paces)
     elif not done:  # joiners get a share too: they catch up before the others finish theirs
         pace = {m.name: m.pace for m in (*active, *joiners)}
-        assignment = assign_units(rules.units, accepted, pace, rules.validation_units_after(latest))
+        assignment = assign_units(
+            rules.units, accepted, pace, rules.validation_units_after(latest), active[0].term_size
+        )
 
     present = len(active) + len(joiners)
     if joiners or not done:  # applies to joiners too, because a waiting group serves no state
@@ -426,7 +428,8 @@ def _rechecks(
     These are the regularly scheduled ones, and one for each group that has just loaded its state.
     """
     unhashed = {unit for m in active for unit in accepted.get(m.name, ()) if unit not in m.gradient_hashes}
-    hashable = {m.name: assignment[m.name] - unhashed for m in active}
+    size = 1 if rules.recheck >= 1 else active[0].share_size  # then no microbatch is added to another in `p.grad`
+    hashable = {m.name: {unit for unit in assignment[m.name] - unhashed if unit % size == 0} for m in active}
     loads = {m.name: GroupLoad(len(assignment[m.name]), m.pace, _unverified_steps(m, active)) for m in active}
     scheduled = plan_rechecks(step, fraction, rules.units, hashable, loads)
     if not rules.recheck_after_heal or step == rules.steps:

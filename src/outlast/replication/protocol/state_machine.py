@@ -211,6 +211,8 @@ class StepStateMachine:
             "step_us": self.measured_step_us or self.step_us,
             "nondeterminism": r.nondeterminism,
             "items": self.items_hash,
+            "term_size": r.term_size,
+            "share_size": r.share_size,
         }
         if self.may_find_fault:
             data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}

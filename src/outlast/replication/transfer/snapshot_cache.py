@@ -13,7 +13,7 @@ from outlast.events import seconds_since
 from outlast.parallel import first_line
 from outlast.parallel.devices import on_stream, side_stream
 from outlast.parallel.shards import local
-from outlast.replication.transfer.server import Payload, PayloadServer, pack
+from outlast.replication.transfer.server import Payload, PayloadServer, layout, pack
 from outlast.state.checkpoint.host_buffer import SMALL_BYTES, HostBuffer, allocate_buffer, shard_bytes
 
 MAX_STATES = 2
@@ -63,6 +63,7 @@ class SnapshotCache:
         self._states: dict[str, set[str]] = {}  # snapshot -> the groups that may still download it
         self._updates: deque[Payload] = deque()
         self._staged: Payload | None = None  # the update that is being committed
+        self._borrows = False  # the last update is in the memory in which the next one would arrive
         self._state_bytes = 0
         self._first_step: int | None = None
         self._copying: threading.Thread | None = None
@@ -158,13 +159,20 @@ class SnapshotCache:
             self._copying.join(timeout_s)
             self._copying = self._copying if self._copying.is_alive() else None
 
-    def stage(self, tensors: Mapping[str, Tensor], **metadata: Any) -> None:
-        """Copy an update's gradient before it is applied, if a lagging peer may need to replay it."""
+    def stage(self, tensors: Mapping[str, Tensor], is_constant: bool = False, **metadata: Any) -> None:
+        """Copy an update's gradient before it is applied, if a lagging peer may need to replay it.
+
+        If it `is_constant`, it is a tensor of bytes named `gradient`, which needs no copy if it is in host memory.
+        """
         if self._behind or self._keeps_last:
             self._staged = None
             if self._behind or not self._replaying:  # or else a peer may be fetching the last update
                 self._make_space(shard_bytes(tensors))  # first, so that the copy can reuse the memory
-            self._staged = pack("", tensors, metadata, self._allocate_update)
+            self._borrows = is_constant and tensors["gradient"].is_cpu
+            if self._borrows:
+                self._staged = Payload("", layout(tensors), tensors["gradient"].numpy().data, metadata)
+            else:
+                self._staged = pack("", tensors, metadata, self._allocate_update)
 
     def add_update(self, step: int, lineage: str, metadata: Mapping[str, Any], unsharded: bool = False) -> None:
         """Cache the update that follows a commit, for lagging peers. If nothing was staged, it was skipped."""
@@ -195,7 +203,7 @@ class SnapshotCache:
         is_abandoned = self._server.idle_s >= self._idle_s
         self._replaying = set() if is_abandoned else (self._replaying | replaying_groups) - active_groups
         if is_abandoned or not self._behind:
-            self._drop(keep_updates=int(self._keeps_last))
+            self._drop(keep_updates=int(self._keeps_last and (bool(self._replaying) or not self._borrows)))
 
     def clear(self) -> None:
         """Drop all cached snapshots and updates, because this rank is about to load a different state."""

@@ -3,7 +3,7 @@
 import math
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
@@ -22,12 +22,14 @@ from outlast.gradients.microbatch_stats import TOKENS
 from outlast.gradients.norms import norm_by_rows, sum_of_squares
 from outlast.tools.replay.module_trace import ModuleTrace
 from outlast.tools.replay.samples import Decoder, Sample, describe_inputs, find_decoder
+from outlast.utils.patching import assigned
 
 
 class StepInspector(ABC):
     """Yields the tasks of the next step, and measures them. All ranks use it together.
 
-    Microbatches are accumulated one at a time, which doesn't change an exact sum. Module hooks would change what
+    Microbatches are accumulated one at a time, which doesn't change an exact sum. A float sum is computed once more.
+    Module hooks would change what
     `torch.compile` generates, so they are installed only for a second, discarded computation.
 
     Args:
@@ -49,15 +51,15 @@ class StepInspector(ABC):
 
     def tasks(self) -> Iterator[Task]:
         """Yield this rank's tasks. They are yielded again if the fixed-point range changes."""
-        engine = self._engine
-        for index in engine.microbatch_order():
-            squares = torch.zeros(len(self._names), dtype=torch.float64, device="cpu")
-            self._accumulator.observe(partial(self._observe, squares))
-            yield from engine.rank_tasks([index])
+        engine, accumulator = self._engine, self._accumulator
+        if engine.config.training.accumulation == "exact":
+            yield from self._one_at_a_time(lambda: None)
+        else:
+            assert engine.plan is not None
+            with assigned(accumulator, "shares", None):
+                yield from engine.plan.redo(self._one_at_a_time(accumulator.clear))
+            yield from engine.rank_tasks(engine.microbatch_order())
             engine.join_ranks()
-            self._accumulator.observe(None)
-            engine.ranks.sum_(squares)
-            self._squares[index] = squares.tolist()
         counters = self._accumulator.ledger
         losses = counters.losses.tolist()
         for index in self._indices:
@@ -67,6 +69,18 @@ class StepInspector(ABC):
             is_finite = math.isfinite(sum(self._squares[index]) + losses[index])
             if index not in self._non_finite and not (is_finite and index in self._samples):
                 yield from self._trace(index, is_finite)
+
+    def _one_at_a_time(self, after_each: Callable[[], None]) -> Iterator[Task]:
+        engine = self._engine
+        for index in engine.microbatch_order():
+            squares = torch.zeros(len(self._names), dtype=torch.float64, device="cpu")
+            self._accumulator.observe(partial(self._observe, squares))
+            yield from engine.rank_tasks([index])
+            engine.join_ranks()
+            self._accumulator.observe(None)
+            after_each()
+            engine.ranks.sum_(squares)
+            self._squares[index] = squares.tolist()
 
     def _observe(self, squares: Tensor, index: int, grad: Tensor, factor: float) -> None:
         layout = self._engine.ranks.layout

@@ -163,8 +163,10 @@ def make_member(name: str, step: int = 0, branch: int = 0, **fields: Any) -> Mem
     return replace(plain, **fields)
 
 
-def make_rules(name: str, exact: bool = True, num_groups: int = 3, min_groups: int = 1, **fields: Any) -> ProtocolRules:
-    return ProtocolRules(name, UNITS, STEPS, num_groups, min_groups, exact, {"seed": "1"}, **fields)
+def make_rules(
+    name: str, reproducible: bool = True, num_groups: int = 3, min_groups: int = 1, **fields: Any
+) -> ProtocolRules:
+    return ProtocolRules(name, UNITS, STEPS, num_groups, min_groups, reproducible, {"seed": "1"}, **fields)
 
 
 @st.composite
@@ -223,7 +225,9 @@ def test_heterogeneous_groups_agree_on_a_round_plan(specs: list[tuple[int, str, 
         for i, (history, kind, ranks, pace) in enumerate(specs)
     ]
     work = LeaseTable(total=1000, step_units=2, groups=4, round_steps=5)
-    decisions = [decide(m, members, replace(make_rules(m.name, exact=False), units=work.size), work) for m in members]
+    decisions = [
+        decide(m, members, replace(make_rules(m.name, reproducible=False), units=work.size), work) for m in members
+    ]
     runs = [decision for decision in decisions if isinstance(decision, Attempt)]
     active = [m for m, decision in zip(members, decisions, strict=True) if isinstance(decision, Attempt)]
     most = max(m.trained for m in members)
@@ -243,7 +247,7 @@ def test_heterogeneous_groups_agree_on_a_round_plan(specs: list[tuple[int, str, 
 def test_all_members_come_to_the_same_plan(
     members: tuple[MemberInfo, ...], exact: bool, num_groups: int, min_groups: int, shuffle: Any
 ) -> None:
-    decisions = decide_all(members, exact=exact, num_groups=num_groups, min_groups=min_groups)
+    decisions = decide_all(members, reproducible=exact, num_groups=num_groups, min_groups=min_groups)
     by_name = {m.name: m for m in members}
     runs = {name: d for name, d in decisions.items() if isinstance(d, Attempt)}
     heals = {name: d for name, d in decisions.items() if isinstance(d, Heal)}
@@ -283,13 +287,13 @@ def test_all_members_come_to_the_same_plan(
             assert heal.away == (me.catch_ups < MAX_CATCH_UPS and len(runs) >= min_groups and heal.step < STEPS)
     shuffled = list(members)
     shuffle.shuffle(shuffled)
-    assert decide_all(shuffled, exact=exact, num_groups=num_groups, min_groups=min_groups) == decisions
+    assert decide_all(shuffled, reproducible=exact, num_groups=num_groups, min_groups=min_groups) == decisions
 
 
 @pytest.mark.full
 @given(quorums())
 def test_the_highest_step_wins(members: tuple[MemberInfo, ...]) -> None:
-    decisions = decide_all(members, exact=False)
+    decisions = decide_all(members, reproducible=False)
     for name, d in decisions.items():
         ours = [m for m in members if not isinstance(decisions[m.name], Leave)]
         top = max(m.step for m in ours)
@@ -345,7 +349,7 @@ def test_with_float_accumulation_a_different_lineage_at_the_same_step_heals() ->
         make_member(NAMES[1], 3, 0),
         make_member(NAMES[2], 3, 0),
     ]
-    decisions = decide_all(members, exact=False)
+    decisions = decide_all(members, reproducible=False)
     heal = decisions[NAMES[0]]
     assert isinstance(heal, Heal) and (heal.step, heal.lineage) == (3, lineage(0, 3))
     run = decisions[NAMES[1]]

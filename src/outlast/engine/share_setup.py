@@ -1,0 +1,96 @@
+"""Chooses, stores and reports the shares of a run with float accumulation; see `outlast.gradients.shares`."""
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from outlast.config import Settings
+from outlast.config.launch_context import launch_context
+from outlast.engine.workload import Workload
+from outlast.events import EventLog
+from outlast.gradients.shares import Shares, divide
+from outlast.parallel import Ranks
+from outlast.utils.batch_multiplier import data_parallel
+from outlast.utils.rank_env import OPEN_POOL
+from outlast.utils.startup_notices import NO_SHARES, OTHER_SHARES
+
+
+class ShareSetup:
+    """Keeps the accumulator's shares equal to the run's, which are fixed when the run is created.
+
+    It does nothing with exact accumulation or in semi-synchronous training.
+
+    Args:
+        config: The run's settings.
+        workload: Has the accumulator.
+        ranks: The ranks of this group.
+        events: This process's event log.
+        log: Logs a line.
+    """
+
+    def __init__(
+        self, config: Settings, workload: Workload, ranks: Ranks, events: EventLog, log: Callable[[str], None]
+    ) -> None:
+        ft, accumulator = config.fault_tolerance, workload.accumulator
+        self._workload, self._events, self._log, self._has_peers = workload, events, log, ft.enable
+        self._is_used = config.training.accumulation == "float" and not ft.semi_sync_method
+        self._per_term = ranks.size if accumulator.divides_microbatches else 1
+        self._has_started, self._is_mixed = False, ft.mixed_hardware
+        self._checks_all = workload.recheck_rate() >= 1  # a microbatch can be hashed only if `p.grad` has no other
+        self._initial, self._obstacle = self._choose(ft.groups) if self._is_used else (None, "")
+        accumulator.shares, accumulator.adds_separately = self._initial, self._checks_all
+
+    def _choose(self, groups: int) -> tuple[Shares | None, str]:
+        """Return the shares of a new run, or why it has none."""
+        microbatches, per_term = self._workload.spec.microbatches, self._per_term
+        if self._is_mixed:  # which has a notice of its own
+            return None, ""
+        if recorded := launch_context.shares:
+            count = recorded[0] * recorded[1]
+        elif not (count := data_parallel()):
+            if os.environ.get(OPEN_POOL):
+                return None, "the number of groups isn't known"
+            count = max(min(groups, microbatches // per_term), 1) * per_term
+        shares = divide(microbatches, count, per_term)
+        processes = f"{count} processes" if count % per_term == 0 else f"groups of {per_term} ranks"
+        return shares, "" if shares else f"a step's {microbatches} microbatches don't divide evenly among {processes}"
+
+    @property
+    def counts(self) -> list[int] | None:
+        """The numbers of terms and of shares per term, if they are fixed."""
+        return shares.counts if (shares := self._workload.accumulator.shares) else None
+
+    def on_start(self) -> None:
+        """Log a notice if the run has no shares, although faults can move its microbatches."""
+        self._has_started = True
+        if self._obstacle and self._has_peers and not self.counts:
+            self._log(f"{NO_SHARES} {self._obstacle}; a new run with --data-parallel is reproducible")
+
+    def metadata(self) -> dict[str, Any]:
+        """Return the shares as JSON, for checkpoints and recovering peers."""
+        accumulator = self._workload.accumulator
+        return {"shares": self.counts, "adds_separately": accumulator.adds_separately} if self._is_used else {}
+
+    def load_metadata(self, metadata: Mapping[str, Any]) -> None:
+        """Adopt the shares of a checkpoint or a peer, as far as they fit this group."""
+        if not self._is_used:
+            return
+        accumulator, stored, before = self._workload.accumulator, metadata.get("shares"), self.counts
+        accumulator.adds_separately = self._checks_all or metadata.get("adds_separately", False)
+        if not stored or self._is_mixed:
+            accumulator.shares = None
+            self._obstacle = self._obstacle or ("" if self._is_mixed else "the run began without a fixed order")
+        else:
+            microbatches, count = self._workload.spec.microbatches, stored[0] * stored[1]
+            accumulator.shares = divide(microbatches, count, self._per_term) or self._initial
+            if self.counts and self.counts != stored:
+                self._log(
+                    f"{OTHER_SHARES} {_describe(self.counts)} instead of {_describe(stored)}, so rounding differs"
+                )
+        if self._has_started and self.counts != before:
+            self._events.emit("shares", shares=self.counts)
+            self.on_start()
+
+
+def _describe(counts: list[int]) -> str:
+    return f"{counts[0]} x {counts[1]} (groups x ranks)"

@@ -1,0 +1,439 @@
+"""Float accumulation: autograd adds a share's microbatches in `p.grad`, as it does without outlast.
+
+Between two microbatches, the accumulator holds the share's gradients and each `p.grad` is None. It neither copies nor
+changes them, unless microbatches differ in their weights. At a share's end, the group's ranks add theirs to a term.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import groupby
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import xxhash
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+
+from outlast.engine.tasks import Task, TaskKind
+from outlast.events import HASH_BITS
+from outlast.gradients import side_values
+from outlast.gradients.interface import SPARSE_KEY, Accumulator, Totals
+from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, DENSE, SPARSE, TOKENS, StepCounters
+from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
+from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, shaped_like, sparse_indices
+from outlast.gradients.numerics.microbatch_check import gradient_hash
+from outlast.gradients.numerics.tensor_hash import digest_input
+from outlast.gradients.overlap import Background
+from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
+from outlast.gradients.share_watcher import ShareWatcher
+from outlast.gradients.term_reduction import TermReduction
+from outlast.gradients.terms import ChunkLayout, Term
+from outlast.gradients.watcher import Expected
+from outlast.parallel import Ranks
+from outlast.parallel.collectives import WeightedReduceScatter
+from outlast.parallel.shards import local, use_sum_reduction
+
+_ALIGNMENT = 16
+"""Bytes. A GPU adds the elements of a tensor at another address in another order, which would change its norm."""
+
+
+class ShareAccumulator(Accumulator):
+    """Accumulator in floating point. With `shares`, its result doesn't depend on which group computes which term.
+
+    Without them, a term is whatever the group has computed since the last `join`. A non-finite gradient reaches the
+    mean, as in DDP, and isn't flagged.
+
+    Args:
+        params: The trainable parameters, in a fixed order. Their gradients must be None when a microbatch starts.
+        units: Microbatches per step, M.
+        unit_tokens: Targets in a full microbatch. Only the next power of two matters; see `scale`.
+        ranks: The ranks of this replica group.
+        validation_units: Number of validation microbatches, numbered from M, that some steps have in addition.
+        ranges: Names the parameters.
+        divides: Whether each rank computes other microbatches.
+
+    Attributes:
+        complete: If set, it finishes the reduction of each `p.grad` among the ranks of a mesh, at the end of a term.
+    """
+
+    reduction: TermReduction
+    folder: ShareWatcher
+    keeps_mean = True
+
+    def __init__(
+        self,
+        params: Sequence[Tensor],
+        units: int,
+        unit_tokens: int,
+        ranks: Ranks | None = None,
+        validation_units: int = 0,
+        ranges: GradientRanges | None = None,
+        divides: bool = False,
+    ) -> None:
+        params, ranks = list(params), ranks or Ranks()
+        ranges = ranges or GradientRanges({str(i): p for i, p in enumerate(params)}, units, "shared")
+        self.divides_microbatches, device = divides, params[0].device if params else ranks.device
+        self._replicated = {i for i, p in enumerate(params) if divides and not isinstance(p, DTensor)}
+        self._weighted = [i for i in range(len(params)) if i in self._replicated or not divides]
+        """The parameters whose gradients have this rank's `_factor`. FSDP2 sums the others in each backward pass."""
+        self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size)
+        scale = 2.0 ** -math.ceil(math.log2(unit_tokens))
+        reduction = TermReduction(layout, ranges, units, units + validation_units, scale)
+        super().__init__(params, [], ranks, ShareWatcher(params, reduction, ranks, self._replicated), reduction)
+        self.grad = torch.empty(0, device="cpu")
+        self.complete: Callable[[], None] | None = None
+        self._begin_share()
+        self._is_lent = False
+        self.drop()
+
+    def _begin_share(self) -> None:
+        self._grads: list[Tensor | None] = [None] * len(self.params)
+        self._factor, self._count = 0.0, 0
+        """The multiplier of the share's gradients, as for `add`, and the number of its microbatches."""
+        self._pending = StepCounters.empty(len(self.ledger.slots), len(self.params))
+        self._losses: dict[int, Tensor] = {}
+
+    # Microbatches ----------------------------------------------------------------------------------
+
+    def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
+        """Return this rank's share of each term. The ranks of a sharded model get equally many tasks."""
+        if not self.divides_microbatches:
+            return super().rank_tasks(indices)
+        tasks, shares = list[Task](), self.shares
+        for _, term in groupby(indices, lambda index: shares and index // shares.term_size):
+            size = -(-len(term := list(term)) // self.ranks.size)
+            tasks += map(Task, own := term[self.ranks.rank * size :][:size])
+            tasks += [Task(term[0], TaskKind.PADDING)] * (size - len(own)) * self.scatters_in_backward
+        return tasks
+
+    def allow_overlap(self, background: Background | None) -> None:
+        super().allow_overlap(None if self._layout.is_divided else background)  # those ranks add their shares first
+
+    @contextmanager
+    def computing(self, is_alone: bool = False, is_watched: bool = False) -> Iterator[None]:
+        self.reduction.store_terms()
+        self._is_lent = bool(self._count) and not (is_alone or self.is_trial or self.adds_separately)
+        if self._is_lent:
+            self.reduction.status[HAS_ACCUMULATED] = True
+            self._lend()
+            self._versions = self._stamp(self._grads)
+        accumulates = (self.shares.size if self.shares else self.units) > 1 and not self.adds_separately
+        is_own = self.ranks.size == 1  # otherwise the all-reduce is started by a collective of the ranks
+        on_first = (lambda: self._start_overlap(self._expected())) if is_own else lambda: None
+        with self.folder.watching(on_first, self._separate if accumulates and is_watched else None):
+            yield
+
+    def _lend(self) -> None:
+        for p, grad in zip(self.params, self._grads, strict=True):
+            p.grad = grad
+
+    def _separate(self) -> None:
+        """Keep shares out of `p.grad` from now on. If this step has had one there, all groups recompute it."""
+        self.adds_separately = self.reduction.status[IS_SEPARATE] = True
+
+    @torch.no_grad()
+    def _stamp(self, grads: Iterable[Tensor | None]) -> list[tuple[int, int] | None]:
+        return [None if grad is None else (id(grad), local(grad)._version) for grad in grads]
+
+    def has_gradients(self) -> bool:
+        with self.folder.paused():
+            grads = [self.params[i].grad for i in self._weighted]
+        earlier = [self._versions[i] for i in self._weighted] if self._is_lent else [None] * len(grads)
+        return self._stamp(grads) != earlier
+
+    def change_factor(self, previous: float | None, factor: float) -> None:
+        if self._is_lent:  # the share takes the factor of the backward pass that is about to add to it
+            previous, is_known, self._factor = self._factor, previous is not None, factor
+        else:
+            is_known = True
+        if not previous or _is_close(previous, factor):
+            return
+        if (has_gradients := self.has_gradients()) and not is_known:
+            self._separate()
+        with self.folder.paused():
+            _scale([self.params[i].grad for i in self._weighted], previous / factor)
+            self._versions = self._versions if has_gradients else self._stamp(p.grad for p in self.params)
+
+    def backward_pass(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
+        if callable(expected):
+            self._expected = expected
+        else:
+            self._start_overlap(expected)
+        return nullcontext()
+
+    def _start_overlap(self, last: Expected | None, factor: float | None = None) -> None:
+        """Start the all-reduce between groups, if this is the last microbatch. All ranks call this together."""
+        if not self.folder.background or self.is_trial:
+            return
+        holds_term = (self._is_lent or not self._count) and not self.complete
+        factor = (last.factor if last else 0.0) if factor is None else factor
+        self.reduction.running = Term([], factor, [None] * len(self.params))
+        own, ranks = self._pending.slots[:, [COUNT, TOKENS]], self.ranks if self.divides_microbatches else None
+        self.folder.start_overlap(last if holds_term else None, own, ranks)
+
+    @torch.no_grad()
+    def add(
+        self,
+        microbatch: int,
+        loss_sum: Tensor,
+        tokens: int,
+        data: int = 0,
+        factor: float = 1.0,
+        values: Mapping[str, Any] | None = None,
+    ) -> tuple[int, int]:
+        self._take(factor)
+        grads, is_shared = self._grads, self.ranks.size > 1 and not self.divides_microbatches
+        sparse = {i: sparse_indices(g) for i, g in enumerate(grads) if g is not None and g.layout is not torch.strided}
+        layouts = [
+            ABSENT if g is None else DENSE if is_shared or i not in sparse else SPARSE for i, g in enumerate(grads)
+        ]
+        np.maximum(self._pending.layouts, np.array(layouts, np.int16), out=self._pending.layouts)
+        if encoded := side_values.encode(
+            {**(values or {}), **({SPARSE_KEY: sparse} if sparse and not is_shared else {})}
+        ):
+            (self._pending if self.divides_microbatches else self.ledger).set_values(microbatch, encoded)
+        counted = self._record(microbatch, loss_sum, tokens, data)
+        if self.shares and self._count == self.shares.size:
+            self.join()
+        return counted
+
+    def add_padding(self) -> None:
+        self._take(0.0)
+
+    @torch.no_grad()
+    def _take(self, factor: float) -> None:
+        """Move each `p.grad` into the share."""
+        grads = [p.grad for p in self.params]
+        if self._is_lent:
+            if not (factor and _is_close(self._factor or factor, factor)) and self.has_gradients():
+                self._separate()  # the microbatch reported its weight only after its backward pass
+            self._grads, self._factor = grads, self._factor or factor
+        else:
+            for i in () if factor else self._weighted:
+                grads[i] = None
+            if factor and self._factor and not _is_close(self._factor, factor):
+                _scale([self._grads[i] for i in self._weighted], self._factor / factor)
+            self._factor, copies = factor or self._factor, self.adds_separately
+            for i, (p, total, grad) in enumerate(zip(self.params, self._grads, grads, strict=True)):
+                p.grad = grads[i] = None
+                if grad is not None:  # a script that has used `p.grad` may write to that tensor again
+                    self._grads[i] = grad.clone() if total is None and copies else _add(total, grad)
+        self._count, self._is_lent = self._count + 1, False
+        self.drop()
+
+    def _record(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
+        self._losses[microbatch] = loss_sum.detach()
+        if not self.divides_microbatches:
+            tokens, data = self._sum_over_ranks(tokens, data)
+        if self.divides_microbatches or self.ranks.rank == 0:
+            self._pending.slots[microbatch, [COUNT, TOKENS, DATA]] += (1, int(tokens), data % 2**HASH_BITS)
+        return tokens, data % 2**HASH_BITS
+
+    def drop(self) -> None:
+        self.reduction.status[IS_INVALID] |= self._is_lent  # an abandoned microbatch has added to the share
+        self._is_lent, self._versions = False, []
+        self._expected: Callable[[], Expected | None] = lambda: None
+        self.folder.hooks.reset()
+        for p in self.params:
+            p.grad = None
+
+    # Terms -----------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def join(self) -> None:
+        """Add the ranks' shares to a term, if they have computed any microbatch since the last one."""
+        ranks, counters, status = self.ranks, self._pending, self.reduction.status
+        floats = np.zeros((ranks.size, len(counters.slots) + 1))  # gathered, to add the losses in a fixed order
+        floats[ranks.rank, [*self._losses, -1]] = [*map(float, self._losses.values()), self._factor]
+        status[IS_SEPARATE] |= self.adds_separately
+        sums = np.concatenate((counters.slots.ravel(), floats.view(np.int64).ravel()))
+        ranks.sum_(torch.from_numpy(sums))
+        ranks.max_(torch.from_numpy(maxima := np.concatenate((status, counters.layouts))))
+        self.reduction.merge_status(maxima[: len(status)])
+        counters.slots, counters.layouts = sums[: -floats.size].reshape(counters.slots.shape), maxima[len(status) :]
+        floats = sums[-floats.size :].view(np.float64).reshape(floats.shape)
+        with np.errstate(all="ignore"):
+            counters.losses[:] = floats[:, :-1].sum(0)
+        counters.gather_values(ranks.sum_, counters.values)
+        counters.layouts = counters.layouts.astype(np.int16)
+        self.ledger.merge(counters)
+        if slots := counters.slots[: self.units, COUNT].nonzero()[0].tolist():
+            self._end_term(slots, next(filter(None, floats[:, -1].tolist()), 0.0))
+        self._begin_share()
+
+    def _end_term(self, slots: list[int], factor: float) -> None:
+        grads = self._grads  # changed in place, so that no reference keeps a replaced gradient alive
+        if self.complete:
+            self._lend()
+            self.complete()
+            grads[:] = [p.grad for p in self.params]
+            self.drop()
+        grads[:] = [g if g is None or g.layout is torch.strided else g.to_dense() for g in grads]
+        if self._replicated:
+            self._all_reduce(grads, self._factor / factor if self._factor else 1.0)
+        for i, grad in enumerate(grads) if self._observer else ():
+            if self._observer and grad is not None and not (i in self._replicated and self.ranks.rank):
+                self._observer(i, flatten_gradient(grad), factor)
+        self.folder.end_term(grads)
+        self.reduction.add(Term(slots, factor, grads))
+
+    def _all_reduce(self, grads: list[Tensor | None], multiplier: float) -> None:
+        """Replace the gradients of replicated parameters, times a multiplier, by their flat sums over the ranks."""
+        device, dtypes, flats = self._layout.device, self._layout.dtypes, [self.grad] * len(grads)
+        for i in sorted(self._replicated):  # copies, because a script may have given several parameters one tensor
+            grad, size = grads[i], flat_size(self.params[i])
+            flats[i] = grads[i] = (
+                torch.zeros(size, dtype=dtypes[i], device=device)
+                if grad is None
+                else flatten_gradient(grad).to(device, dtypes[i], copy=True)
+            )
+        if not _is_close(multiplier, 1.0):
+            _scale([flats[i] for i in self._replicated], multiplier)
+        for chunk in (chunk for chunk in self._layout.all if chunk.owner is not None):
+            dist.all_reduce(values := chunk.read(grads, device))
+            chunk.write(flats, values)
+
+    def rescale(self, limits: Exponents) -> bool:
+        self.adds_separately |= bool(self.reduction.status[IS_SEPARATE])
+        if is_invalid := self.reduction.is_invalid:
+            self.clear()
+        return is_invalid
+
+    def commit(self, totals: Totals) -> None:
+        super().commit(totals)
+        self.adds_separately |= bool(self.reduction.status[IS_SEPARATE])
+
+    # The result ------------------------------------------------------------------------------------
+
+    def export_mean(self) -> Tensor:
+        return self.reduction.mean_bytes()
+
+    def _load_mean(self, mean: Tensor) -> None:
+        self.reduction.clear()
+        self.reduction.means = mean
+
+    def _hash_mean(self) -> str:
+        return self.reduction.hash_mean()
+
+    @torch.no_grad()
+    def spread(self) -> None:
+        """Turn the terms into `means`. A step's only term becomes its mean without a copy."""
+        reduction, layout = self.reduction, self._layout
+        if self.means or not self.params:
+            return
+        terms, reduction.terms = reduction.terms, []
+        if reduction.means is None:
+            assert reduction.schedule is not None
+            self.means = self._adopt(terms.pop().grads)
+            if reduction.schedule.multiplier != 1:
+                _scale(self.means, reduction.schedule.multiplier)
+            return
+        del terms  # first, so that the means can take their memory
+        pairs = zip(self.params, layout.dtypes, strict=True)
+        flats = [torch.empty(flat_size(p), dtype=dtype, device=p.device) for p, dtype in pairs]
+        for chunk in layout.all:
+            is_own = not layout.is_divided or chunk.owner == self.ranks.rank
+            means = (
+                reduction.mean_of(chunk) if is_own else torch.empty(chunk.size, dtype=chunk.dtype, device=layout.device)
+            )
+            if layout.is_divided:
+                dist.broadcast(means, chunk.owner)
+            chunk.write(flats, means)
+        self.means, reduction.means = [*map(shaped_like, flats, self.params)], None
+
+    def _adopt(self, grads: list[Tensor | None]) -> list[Tensor]:
+        """Return a term's gradients as means. One that differs from those of another group, in any way, is copied."""
+        means, addresses = list[Tensor](), set[int]()
+        for i, (p, dtype) in enumerate(zip(self.params, self._layout.dtypes, strict=True)):
+            grad, grads[i] = grads[i], None
+            if grad is None:
+                size = 0 if self.settled.layouts[i] == ABSENT else flat_size(p)
+                zeros = torch.zeros(size, dtype=dtype, device=p.device)
+                means.append(shaped_like(zeros, p) if size == flat_size(p) else zeros)
+                continue
+            address = local(grad).data_ptr()
+            is_like = grad.dtype is dtype and grad.shape == p.shape and grad.stride() == p.stride()
+            if not is_like or grad.requires_grad or address % _ALIGNMENT or address in addresses:
+                is_own = i in self._replicated  # it is flat, and a copy already
+                grad = shaped_like(flatten_gradient(grad).to(p.device, dtype, copy=not is_own), p)
+            means.append(grad)
+            addresses.add(address)
+        return means
+
+    def hand_out(self, reuses_memory: bool = False) -> None:
+        self.spread()
+        super().hand_out()
+        self.means = []  # so that `zero_grad` frees them
+
+    def clear(self) -> None:
+        self.drop()
+        self._reclaim()
+        self.reduction.clear()
+        self.folder.reset()
+        self.means = []
+        self._begin_share()
+
+
+class ShardedShareAccumulator(ShareAccumulator):
+    """Float accumulator for an FSDP2 model, each of whose ranks computes other microbatches.
+
+    FSDP2 sums the ranks' gradients in each backward pass, so they are first brought to one factor for the whole term.
+    """
+
+    scatters_in_backward = True
+
+    def __init__(
+        self, params: Sequence[Tensor], modules: Sequence[nn.Module], ranks: Ranks, *args: Any, **kwargs: Any
+    ) -> None:
+        super().__init__(params, *args, ranks=ranks, divides=True, **kwargs)
+        self._hasher: xxhash.xxh3_64 | None = None
+        """An optional hash that is updated with this rank's unsharded gradients before they are scattered."""
+        for module in modules:
+            use_sum_reduction(module, ranks, WeightedReduceScatter(self._weight))
+
+    def _begin_share(self) -> None:
+        super()._begin_share()
+        self._term_factor = 0.0
+
+    def _weight(self, grad: Tensor) -> None:
+        """Bring a gradient that FSDP2 is about to reduce to the term's factor. All ranks get here together."""
+        if self._hasher is not None:
+            self._hasher.update(digest_input(grad))
+        if self.is_trial:
+            return
+        self._term_factor = self._term_factor or next(filter(None, self.ranks.all(self.factor)), 0.0)
+        if not self.factor:
+            grad.zero_()
+        elif not _is_close(self.factor, self._term_factor):
+            grad.mul_(self.factor / self._term_factor)
+        if self.folder.background:
+            self._start_overlap(self._expected(), self._term_factor)
+
+    def _end_term(self, slots: list[int], factor: float) -> None:
+        super()._end_term(slots, self._term_factor or factor)
+
+    def start_hash(self) -> None:
+        self._hasher = xxhash.xxh3_64()
+
+    def finish_hash(self) -> int:
+        hasher, self._hasher = self._hasher, None
+        assert hasher is not None
+        return hasher.intdigest() ^ gradient_hash([self.params[i] for i in self._weighted])
+
+
+def _is_close(a: float, b: float) -> bool:
+    return math.isclose(a, b, rel_tol=1e-12)
+
+
+@torch.no_grad()
+def _scale(grads: Iterable[Tensor | None], multiplier: float) -> None:
+    if parts := [local(grad) for grad in grads if grad is not None]:
+        torch._foreach_mul_(parts, multiplier)
+
+
+def _add(total: Tensor | None, grad: Tensor) -> Tensor:
+    """Return the sum of two gradients, computed as autograd does."""
+    return grad if total is None else total.add_(grad) if total.layout is torch.strided else grad + total

@@ -1,0 +1,105 @@
+"""Observes a microbatch whose gradients autograd adds to a share: who uses `p.grad`, and when each is complete."""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from outlast.gradients.gradient_hooks import GradientHooks
+from outlast.gradients.term_reduction import TermReduction
+from outlast.gradients.watcher import GradientWatcher
+from outlast.parallel import Ranks
+from outlast.parallel.shards import local
+from outlast.utils.patching import replaced
+
+_GRAD: Any = Tensor.grad
+
+
+class ShareWatcher(GradientWatcher):
+    """Releases each gradient of a step's last backward pass to the all-reduce, and notices if it changes afterwards.
+
+    Python code can reach a gradient only through `p.grad`, so watching that attribute needs no hash of its contents.
+
+    Args:
+        params: The trainable parameters.
+        reduction: All-reduces their gradients.
+        ranks: The ranks that share each microbatch.
+        unreduced: The indices of the parameters whose gradients the ranks have yet to add.
+    """
+
+    _reduction: TermReduction
+
+    def __init__(
+        self, params: Sequence[Tensor], reduction: TermReduction, ranks: Ranks, unreduced: Collection[int]
+    ) -> None:
+        super().__init__(GradientHooks(params, []), reduction, ranks)
+        self._params, self._unreduced, self._index_of = params, unreduced, {id(p): i for i, p in enumerate(params)}
+        self._released: dict[int, tuple[Tensor, int]] = {}
+        self._is_paused = False
+
+    @contextmanager
+    def watching(self, on_first: Callable[[], None], on_use: Callable[[], None] | None) -> Iterator[None]:
+        """Context manager for a microbatch.
+
+        Args:
+            on_first: Called when a gradient appears, as long as the all-reduce may start and hasn't.
+            on_use: Called when Python code reads or assigns a `p.grad`, outside of backward passes and compilation.
+        """
+
+        def note(t: Tensor) -> None:
+            if (index := self._index_of.get(id(t))) is None or self._is_paused or torch.compiler.is_compiling():
+                return
+            self._reduction.is_stale |= index in self._released
+            if on_use and torch._C._current_graph_task_id() == -1:
+                on_use()
+
+        def read(t: Tensor) -> Tensor | None:
+            note(t)
+            return _GRAD.__get__(t)
+
+        def write(t: Tensor, grad: Tensor | None) -> None:
+            note(t)
+            _GRAD.__set__(t, grad)
+
+        def hook(index: int) -> None:
+            if self.background:
+                on_first()
+            self._release(index)
+
+        with ExitStack() as stack:
+            if self.background:
+                stack.enter_context(self.hooks.installed(hook))
+            if self.background or on_use:
+                stack.enter_context(replaced(Tensor, "grad", property(read, write, lambda t: write(t, None))))
+            yield
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Context manager in which the accumulator itself uses `p.grad`."""
+        was_paused, self._is_paused = self._is_paused, True
+        try:
+            yield
+        finally:
+            self._is_paused = was_paused
+
+    def _release(self, index: int) -> None:
+        term, overlap = self._reduction.running, self._reduction.overlap
+        if not (term and overlap) or index in self._unreduced:
+            return
+        grad = self._params[index].grad  # after a second backward pass, this read marks the term as stale
+        if grad is not None and grad.layout is torch.strided and grad.device == self._reduction.layout.device:
+            term.grads[index], self._released[index] = grad, (grad, local(grad)._version)
+            overlap.release([index])
+
+    def end_term(self, grads: Sequence[Tensor | None]) -> None:
+        """Verify that the gradients which were released are those of the complete term."""
+        released, self._released = self._released, {}
+        if any(grads[i] is not grad or local(grad)._version != version for i, (grad, version) in released.items()):
+            self._reduction.is_stale = True
+        self._reduction.arrivals = list(released) or self._reduction.arrivals
+
+    def reset(self) -> None:
+        """Forget the gradients that were released."""
+        self._released = {}
