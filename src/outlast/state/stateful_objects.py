@@ -254,7 +254,6 @@ class StatefulObjects:
         constant = {name: p for name, p in parameters.items() if name in self._frozen_names and name not in trained}
         registered, tensors = parameters | persistent, dict[str, Tensor]()
         extra, all_extra = self.extra.read(modules, registered, constant)
-        self._encodings.begin_capture()
         context = self.references, self._encodings
         structure = {
             "registered": {name: flatten(t, name, tensors) for name, t in registered.items() if name not in constant},
@@ -265,6 +264,7 @@ class StatefulObjects:
         }
         num_registered = len(tensors)
         plain = {key: flatten(_step_state(o), key, tensors, *context) for key, o in self.named.items()}
+        self._encodings.end_capture()
         shared = tensors
         if uncompared := tuple(key + end for key in plain.keys() - self.compared(plain).keys() for end in ".'"):
             numbered = enumerate(tensors.items())

@@ -2,6 +2,7 @@
 
 Nothing is assumed about how a collection changes. Each block of it is compared with the last capture's through
 `marshal`, which is many times faster than encoding and, unlike `==`, tells 1 from 1.0 and True, and 0.0 from -0.0.
+The tensors in dictionaries, such as an optimizer's state, are compared by the memory that they show.
 """
 
 import marshal
@@ -10,6 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
 from typing import Any
+
+from torch import Tensor
 
 BLOCK = 256
 """The number of elements that are compared and encoded together. Shorter collections aren't cached."""
@@ -29,6 +32,10 @@ class _Block:
         return repr(self.nodes)[1:-1]
 
 
+_Entry = tuple[_Block, dict[str, Tensor]]
+"""A block, and the tensors that it names. They aren't part of it, because an encoded state is copied and kept."""
+
+
 class _EncodedList(list[Any]):
     """An encoded collection whose `repr`, which digests hash, is joined from the cached texts of its blocks."""
 
@@ -42,14 +49,19 @@ class EncodingCache:
     """The encoded blocks of the long collections in a state, by their path."""
 
     def __init__(self) -> None:
-        self._previous, self._current = dict[str, Sequence[_Block]](), dict[str, Sequence[_Block]]()
+        self._previous, self._current = dict[str, list[_Entry]](), dict[str, list[_Entry]]()
 
-    def begin_capture(self) -> None:
-        """Forget the collections that the last capture didn't contain."""
+    def end_capture(self) -> None:
+        """Forget the collections that the capture didn't contain."""
         self._previous, self._current = self._current, {}
 
     def encode(
-        self, path: str, values: Any, encode: Callable[[Any, int], list[Any]], special_keys: Container[int]
+        self,
+        path: str,
+        values: Any,
+        encode: Callable[[Any, int], list[Any]],
+        special_keys: Container[int],
+        tensors: dict[str, Tensor],
     ) -> list[Any]:
         """Return the encoded elements, calling `encode` only for blocks that have changed or aren't plain data.
 
@@ -57,18 +69,43 @@ class EncodingCache:
             path: The collection's place in the state.
             values: A sequence or a mapping.
             encode: Encodes a block (a list or a dictionary), given the position of its first element.
-            special_keys: Dictionary keys whose encoding depends on more than their value.
+            special_keys: Dictionary keys, and ids of tensors, whose encoding depends on more than their value.
+            tensors: The dictionary to which `encode` adds tensors.
         """
-        known, blocks, result = iter(self._previous.get(path, ())), list[_Block](), _EncodedList()
+        known, entries, result = iter(self._previous.get(path, ())), list[_Entry](), _EncodedList()
         for part in _split(values):
-            block, signature = next(known, None), _signature(part)
-            if signature is None or block is None or block.signature != signature:
-                nodes = encode(part, len(result))
-                block = _Block(signature if signature and _is_plain(part, special_keys) else None, nodes)
-            blocks.append(block)
+            (block, named), found = next(known, (_Block(None, []), {})), list[Tensor]()
+            signature = _signature(plain := part) or _signature(plain := _without_tensors(part, found, special_keys))
+            if signature and block.signature == signature and _shows(named, found) and tensors.keys().isdisjoint(named):
+                tensors |= named
+            else:
+                count, nodes = len(tensors), encode(part, len(result))
+                named = dict(islice(tensors.items(), count, None))
+                is_renamed = any(name.endswith("'") for name in named)
+                is_reusable = signature and _is_plain(plain, special_keys) and _shows(named, found) and not is_renamed
+                block = _Block(signature if is_reusable else None, nodes)
+            entries.append((block, named))
             result += block.nodes
-        self._current[path] = result.blocks = blocks
+        self._current[path], result.blocks = entries, [block for block, _ in entries]
         return result
+
+
+def _without_tensors(value: Any, found: list[Tensor], special: Container[int]) -> Any:
+    """Return nested dictionaries with `...` in place of their plain tensors, which are appended to `found`."""
+    if type(value) is dict:
+        return {key: _without_tensors(item, found, special) for key, item in value.items()}
+    if type(value) is not Tensor or id(value) in special:
+        return value
+    found.append(value)
+    return ...
+
+
+def _shows(named: Mapping[str, Tensor], found: Sequence[Tensor]) -> bool:
+    """Return whether the `named` tensors are the same views of the same memory as the `found` ones."""
+    try:
+        return all(a.dtype is b.dtype and a.is_set_to(b) for a, b in zip(named.values(), found, strict=True))
+    except (ValueError, RuntimeError):  # another number of tensors, or a layout or device without that operator
+        return False
 
 
 def _split(values: Any) -> Iterator[Any]:
@@ -93,4 +130,4 @@ def _is_plain(value: Any, special_keys: Container[int]) -> bool:
         return is_plain and _is_plain([*value.values()], special_keys)
     if type(value) in (list, tuple):
         return all(type(element) in SCALARS or _is_plain(element, special_keys) for element in value)
-    return False
+    return value is ...

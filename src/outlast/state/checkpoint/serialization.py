@@ -189,7 +189,7 @@ class _Encoder:
         if not self._cache or len(values) < BLOCK:
             return encode(values, name, 0)
         ids = self._references.parameter_names
-        return self._cache.encode(name, values, lambda block, start: encode(block, name, start), ids)
+        return self._cache.encode(name, values, lambda block, start: encode(block, name, start), ids, self._tensors)
 
     def _encode_elements(self, values: Iterable[Any], name: str, start: int) -> list[Any]:
         return [v if type(v) in SCALARS else self.encode(v, f"{name}.{i}") for i, v in enumerate(values, start)]
