@@ -212,9 +212,10 @@ class MicrobatchRunner:
         is_undivided = terms > 1 and 0 < (microbatch.factor or 0) <= microbatch.weight * loop.accumulator.scale
         if not (is_undivided or self._scalings[self.phase].was_read or loop.gradients.mesh):
             return
-        owners = [*loop.gradients.params, *(module for root in loop.objects.modules() for module in root.modules())]
-        kinds = "_backward_hooks", "_backward_pre_hooks", "_post_accumulate_grad_hooks"
-        found = {hook_name(hook) for o in owners for kind in kinds for hook in (getattr(o, kind, None) or {}).values()}
+        hooks = [each for p in loop.gradients.params for each in (p._backward_hooks, p._post_accumulate_grad_hooks)]
+        for module in loop.objects.tree.submodules().values():
+            hooks += module._backward_hooks, module._backward_pre_hooks
+        found = {hook_name(hook) for each in hooks if each for hook in each.values()}
         for name in sorted((found | self.watcher.hooks) - {""}):
             loop.log_once(
                 f"warning: the gradient hook {name} runs before microbatches are averaged, so it sees another scale "

@@ -103,9 +103,9 @@ def _overrides(kind: type, *methods: str) -> bool:
 
 def _is_separable(modules: Mapping[str, nn.Module], kinds: set[type], registered: Mapping[str, Tensor]) -> bool:
     """Return whether extra entries can come only from a class's `_save_to_state_dict` or `get_extra_state`."""
-    subclasses = set(map(type, registered.values())) - {DTensor}  # `detach` may give them another storage
+    subclasses: set[Any] = {*map(type, registered.values())} - {DTensor}  # `detach` may give them another storage
     return not (
-        any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in subclasses)
+        any(kind.__torch_dispatch__ is not vars(Tensor)["__torch_dispatch__"] for kind in subclasses)
         or any(_overrides(kind, "state_dict", "named_modules", "named_parameters") for kind in kinds)
         or any(
             v.get("_state_dict_hooks", True)

@@ -112,14 +112,14 @@ class StatefulObjects:
         self.named_modules = {"model": self.model} | {k: o for k, o in self.named.items() if isinstance(o, nn.Module)}
         for module in self.named_modules.values():
             _without_ddp(module)
-        self._tree = ModuleTree(self.named_modules)
+        self.tree = ModuleTree(self.named_modules)
         self._check_objects()
-        self._fsdp_modules = [m for m in self._tree.submodules().values() if isinstance(m, FSDPModule)]
+        self._fsdp_modules = [m for m in self.tree.submodules().values() if isinstance(m, FSDPModule)]
         self._standalone: dict[str, Tensor] = {}
         self._initial_parameters = self._resharded_inventory().parameters
-        in_modules = ParameterInventory.of(self._tree, {}, {}).parameters
+        in_modules = ParameterInventory.of(self.tree, {}, {}).parameters
         self._standalone = {name: p for name, p in self._initial_parameters.items() if name not in in_modules}
-        self.initial_slots = {prefix: {*m._parameters, *m._buffers} for prefix, m in self._tree.submodules().items()}
+        self.initial_slots = {prefix: {*m._parameters, *m._buffers} for prefix, m in self.tree.submodules().items()}
         """Maps each submodule to the names of the parameters and buffers that it had when the run started."""
         self._averages = tuple(f"{key}." for key, o in self.named.items() if isinstance(o, AveragedModel))
         self._frozen_names = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
@@ -144,7 +144,7 @@ class StatefulObjects:
                     "define both methods, or put plain values in run.state"
                 )
         self._check_schedulers()
-        for prefix, module in self._tree.submodules().items():
+        for prefix, module in self.tree.submodules().items():
             for name, t in (module._parameters | module._buffers).items():
                 if t is not None and is_lazy(t):
                     raise UserError(
@@ -191,7 +191,7 @@ class StatefulObjects:
     def microbatches_done(self) -> None:
         """Record which non-persistent buffers the step's forward passes changed, so that they count as caches."""
         if self._watches_buffers:
-            self.constants.after_forward(buffers(self._tree.submodules())[1])
+            self.constants.after_forward(buffers(self.tree.submodules())[1])
 
     def parameters(self) -> dict[str, Tensor]:
         """Return all parameters of modules and optimizers, frozen ones included, by their names in the state."""
@@ -203,7 +203,7 @@ class StatefulObjects:
 
     def inventory(self) -> ParameterInventory:
         """Return all current parameters by name, and which of them are in each optimizer's parameter groups."""
-        return ParameterInventory.of(self._tree, self.named_optimizers, self._standalone)
+        return ParameterInventory.of(self.tree, self.named_optimizers, self._standalone)
 
     def is_fused(self) -> bool:
         """Return whether an optimizer uses fused kernels, whose rounding on a CPU depends on the sharding."""
