@@ -68,16 +68,17 @@ def folding(h: Harness) -> None:
 
 def memory(h: Harness) -> None:
     """Compare the peak memory of a custom loop that accumulates during backward with that of plain PyTorch."""
-    peaks = list[float]()
-    for kind in ("plain", "outlast"):
-        with (h.out / f"memory-{kind}.log").open("w") as log:
-            command = [sys.executable, HERE / "gpu_memory.py", kind]
-            subprocess.run(command, stdout=log, stderr=log, timeout=PART_TIMEOUT_S / 2, check=False)
-        if not (found := re.search(r"bytes per parameter: (\S+)", h.read_log(f"memory-{kind}"))):
-            raise ChildProcessError(f"last line of memory-{kind}.log: {h.last_line(f'memory-{kind}')}")
-        peaks.append(float(found[1]))
-    detail = f"{peaks[1]} bytes per parameter, against {peaks[0]}"
-    h.report("exact accumulation needs at most 5 bytes more than plain PyTorch", peaks[1] <= peaks[0] + 5, detail)
+    with (h.out / "memory.log").open("w") as log:
+        subprocess.run(
+            [sys.executable, HERE / "gpu_memory.py"], stdout=log, stderr=log, timeout=PART_TIMEOUT_S, check=False
+        )
+    if not (found := re.search(r'^\{"plain".*', h.read_log("memory"), re.MULTILINE)):
+        raise ChildProcessError(f"last line of memory.log: {h.last_line('memory')}")
+    peaks = json.loads(found[0])
+    for kind, extra in (("exact", 5), ("float", 0.5)):
+        claim = f"{kind} accumulation needs at most {extra} bytes more than plain PyTorch"
+        detail = f"{peaks[kind]} bytes per parameter, against {peaks['plain']}"
+        h.report(claim, peaks[kind] <= peaks["plain"] + extra, detail)
 
 
 def again(h: Harness) -> None:

@@ -1,55 +1,112 @@
-"""Print the peak bytes of tensors per parameter for gpu.py: `python gpu_memory.py plain|outlast`. Uses a GPU if any."""
+"""Measure the peak bytes of tensors per parameter, beside plain PyTorch. Uses GPUs if there are any.
 
+    python bench/gpu_memory.py [CASE ...] [--width N]
+
+Trains with fused AdamW, clipping, two microbatches per rank and negligible activations. A run under outlast includes a
+digest and a checkpoint. A case is a program followed by any options, joined by hyphens, such as `float-fsdp`:
+
+    plain    PyTorch alone
+    float    `outlast.run(..., exact=False)`
+    exact    `outlast.run(..., accumulate_in_backward=True)`
+    bf16     weights, gradients and optimizer state in bfloat16
+    fsdp     two ranks with FSDP2
+
+Prints one JSON line with the peak of each case's first rank, per parameter of its shard. To use the tests' simulated
+GPUs, set `PYTHONPATH=$PWD/tests/support/simgpu/site SIMGPU_COUNT=2` and pass `--width 512`.
+"""
+
+import argparse
 import json
+import os
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import outlast
 
-STEPS, MICROBATCHES = 3, 2
-# The model must dwarf the scratch buffers for one chunk of the sums, which take 5 MB on a CPU however small it is.
-device, width = ("cuda", 2048) if torch.cuda.is_available() else ("cpu", 512)
+PROGRAMS, OPTIONS = ("plain", "float", "exact"), ("bf16", "fsdp")
+STEPS, MICROBATCHES, LAYERS = 3, 2, 48
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
-def train(is_plain: bool, run_dir: str) -> int:
-    """Train a model with negligible activations for a few steps. Return its number of parameters."""
+def train(features: list[str], width: int, num_ranks: int) -> None:
+    """Train a model for a few steps."""
     torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Linear(width, width, bias=False, device=device) for _ in range(48)))
-    optimizer, x = torch.optim.AdamW(model.parameters(), fused=True), torch.randn(4, width, device=device)
-    if is_plain:
+    like = {"device": DEVICE, "dtype": torch.bfloat16 if "bf16" in features else torch.float32}
+    model = nn.Sequential()
+    for _ in range(LAYERS):
+        layer = nn.Linear(width, width, bias=False, **like)
+        model.append(fully_shard(layer) if num_ranks > 1 else layer)
+    if num_ranks > 1:
+        fully_shard(model)
+    optimizer, x = torch.optim.AdamW(model.parameters(), fused=True), torch.randn(4, width, **like)
+    if "plain" in features:
         for _ in range(STEPS):
             for _ in range(MICROBATCHES):
                 model(x).sum().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
-    else:
-        with outlast.run(
-            run_dir, model, optimizer, steps=STEPS, microbatches=MICROBATCHES, accumulate_in_backward=True
-        ) as run:
-            for step in run:
-                for microbatch in step:
-                    microbatch.backward(model(x).sum(), len(x))
-                optimizer.step()
-                optimizer.zero_grad()
-    return sum(p.numel() for p in model.parameters())
+        return
+    options = {"accumulate_in_backward": True} if "exact" in features else {"exact": False}
+    with outlast.run("run", model, optimizer, steps=STEPS, microbatches=MICROBATCHES * num_ranks, **options) as run:
+        for step in run:
+            for microbatch in step:
+                microbatch.backward(model(x).sum(), len(x))
+            step.clip(1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def run_rank(case: str, width: int) -> None:
+    """Train, and write the peak per parameter of this rank's shard to a file that is named after the rank."""
+    rank, num_ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    if DEVICE == "cuda":
+        torch.cuda.set_device(rank)
+    if num_ranks > 1:
+        dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+    if DEVICE == "cuda":
+        train(case.split("-"), width, num_ranks)
+        peak = torch.cuda.max_memory_allocated()
+    else:  # only the profiler reports the CPU allocator's total
+        with torch.profiler.profile(profile_memory=True) as profile:
+            train(case.split("-"), width, num_ranks)
+        profile.export_chrome_trace(str(trace := Path(f"trace-{rank}.json")))
+        events = json.loads(trace.read_text())["traceEvents"]
+        peak = max(e["args"]["Total Allocated"] for e in events if e.get("name") == "[memory]")
+    Path(f"peak-{rank}").write_text(f"{peak * num_ranks / (LAYERS * width**2):.2f}")
+
+
+def measure(case: str, width: int) -> float:
+    """Run a case in new processes, and return its bytes per parameter."""
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone", "--local-addr=127.0.0.1"]
+    script = [str(Path(__file__).resolve()), case, f"--width={width}", "--rank"]
+    with tempfile.TemporaryDirectory(prefix="outlast-gpu-") as scratch:
+        command = [sys.executable, *torchrun * ("fsdp" in case), *script]
+        subprocess.run(command, cwd=scratch, stdout=sys.stderr, timeout=900, check=True)
+        return float(Path(scratch, "peak-0").read_text())
 
 
 def main() -> None:
-    is_plain = sys.argv[1] == "plain"
-    with tempfile.TemporaryDirectory(prefix="outlast-gpu-") as scratch:
-        if device == "cuda":
-            size, peak = train(is_plain, f"{scratch}/run"), torch.cuda.max_memory_allocated()
-        else:  # only the profiler reports the CPU allocator's total
-            with torch.profiler.profile(profile_memory=True) as profile:
-                size = train(is_plain, f"{scratch}/run")
-            profile.export_chrome_trace(str(trace := Path(scratch, "trace.json")))
-            events = json.loads(trace.read_text())["traceEvents"]
-            peak = max(e["args"]["Total Allocated"] for e in events if e.get("name") == "[memory]")
-    print(f"bytes per parameter: {peak / size:.1f}")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", default=PROGRAMS, metavar="CASE", help=f"default: {' '.join(PROGRAMS)}")
+    # The model must dwarf the scratch buffers for one chunk of the sums, which take 5 MB on a CPU however small it is.
+    parser.add_argument("--width", type=int, default=2048 if DEVICE == "cuda" else 512, help="width of the model")
+    parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    for program, *options in (case.split("-") for case in args.cases):
+        if program not in PROGRAMS or not set(options) <= set(OPTIONS):
+            parser.error(f"unknown case {'-'.join([program, *options])}: expected one of {PROGRAMS}, then {OPTIONS}")
+    if args.rank:
+        run_rank(args.cases[0], args.width)
+    else:
+        print(json.dumps({case: measure(case, args.width) for case in args.cases}))
 
 
 if __name__ == "__main__":

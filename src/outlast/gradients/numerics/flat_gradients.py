@@ -12,7 +12,7 @@ from outlast.parallel.shards import from_local_like, local
 SMALL = 2048
 """The most elements of a CPU tensor for which the fixed cost of an operator outweighs a copy into a batch."""
 _BUCKET = 1 << 17
-_STACK = 1 << 22
+_STACK = 1 << 21
 
 
 def flat_size(param: Tensor) -> int:
