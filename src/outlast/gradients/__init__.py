@@ -1,9 +1,9 @@
 """The path of a gradient from the backward pass to `p.grad`.
 
 Callers use only `Accumulator`, so read `interface.py` first. Both modes count each microbatch (`microbatch_stats.py`,
-`side_values.py`), and all-reduce those counters and then the gradient (`reduction.py`), through an `Exchange`
-(`exchange.py`). `watcher.py` and `overlap.py` let that begin during the last backward pass. A mesh completes the
-gradient among its ranks (`mesh_gradients.py`). Finally, `hand_out` sets each `p.grad` to the mean.
+`side_values.py`), and all-reduce those counters (`reduction.py`) and then the gradient (`chunk_pipeline.py`), through
+an `Exchange` (`exchange.py`). `watcher.py` and `overlap.py` let that begin during the last backward pass. A mesh
+completes the gradient among its ranks (`mesh_gradients.py`). Finally, `hand_out` sets each `p.grad` to the mean.
 
 Float accumulation fixes the order of the additions (`shares.py`):
 

@@ -9,24 +9,22 @@ rank holds the sums of its shards, and all ranks hold the same counters.
 
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.gradients import side_values
-from outlast.gradients.chunk_exchange import IN_FLIGHT as IN_FLIGHT
+from outlast.gradients.chunk_pipeline import IN_FLIGHT as IN_FLIGHT
 from outlast.gradients.exchange import Exchange as Exchange
 from outlast.gradients.exchange import Wait as Wait
 from outlast.gradients.folding import Folder
-from outlast.gradients.interface import SPARSE_KEY, Accumulator
+from outlast.gradients.interface import Accumulator
 from outlast.gradients.interface import Totals as Totals
-from outlast.gradients.microbatch_stats import ABSENT, BAD, COUNT, DATA, DENSE, SPARSE, TOKENS
+from outlast.gradients.microbatch_stats import BAD, COUNT, DATA, DENSE, TOKENS
 from outlast.gradients.microbatch_stats import IncompleteStepError as IncompleteStepError
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, peak_exponents
-from outlast.gradients.numerics.flat_gradients import flat_dtype, flat_size, flatten_bucket, shaped_like, sparse_indices
+from outlast.gradients.numerics.flat_gradients import flat_dtype, flat_size, flatten_bucket, shaped_like
 from outlast.gradients.share_accumulator import ShareAccumulator
 from outlast.gradients.sum_buffer import PIECE_BYTES as PIECE_BYTES
 from outlast.gradients.sum_buffer import SumBuffer
@@ -121,22 +119,17 @@ class ExactAccumulator(Accumulator):
         factor: float = 1.0,
         values: Mapping[str, Any] | None = None,
     ) -> tuple[int, int]:
-        is_shared = self.ranks.size > 1  # such ranks hold dense shards of the gradient
         grads = [p.grad if factor else None for p in self.params]
-        layouts = [ABSENT if g is None else DENSE if g.layout is torch.strided else SPARSE for g in grads]
-        sparse = {i: sparse_indices(g) for i, g in enumerate(grads) if g is not None and layouts[i] == SPARSE}
-        encoded = side_values.encode({**(values or {}), **({SPARSE_KEY: sparse} if sparse and not is_shared else {})})
+        layouts, encoded = self._describe(grads, values, is_shared=self.ranks.size > 1)
         for index in self.folder.end_microbatch(factor, tokens):
-            size = len(layouts[bucket := self.buffer.buckets[index]])
-            layouts[bucket], grads[bucket] = [DENSE] * size, [None] * size
+            bucket = self.buffer.buckets[index]
+            layouts[bucket], grads[bucket] = DENSE, [None] * len(grads[bucket])
         self.flag(microbatch, self._add_rest(grads))
         if self.retains:
             self._retained.append((self._copies, factor))
         self.folder.release_all()
         self.drop()
-        if is_shared:
-            layouts = [DENSE if layout else ABSENT for layout in layouts]
-        np.maximum(self.ledger.layouts, np.array(layouts, np.int16), out=self.ledger.layouts)
+        np.maximum(self.ledger.layouts, layouts, out=self.ledger.layouts)
         if encoded:
             self.ledger.set_values(microbatch, encoded)
         return self._record(microbatch, loss_sum, tokens, data)
@@ -238,11 +231,8 @@ class FloatAccumulator(ShareAccumulator):
         in_place: bool = False,
     ) -> None:
         super().__init__(params, units, unit_tokens, ranks, validation_units, ranges)
-        self._in_place, self._sizes = in_place, [flat_size(p) for p in self.params]
+        self._lends, self._sizes = in_place, [flat_size(p) for p in self.params]
         self.size = sum(self._sizes)
-
-    def computing(self, is_alone: bool = False, is_watched: bool = False) -> AbstractContextManager[None]:
-        return super().computing(is_alone or not self._in_place, is_watched)
 
     def split(self, flat: Tensor) -> list[Tensor]:
         """Split a flat tensor into one view per parameter."""

@@ -18,9 +18,9 @@ from outlast.engine.tasks import Task
 from outlast.events import HASH_BITS
 from outlast.gradients import side_values
 from outlast.gradients.exchange import AttemptInfo, Exchange
-from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, LENGTH, SPARSE, TOKENS, StepCounters
+from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, DENSE, LENGTH, SPARSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
-from outlast.gradients.numerics.flat_gradients import gradient_of, view_like
+from outlast.gradients.numerics.flat_gradients import gradient_of, sparse_indices, view_like
 from outlast.gradients.numerics.microbatch_check import combine_hashes, tensor_hash
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
@@ -209,6 +209,19 @@ class Accumulator(ABC):
             The number of targets over the ranks that share the microbatch, and the sum of their sample hashes
             modulo 2**`HASH_BITS`.
         """
+
+    @staticmethod
+    def _describe(
+        grads: Sequence[Tensor | None], values: Mapping[str, Any] | None, is_shared: bool
+    ) -> tuple[Exponents, bytes]:
+        """Return the layouts of some gradients, and the encoded side values with the indices of the sparse ones.
+
+        Ranks that share a microbatch hold dense shards of its gradient.
+        """
+        layouts = [ABSENT if g is None else DENSE if is_shared or g.layout is torch.strided else SPARSE for g in grads]
+        sparse = {i: sparse_indices(g) for i, g in enumerate(grads) if g is not None and layouts[i] == SPARSE}
+        encoded = side_values.encode({**(values or {}), **({SPARSE_KEY: sparse} if sparse else {})})
+        return np.array(layouts, np.int16), encoded
 
     def add_validation(self, microbatch: int, loss_sum: Tensor, tokens: int) -> None:
         """Record the summed loss and target count of a validation microbatch, numbered after the training ones."""

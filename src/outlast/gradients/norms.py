@@ -1,5 +1,7 @@
 """L2 norms of gradients, bitwise identical for any number of threads and ranks."""
 
+# pyright: reportPrivateImportUsage=false
+
 import math
 from collections import defaultdict
 from collections.abc import Sequence

@@ -4,6 +4,8 @@ Between two microbatches, the accumulator holds the share's gradients and each `
 changes them, unless microbatches differ in their weights. At a share's end, the group's ranks add theirs to a term.
 """
 
+# pyright: reportPrivateImportUsage=false
+
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -19,11 +21,10 @@ from torch.distributed.tensor import DTensor
 
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import HASH_BITS
-from outlast.gradients import side_values
-from outlast.gradients.interface import SPARSE_KEY, Accumulator, Totals
-from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, DENSE, SPARSE, TOKENS, StepCounters
+from outlast.gradients.interface import Accumulator, Totals
+from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
-from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, shaped_like, sparse_indices
+from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, shaped_like
 from outlast.gradients.numerics.microbatch_check import gradient_hash
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
@@ -61,7 +62,7 @@ class ShareAccumulator(Accumulator):
 
     reduction: TermReduction
     folder: ShareWatcher
-    keeps_mean = True
+    keeps_mean = _lends = True
 
     def __init__(
         self,
@@ -115,7 +116,7 @@ class ShareAccumulator(Accumulator):
     @contextmanager
     def computing(self, is_alone: bool = False, is_watched: bool = False) -> Iterator[None]:
         self.reduction.store_terms()
-        self._is_lent = bool(self._count) and not (is_alone or self.is_trial or self.adds_separately)
+        self._is_lent = self._lends and bool(self._count) and not (is_alone or self.is_trial or self.adds_separately)
         if self._is_lent:
             self.reduction.status[HAS_ACCUMULATED] = True
             self._lend()
@@ -185,15 +186,10 @@ class ShareAccumulator(Accumulator):
         values: Mapping[str, Any] | None = None,
     ) -> tuple[int, int]:
         self._take(factor)
-        grads, is_shared = self._grads, self.ranks.size > 1 and not self.divides_microbatches
-        sparse = {i: sparse_indices(g) for i, g in enumerate(grads) if g is not None and g.layout is not torch.strided}
-        layouts = [
-            ABSENT if g is None else DENSE if is_shared or i not in sparse else SPARSE for i, g in enumerate(grads)
-        ]
-        np.maximum(self._pending.layouts, np.array(layouts, np.int16), out=self._pending.layouts)
-        if encoded := side_values.encode(
-            {**(values or {}), **({SPARSE_KEY: sparse} if sparse and not is_shared else {})}
-        ):
+        is_shared = self.ranks.size > 1 and not self.divides_microbatches
+        layouts, encoded = self._describe(self._grads, values, is_shared)
+        np.maximum(self._pending.layouts, layouts, out=self._pending.layouts)
+        if encoded:
             (self._pending if self.divides_microbatches else self.ledger).set_values(microbatch, encoded)
         counted = self._record(microbatch, loss_sum, tokens, data)
         if self.shares and self._count == self.shares.size:
@@ -251,14 +247,14 @@ class ShareAccumulator(Accumulator):
         status[IS_SEPARATE] |= self.adds_separately
         sums = np.concatenate((counters.slots.ravel(), floats.view(np.int64).ravel()))
         ranks.sum_(torch.from_numpy(sums))
-        ranks.max_(torch.from_numpy(maxima := np.concatenate((status, counters.layouts))))
+        ranks.max_(torch.from_numpy(maxima := np.concatenate((status, counters.layouts), dtype=np.int64)))
         self.reduction.merge_status(maxima[: len(status)])
-        counters.slots, counters.layouts = sums[: -floats.size].reshape(counters.slots.shape), maxima[len(status) :]
+        counters.slots[:] = sums[: -floats.size].reshape(counters.slots.shape)
+        counters.layouts[:] = maxima[len(status) :]
         floats = sums[-floats.size :].view(np.float64).reshape(floats.shape)
         with np.errstate(all="ignore"):
             counters.losses[:] = floats[:, :-1].sum(0)
         counters.gather_values(ranks.sum_, counters.values)
-        counters.layouts = counters.layouts.astype(np.int16)
         self.ledger.merge(counters)
         if slots := counters.slots[: self.units, COUNT].nonzero()[0].tolist():
             self._end_term(slots, next(filter(None, floats[:, -1].tolist()), 0.0))

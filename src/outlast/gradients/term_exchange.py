@@ -1,21 +1,21 @@
-"""The pipeline that all-reduces the terms of a float sum chunk by chunk, as a reduce-scatter and an all-gather.
+"""The all-reduce of the terms of a float sum.
 
 Each group receives its part of a chunk from every term, adds those in the order of the terms, divides, and sends the
 mean to all others in the gradient's dtype. With one term per group, that is the traffic of DDP. The terms are only
 read, so a failed attempt loses nothing.
 """
 
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from outlast.gradients.chunk_exchange import IN_FLIGHT
+from outlast.gradients.chunk_pipeline import ChunkPipeline
 from outlast.gradients.exchange import Exchange, Wait
-from outlast.gradients.microbatch_stats import IncompleteStepError
 from outlast.gradients.numerics.tensor_hash import device_hash, flat_bytes, lazy_hash
+from outlast.gradients.reduction import Gathered
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order, sum_dtype
 
 _STAMP_BYTES = 8
@@ -48,8 +48,8 @@ def hash_chunk(means: Tensor) -> Tensor:
     return lazy_hash(means) if means.is_cpu else device_hash(means)
 
 
-class TermExchange:
-    """One all-reduce of all chunks. After an error, buffers in flight are left to the transport.
+class TermExchange(ChunkPipeline):
+    """One all-reduce of all chunks.
 
     Args:
         exchange: The collectives between the groups. None if this group has all terms.
@@ -57,7 +57,7 @@ class TermExchange:
         terms: This group's terms, in order.
         schedule: What the groups have agreed on.
         out: Receives the bytes of the means.
-        stamp: Identifies this all-reduce. Each message repeats it, so that a stale one is never added.
+        opening: Has the order of the chunks, and the stamp.
     """
 
     def __init__(
@@ -67,43 +67,25 @@ class TermExchange:
         terms: Sequence[Term],
         schedule: TermSchedule,
         out: Tensor,
-        stamp: int,
+        opening: Gathered,
     ) -> None:
+        super().__init__(opening.order, opening.stamp)
         self._rank, self._size = (exchange.rank, exchange.size) if exchange else (0, 1)
         self._swap = exchange.swap if exchange and self._size > 1 else lambda give, take: lambda: None
-        self._layout, self._terms, self.schedule, self._out, self._stamp = layout, terms, schedule, out, stamp
-        self._scattering = deque[tuple[int, list[Tensor], list[Tensor], Wait]]()
-        self._gathering = deque[tuple[int, Tensor, Wait]]()
+        self._layout, self._terms, self.schedule, self._out = layout, terms, schedule, out
         self._hashes: dict[int, Tensor] = {}
 
-    def start(self, order: Sequence[int], wait_until_complete: Callable[[int], None]) -> None:
-        """Exchange chunks until the last is on its way, each after `wait_until_complete(chunk)` has returned.
+    def hashes(self) -> list[Tensor]:
+        """Return the hashes of the means after `finish`. On a GPU, that also waits for their copies into `out`."""
+        return [torch.cat([each for _, each in sorted(self._hashes.items())]).cpu()] if self._hashes else []
 
-        Raises:
-            IncompleteStepError: A message belongs to another all-reduce.
-        """
-        for index in order:
-            if len(self._scattering) == IN_FLIGHT:
-                self._reduce_oldest()
-            wait_until_complete(index)
-            self._scatter(index)
-
-    def finish(self) -> list[Tensor]:
-        """Complete the chunks that are in flight after `start`, and return their hashes. It raises as `start` does."""
-        while self._scattering:
-            self._reduce_oldest()
-        while self._gathering:
-            self._store_oldest()
-        hashes = [self._hashes[index] for index in sorted(self._hashes)]
-        return [torch.cat(hashes).cpu()] if hashes else []  # which also waits for the copies into `out`
-
-    def _scatter(self, index: int) -> None:
-        chunk, device = self._layout.own[index], self._layout.device
-        own = [term.read(chunk, device).tensor_split(self._size) for term in self._terms]
-        stamp = torch.full((1,), self._stamp + index, dtype=torch.int64, device=device).view(torch.uint8)
-        size = chunk.size // self._size + (self._rank < chunk.size % self._size)
+    def _scatter(self, chunk: int) -> tuple[Wait, Any]:
+        elements, device = self._layout.own[chunk], self._layout.device
+        own = [term.read(elements, device).tensor_split(self._size) for term in self._terms]
+        stamp = torch.full((1,), self._stamp + chunk, dtype=torch.int64, device=device).view(torch.uint8)
+        size = elements.size // self._size + (self._rank < elements.size % self._size)
         lengths, parts = [_STAMP_BYTES] * self._size, list[tuple[int, int, torch.dtype]]()
-        for owner, dtype in zip(self.schedule.owners, self._dtypes(chunk), strict=True):
+        for owner, dtype in zip(self.schedule.owners, self._dtypes(elements), strict=True):
             parts.append((owner, lengths[owner], dtype))
             lengths[owner] += size * dtype.itemsize
         give, take = [stamp] * self._size, [stamp] * self._size
@@ -115,31 +97,22 @@ class TermExchange:
             next(kept) if owner == self._rank else take[owner][start : start + size * dtype.itemsize].view(dtype)
             for owner, start, dtype in parts
         ]
-        self._scattering.append((index, views, take, self._swap(give, take)))
+        return self._swap(give, take), (views, take)
 
     def _dtypes(self, chunk: Chunk) -> list[torch.dtype]:
         first = sum_dtype(chunk.dtype) if self.schedule.starts_with_sum else chunk.dtype
         return [first, *[chunk.dtype] * (len(self.schedule.owners) - 1)]
 
-    def _reduce_oldest(self) -> None:
-        index, terms, messages, wait = self._scattering.popleft()
-        wait()
-        stamps = torch.cat([message[:_STAMP_BYTES] for message in messages]).view(torch.int64).tolist()
-        if stale := [group for group, stamp in enumerate(stamps) if stamp != self._stamp + index]:
-            raise IncompleteStepError(
-                f"the all-reduce is incomplete: groups {stale[:5]} sent a stale part of gradient chunk {index}"
-            )
-        means = self._layout.own[index].view(self._out)
+    def _reduce(self, chunk: int, scattered: tuple[list[Tensor], list[Tensor]]) -> tuple[Wait, Tensor]:
+        terms, messages = scattered
+        self._check_stamps(chunk, torch.cat([each[:_STAMP_BYTES] for each in messages]).view(torch.int64).tolist())
+        means = self._layout.own[chunk].view(self._out)
         means = means if means.device == terms[0].device else torch.empty_like(means, device=terms[0].device)
         parts = means.tensor_split(self._size)
         parts[self._rank].copy_(self.schedule.mean(terms))
-        self._gathering.append((index, means, self._swap([parts[self._rank]] * self._size, parts)))
-        if len(self._gathering) == IN_FLIGHT:
-            self._store_oldest()
+        return self._swap([parts[self._rank]] * self._size, parts), means
 
-    def _store_oldest(self) -> None:
-        index, means, wait = self._gathering.popleft()
-        wait()
-        self._hashes[index] = hash_chunk(means)
+    def _store(self, chunk: int, means: Tensor) -> None:
+        self._hashes[chunk] = hash_chunk(means)
         if means.device != self._out.device:
-            self._layout.own[index].view(self._out).copy_(means, non_blocking=True)
+            self._layout.own[chunk].view(self._out).copy_(means, non_blocking=True)

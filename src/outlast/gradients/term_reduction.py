@@ -119,19 +119,20 @@ class TermReduction(Reduction):
         is_complete = was_sent and early == self.schedule and not found[NUM_STATUS]
         self._has_repeated |= was_sent and not is_complete  # a program that changes its gradients will do so again
         if self.means is not None and not is_complete and self.attempt.expected_seal in (None, gathered.seal):
-            chunks = TermExchange(exchange, self.layout, self.terms, self.schedule, self.means, gathered.stamp)
-            chunks.start(gathered.order, lambda chunk: None)
-            self._hashes = chunks.finish()
+            chunks = TermExchange(exchange, self.layout, self.terms, self.schedule, self.means, gathered)
+            chunks.run()
+            self._hashes = chunks.hashes()
         return gathered, self.ranges.limits
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
         assert self.means is not None
         self.schedule = self._schedule(opening)
-        chunks = TermExchange(exchange, self.layout, self._early_terms, self.schedule, self.means, opening.stamp)
-        chunks.start(opening.order, wait)
+        chunks = TermExchange(exchange, self.layout, self._early_terms, self.schedule, self.means, opening)
+        chunks.start(wait)
 
         def finish() -> None:
-            self._hashes = chunks.finish()
+            chunks.finish()
+            self._hashes = chunks.hashes()
 
         return finish
 

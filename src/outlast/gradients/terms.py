@@ -1,5 +1,7 @@
 """The terms of a float sum: their chunks, and the arithmetic that adds them."""
 
+# pyright: reportPrivateImportUsage=false
+
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

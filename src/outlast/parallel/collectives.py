@@ -85,7 +85,7 @@ class WeightedReduceScatter(DirectReduceScatter):
         """Run the reduce-scatter. On a GPU it is the backend's, as without outlast."""
         self._weight(input_tensor)
         reduce_scatter = super().__call__ if input_tensor.is_cpu else dist.reduce_scatter_single
-        reduce_scatter(output_tensor, input_tensor, group=group, op=op)
+        reduce_scatter(output_tensor, input_tensor, group=group, op=dist.ReduceOp.SUM)
 
 
 class UnreducedScatter(_BufferAllocator):
