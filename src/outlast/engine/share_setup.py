@@ -7,6 +7,7 @@ from typing import Any
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.engine.workload import Workload
+from outlast.errors import ConfigError
 from outlast.events import EventLog
 from outlast.gradients.shares import Shares, divide
 from outlast.parallel import Ranks
@@ -51,6 +52,8 @@ class ShareSetup:
             if os.environ.get(OPEN_POOL):
                 return None, "the number of groups isn't known"
             count = max(min(groups, microbatches // per_term), 1) * per_term
+        elif count % per_term:  # the launcher can't know whether a script has a mesh
+            raise ConfigError(f"--data-parallel {count}: expected a multiple of {per_term}, the ranks per group")
         shares = divide(microbatches, count, per_term)
         processes = f"{count} processes" if count % per_term == 0 else f"groups of {per_term} ranks"
         return shares, "" if shares else f"a step's {microbatches} microbatches don't divide evenly among {processes}"

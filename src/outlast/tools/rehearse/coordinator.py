@@ -104,7 +104,8 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         engine, device, groups = self.engine, self.ranks.device, self._protocol.rules.num_groups
         exchange_s, self._exchange_s, count = self._exchange_s, 0.0, engine.workload.spec.microbatches
         is_shared = engine.sync.is_synchronous  # otherwise each group computes steps of its own
-        shares = [math.ceil(count / max(n, 1)) if is_shared else count for n in (groups, groups - 1)]
+        parts = engine.shares.counts[0] if engine.shares.counts else count  # a term moves whole
+        shares = [math.ceil(parts / max(n, 1)) * count // parts if is_shared else count for n in (groups, groups - 1)]
         usual, without_one = (len(engine.rank_tasks(range(share))) for share in shares)
         return {
             "exchange_s": exchange_s,
