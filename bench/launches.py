@@ -4,7 +4,8 @@
 
 Trains a Llama with 4-bit weights and LoRA on every linear layer with transformers' Trainer, two microbatches per step,
 on the tests' simulated GPU. Needs bitsandbytes. Its CUDA kernels can't run there, so their PyTorch versions do, and
-each call counts as one launch. Prints one JSON line with these entries for each variant:
+each call counts as one launch. The `_foreach` operators of clipping count as on CUDA. Prints one JSON line with these
+entries for each variant:
 
     launches, waits   the mean per step of all threads, over the last ten steps, which include a digest
     ratio             the launches relative to those of `plain`

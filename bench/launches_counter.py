@@ -1,6 +1,7 @@
 """Counts launches and waits for launches.py. Importing this lets bitsandbytes run on the simulated GPU."""
 
 import json
+import math
 import sys
 import traceback
 from collections import Counter
@@ -13,6 +14,7 @@ from typing import Any
 import torch
 from simgpu.library import counters, on_host_wait
 
+_TENSORS_PER_LAUNCH = 110
 _extra, _waits_in = Counter[str](), Counter[str]()
 
 
@@ -31,8 +33,20 @@ def _as_one_launch(operator: Any) -> Callable[..., Any]:
     return kernel
 
 
+def _as_batched(operator: Any) -> Callable[..., Any]:
+    """Return a kernel for a `_foreach` operator that counts as CUDA's does, instead of once for each tensor."""
+
+    def kernel(tensors: list[torch.Tensor], *args: Any, **kwargs: Any) -> Any:
+        before = counters().kernels
+        result = operator.redispatch(torch.DispatchKeySet(torch.DispatchKey.CPU), tensors, *args, **kwargs)
+        _extra["launches"] += counters().kernels - before - math.ceil(len(tensors) / _TENSORS_PER_LAUNCH)
+        return result
+
+    return kernel
+
+
 def _count_wait() -> None:
-    for frame, _ in () if _extra["depth"] else traceback.walk_stack(None):
+    for frame, _ in () if _extra["depth"] else traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__", "")
         if frame.f_code.co_name == "forward":
             return
@@ -59,3 +73,10 @@ import bitsandbytes  # noqa: E402, F401
 for _name in ("quantize_4bit", "dequantize_4bit", "quantize_blockwise", "dequantize_blockwise", "gemm_4bit"):
     _operator = getattr(torch.ops.bitsandbytes, _name).default
     torch.library.register_kernel(_operator, "cuda", _as_one_launch(_operator))
+_aten = torch.library.Library("aten", "IMPL")
+for _operator in (
+    torch.ops.aten._foreach_norm.Scalar,
+    torch.ops.aten._foreach_mul_.Scalar,
+    torch.ops.aten._foreach_mul_.Tensor,
+):
+    _aten.impl(_operator, _as_batched(_operator), "CUDA")
