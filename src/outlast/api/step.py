@@ -16,6 +16,7 @@ from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
 from outlast.gradients.norms import norm_by_rows
+from outlast.gradients.numerics.flat_gradients import scale_
 from outlast.parallel import Ranks
 from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
@@ -407,8 +408,7 @@ def clip_by_rows(grads: Sequence[Tensor], max_norm: float, ranks: Ranks) -> floa
     """Clip gradients like `clip_grad_norm_` and return their norm, bitwise independent of the sharding."""
     norm = norm_by_rows(grads, ranks)
     if (factor := max_norm / (norm + 1e-6)) < 1:
-        for grad in grads:
-            grad.mul_(factor)
+        scale_(grads, factor)
     return norm
 
 

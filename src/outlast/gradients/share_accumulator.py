@@ -24,7 +24,7 @@ from outlast.events import HASH_BITS
 from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
-from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, shaped_like
+from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, scale_, shaped_like
 from outlast.gradients.numerics.microbatch_check import gradient_hash
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
@@ -155,7 +155,7 @@ class ShareAccumulator(Accumulator):
         if (has_gradients := self.has_gradients()) and not is_known:
             self._separate()
         with self.folder.paused():
-            _scale([self.params[i].grad for i in self._weighted], previous / factor)
+            scale_([self.params[i].grad for i in self._weighted], previous / factor)
             self._versions = self._versions if has_gradients else self._stamp(p.grad for p in self.params)
 
     def backward_pass(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
@@ -211,7 +211,7 @@ class ShareAccumulator(Accumulator):
             for i in () if factor else self._weighted:
                 grads[i] = None
             if factor and self._factor and not _is_close(self._factor, factor):
-                _scale([self._grads[i] for i in self._weighted], self._factor / factor)
+                scale_([self._grads[i] for i in self._weighted], self._factor / factor)
             self._factor, copies = factor or self._factor, self.adds_separately
             for i, (p, total, grad) in enumerate(zip(self.params, self._grads, grads, strict=True)):
                 p.grad = grads[i] = None
@@ -287,7 +287,7 @@ class ShareAccumulator(Accumulator):
                 else flatten_gradient(grad).to(device, dtypes[i], copy=True)
             )
         if not _is_close(multiplier, 1.0):
-            _scale([flats[i] for i in self._replicated], multiplier)
+            scale_([flats[i] for i in self._replicated], multiplier)
         for chunk in (chunk for chunk in self._layout.all if chunk.owner is not None):
             dist.all_reduce(values := chunk.read(grads, device))
             chunk.write(flats, values)
@@ -325,7 +325,7 @@ class ShareAccumulator(Accumulator):
             assert reduction.schedule is not None
             self.means = self._adopt(terms.pop().grads)
             if reduction.schedule.multiplier != 1:
-                _scale(self.means, reduction.schedule.multiplier)
+                scale_(self.means, reduction.schedule.multiplier)
             return
         del terms  # first, so that the means can take their memory
         pairs = zip(self.params, layout.dtypes, strict=True)
@@ -422,12 +422,6 @@ class ShardedShareAccumulator(ShareAccumulator):
 
 def _is_close(a: float, b: float) -> bool:
     return math.isclose(a, b, rel_tol=1e-12)
-
-
-@torch.no_grad()
-def _scale(grads: Iterable[Tensor | None], multiplier: float) -> None:
-    if parts := [local(grad) for grad in grads if grad is not None]:
-        torch._foreach_mul_(parts, multiplier)
 
 
 def _add(total: Tensor | None, grad: Tensor) -> Tensor:

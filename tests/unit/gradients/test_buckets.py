@@ -76,3 +76,10 @@ def test_the_vectorized_sum_of_squares_is_correctly_rounded(seed: int) -> None:
     values = np.ldexp(rng.random(size := [300, 5000, 70_000][seed % 3]), rng.integers(lowest, highest, size))
     expected = math.inf if highest == 1024 else math.fsum(values)
     assert optimizer._fsum(optimizer._exact_terms(torch.from_numpy(values))) == expected
+
+
+def test_scaling_many_gradients_rounds_as_a_multiplication_of_each() -> None:
+    grads = [torch.randn(1000).to(dtype) for dtype in (*DTYPES, torch.float16)]
+    expected = [grad * (1 / 3) for grad in grads]
+    flat_gradients.scale_([None, *grads], 1 / 3)
+    assert all(map(torch.equal, grads, expected))

@@ -1,7 +1,7 @@
 """Conversion of gradients to flat real tensors, and back to the form that autograd produces."""
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import cache
 
 import torch
@@ -80,6 +80,16 @@ def flatten_bucket(grads: Sequence[Tensor | None], sizes: Sequence[int]) -> Tens
 @cache
 def _zeros(size: int) -> Tensor:
     return torch.zeros(size, dtype=torch.float32, device="cpu")
+
+
+@torch.no_grad()
+def scale_(grads: Iterable[Tensor | None], factor: float) -> None:
+    """Multiply gradients by a factor, as `mul_` does. `_foreach_mul_` may round the factor to a 16-bit dtype."""
+    parts = [local(grad) for grad in grads if grad is not None]
+    if batched := [part for part in parts if part.dtype is torch.float32]:
+        torch._foreach_mul_(batched, factor)  # pyright: ignore[reportPrivateImportUsage]
+    for part in (part for part in parts if part.dtype is not torch.float32):
+        part.mul_(factor)
 
 
 def sparse_indices(grad: Tensor) -> Tensor:
