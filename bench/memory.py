@@ -9,7 +9,7 @@ and a C compiler. A case is a program followed by any options, joined by hyphens
     run          the same loop with `outlast.run(..., accumulate_in_backward=True)`
     trainer      the built-in trainer
     unfolded     without `accumulate_in_backward`
-    float        float accumulation instead of exact accumulation
+    float        float accumulation (`exact=False`) with no other option, as under `--data-parallel`
     bf16         weights, gradients and optimizer state in bfloat16 (not for the trainer)
     fsdp         two ranks per group, with FSDP2
     groups       two groups, one of which is killed and heals
@@ -52,13 +52,12 @@ PROGRAMS, OPTIONS = ("plain", "ddp", "run", "trainer"), ("unfolded", "float", "b
 CASES = [
     *("plain", "ddp", "plain-bf16", "plain-fsdp"),
     *(
-        f"run{folding}{accumulation}{dtype}{groups}"
-        for folding in ("", "-unfolded")
-        for accumulation in ("", "-float")
+        f"run{accumulation}{dtype}{groups}"
+        for accumulation in ("-float", "", "-unfolded")
         for dtype in ("", "-bf16")
         for groups in ("", "-groups")
     ),
-    *("trainer", "trainer-groups", "run-fsdp", "trainer-fsdp"),
+    *("trainer", "trainer-groups", "run-float-fsdp", "run-fsdp", "trainer-fsdp"),
 ]
 INTERVAL, KILL_STEP, STEPS_WITH_HEAL = 4, 6, 21
 PAD_MS = 50

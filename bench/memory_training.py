@@ -126,7 +126,7 @@ def train(features: list[str], dim: int, layers: int, vocab: int, pad_s: float, 
             optimizer.zero_grad()
         time.sleep(2 * SAMPLE_S)  # so that the last step is recorded
         return
-    if "unfolded" not in features and "accumulate_in_backward" in signature(outlast.run).parameters:
+    if not {"unfolded", "float"} & {*features} and "accumulate_in_backward" in signature(outlast.run).parameters:
         run_options["accumulate_in_backward"] = True
     with outlast.run(str(path.parent / "run"), model, optimizer, exact="float" not in features, **run_options) as run:
         for step in run:

@@ -12,8 +12,9 @@ BENCHMARK = Path(__file__).parents[2] / "bench" / "memory.py"
 
 @pytest.mark.full
 def test_the_benchmark_finds_the_memory_of_plain_pytorch_and_each_phase_of_a_run() -> None:
-    command = [sys.executable, BENCHMARK, "plain", "run", "--dim=96"]
+    command = [sys.executable, BENCHMARK, "plain", "run", "run-float", "--dim=96"]
     output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=300).stdout
-    plain, run = map(json.loads, output.splitlines())
+    plain, run, floats = map(json.loads, output.splitlines())
     assert plain["training"]["device"] == pytest.approx(16, abs=1)
     assert {"starting", "training", "checkpointing"} <= run.keys()
+    assert floats["training"]["device"] <= plain["training"]["device"] + 0.5
