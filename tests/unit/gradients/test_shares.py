@@ -266,8 +266,9 @@ def test_each_group_sends_what_a_ring_all_reduce_sends(dtype):
 
 
 @pytest.mark.parametrize("terms", [1, 4])
-def test_a_group_that_missed_the_step_replays_the_same_gradients(terms):
-    donor, joiner = Group(terms, weights=range(MICROBATCHES)), Group(terms)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_group_that_missed_the_step_replays_the_same_gradients(terms, dtype):
+    donor, joiner = Group(terms, dtype=dtype, weights=range(MICROBATCHES)), Group(terms, dtype=dtype)
     totals = donor.attempt(None, list(range(terms)))
     exported = donor.sums.export_mean()
     gradients = donor.gradients(totals)
