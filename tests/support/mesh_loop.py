@@ -2,6 +2,7 @@
 
 A case is a mesh with options, such as `dp_shard2-tp2-fsdp`. It trains in the directory CASE, and writes its differences
 from plain PyTorch, or the exit code of its rejection, to CASE.json. The ranks have unequal numbers of targets.
+With MODE=float in the environment, it uses float accumulation.
 """
 
 import copy
@@ -150,6 +151,7 @@ def train(case):
     others = [position] if "noisy" in options else []
     settings = {"steps": STEPS, "microbatches": MICROBATCHES, "checkpoint_every": STEPS // 2, "mesh": mesh}
     settings |= {"accumulate_in_backward": "fold" in options, "allow_change": os.environ.get("ALLOW", "").split()}
+    settings |= {"exact": False} if os.environ.get("MODE") == "float" else {}
     with outlast.run(os.environ.get("RUN", case), model, optimizer, *others, **settings) as run:
         for step in run:
             for microbatch in step:
@@ -166,7 +168,10 @@ def train(case):
                 elif "dtensor" in options:
                     x, y = (distribute_tensor(t, mesh, [Shard(0)]) for t in batch(microbatch.number))
                     count = int((y.full_tensor() >= 0).sum())
-                    microbatch.backward(loss_of(model(x), y, "sum") / count, count)
+                    loss = loss_of(model(x), y, "sum") / count
+                    if "unweighted" in options:
+                        loss.backward()
+                    (microbatch.count if "unweighted" in options else microbatch.backward)(loss, count)
                 elif "plain" in options:
                     (loss_of(model(x), y) / MICROBATCHES).backward()
                 elif "unweighted" in options:

@@ -136,8 +136,9 @@ class ShareAccumulator(Accumulator):
         self.adds_separately = self.reduction.status[IS_SEPARATE] = True
 
     @torch.no_grad()
-    def _stamp(self, grads: Iterable[Tensor | None]) -> list[tuple[int, int] | None]:
-        return [None if grad is None else (id(grad), local(grad)._version) for grad in grads]
+    def _stamp(self, grads: Iterable[Tensor | None]) -> list[tuple[int, ...] | None]:
+        """Return what changes when a gradient is added to. A `DTensor` and its shard each count their own changes."""
+        return [None if grad is None else (id(grad), grad._version, local(grad)._version) for grad in grads]
 
     def has_gradients(self) -> bool:
         with self.folder.paused():

@@ -14,8 +14,10 @@ from safetensors.torch import load_file
 from outlast.errors import EXIT_OK, EXIT_REFUSED
 from outlast.state.checkpoint.state_dict import newest
 from outlast.state.storage import checkpoint_files
+from outlast.utils.batch_multiplier import DATA_PARALLEL
 
 SCRIPT = str(SUPPORT / "mesh_loop.py")
+MODES = pytest.mark.parametrize("mode", ["exact", "float"])
 TWO_RANKS = (
     "tp2",
     "dp2",
@@ -23,6 +25,7 @@ TWO_RANKS = (
     "dp2-fsdp-deferred",
     "pp2-plain",
     "dp2-dtensor",
+    "dp2-dtensor-unweighted",
     "dp2-fsdp-fold",
     "pp2-named",
     "pp2-interleaved-frozen",
@@ -74,8 +77,9 @@ def assert_matches_plain_pytorch(directory: Path, case: str) -> None:
 
 
 @pytest.mark.full
-def test_layouts_match_the_unsharded_model_and_mistakes_are_rejected(tmp_path: Path) -> None:
-    out = run_ranks(2, tmp_path, *TWO_RANKS, *REJECTED)
+@MODES
+def test_layouts_match_the_unsharded_model_and_mistakes_are_rejected(tmp_path: Path, mode: str) -> None:
+    out = run_ranks(2, tmp_path, *TWO_RANKS, *REJECTED, MODE=mode)
     for case in TWO_RANKS:
         assert_matches_plain_pytorch(tmp_path, case)
     assert digest(tmp_path / "dp2-fsdp-fold") == digest(tmp_path / "dp2-fsdp-deferred") and "warning" not in out
@@ -84,8 +88,9 @@ def test_layouts_match_the_unsharded_model_and_mistakes_are_rejected(tmp_path: P
 
 
 @pytest.mark.full
-def test_two_dimensional_layouts_match_the_unsharded_model(tmp_path: Path) -> None:
-    run_ranks(4, tmp_path, *FOUR_RANKS)
+@MODES
+def test_two_dimensional_layouts_match_the_unsharded_model(tmp_path: Path, mode: str) -> None:
+    run_ranks(4, tmp_path, *FOUR_RANKS, MODE=mode)
     for case in FOUR_RANKS:
         assert_matches_plain_pytorch(tmp_path, case)
     assert digest(tmp_path / "dp2-tp2-fsdp-fold") == digest(tmp_path / "dp2-tp2-fsdp")
@@ -111,13 +116,15 @@ def launch_with_kill(directory: Path, case: str, ranks: int, *flags: str) -> Non
         *(pytest.param(c, 4, marks=pytest.mark.full) for c in ("dp2-tp2-fsdp-fold-noisy", "pp2-dp2-fsdp-noisy")),
     ],
 )
-def test_a_kill_and_a_resume_change_no_bit(tmp_path: Path, case: str, ranks: int) -> None:
+@pytest.mark.parametrize("mode", ["exact", pytest.param("float", marks=pytest.mark.full)])
+def test_a_kill_and_a_resume_change_no_bit(tmp_path: Path, case: str, ranks: int, mode: str) -> None:
     """The model has dropout and BatchNorm, the stages reuse names, and each data-parallel rank has its own state."""
-    launch_with_kill(tmp_path, case, ranks)
+    launch_with_kill(tmp_path, case, ranks, *["--data-parallel=2"] * (mode == "float"))
+    env = {"STEPS": "16", "MODE": mode, DATA_PARALLEL: "2" * (mode == "float")}
     after_kill = digest(tmp_path / case)
     rewind(tmp_path / case)
-    assert "resumed from step 8" in run_ranks(ranks, tmp_path, case, STEPS="16")
-    run_ranks(ranks, tmp_path, case, STEPS="16", RUN="alone")
+    assert "resumed from step 8" in run_ranks(ranks, tmp_path, case, **env)
+    run_ranks(ranks, tmp_path, case, RUN="alone", **env)
     assert after_kill == digest(tmp_path / case) == digest(tmp_path / "alone")
 
 
