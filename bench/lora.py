@@ -6,8 +6,8 @@ Trains a Llama with LoRA on every linear layer with transformers' Trainer: two m
 thread. The layers are so narrow that a step is almost all Python, which is the part that a GPU can't hide. Each round
 runs every variant in a separate process, in rotating order. Prints one JSON line:
 
-    plain, float, exact        median CPU time of a step in milliseconds: `python`, and `outlast launch` with float
-                               or exact accumulation
+    plain, float, exact        median CPU time of a step in milliseconds: `python`, and `outlast launch` with
+                               `--data-parallel 1` or with exact accumulation
     float_ratio, exact_ratio   relative to plain: median, minimum and maximum over the rounds
 """
 
@@ -22,7 +22,7 @@ from pathlib import Path
 
 from hf import median_step
 
-FLAGS = {"plain": None, "float": ["--training.accumulation=float"], "exact": []}
+FLAGS = {"plain": None, "float": ["--data-parallel=1"], "exact": ["--groups=1"]}
 """The launcher's flags for each variant."""
 
 SCRIPT = """
@@ -63,7 +63,7 @@ Trainer(model, arguments, train_dataset=data, callbacks=[Clock()]).train()
 def measure(variant: str, sizes: dict[str, int]) -> float:
     """Run the script, and return the median CPU time of a step in seconds."""
     flags = FLAGS[variant]
-    command = ["train.py"] if flags is None else ["-m", "outlast.cli", "launch", "train.py", "--groups=1", *flags, "--"]
+    command = ["train.py"] if flags is None else ["-m", "outlast.cli", "launch", "train.py", *flags, "--"]
     with tempfile.TemporaryDirectory(prefix="outlast-lora-") as directory:
         Path(directory, "train.py").write_text(SCRIPT)
         subprocess.run(

@@ -30,6 +30,8 @@ TOKEN = "parity"
 class SolitaryGroup(ReplicatedCoordinator):
     """A replica group whose quorums contain no other group."""
 
+    num_groups = 2  # so that it accumulates during backward, as a group with peers does
+
     def __enter__(self) -> "SolitaryGroup":
         def unlimited(*args: Any, **kwargs: Any) -> Any:
             return nullcontext()

@@ -61,6 +61,7 @@ class GradientManager:
     def __init__(self, engine: Engine, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
         self.is_exact, self._num_microbatches = engine.config.training.accumulation == "exact", microbatches
         self._objects, self._ranks, self._log, self.frees = objects, engine.ranks, engine.log, frees and self.is_exact
+        self._coordinator = engine.coordinator
         has_peers = not (
             isinstance(engine.coordinator, LocalCoordinator) or engine.config.fault_tolerance.semi_sync_method
         )
@@ -212,6 +213,9 @@ class GradientManager:
 
     def backward_pass(self, expected: Callable[[], Expected | None]) -> AbstractContextManager[None]:
         """Return the context manager for the backward pass of a microbatch that `expected` describes."""
+        is_alone = self._coordinator.num_groups == self._ranks.size == 1
+        if is_alone and self.is_exact and not (self.frees or self.accumulator.is_trial):
+            return nullcontext()  # no all-reduce could start early, and verifying the folded gradients takes time
         if not self.mesh or self.accumulator.is_trial:
             return self.accumulator.backward_pass(expected)
         # Starting the all-reduce is a collective of the ranks, so it can't wait for the first gradient.

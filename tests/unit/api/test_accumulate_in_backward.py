@@ -1,6 +1,7 @@
 """Accumulating during backward changes no bit, whatever a script does with `p.grad`, freed or not."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,9 +17,14 @@ from outlast.api import gradients
 Compute = Callable[[Any, nn.Sequential, Tensor], Any]
 
 
-def as_with_peers() -> Any:
+@contextmanager
+def as_with_peers(num_groups: int = 2) -> Iterator[None]:
     """Make a single process accumulate during backward by default, as a group with peers does."""
-    return mock.patch.object(gradients, "LocalCoordinator", type("Other", (), {}))
+    with (
+        mock.patch.object(gradients.LocalCoordinator, "num_groups", num_groups),
+        mock.patch.object(gradients, "LocalCoordinator", type("Other", (), {})),
+    ):
+        yield
 
 
 def build(dtype: torch.dtype) -> nn.Sequential:
@@ -140,7 +146,8 @@ def test_by_default_a_gradient_is_accumulated_in_its_hook_and_stays_readable(tmp
     def reads(unit: Any, model: nn.Sequential, x: Tensor) -> None:
         model.zero_grad()
         reported(unit, model, x)
-        seen.append(([p.grad.tolist() for p in model.parameters()], unit._gradients.has_folded_gradients))
+        is_folded = bool(unit._gradients.accumulator.folder.hooks.taken)
+        seen.append(([p.grad.tolist() for p in model.parameters()], is_folded))
 
     seen: list[Any] = []
     expected, alone = train(tmp_path / "alone", reads), [grads for grads, _ in seen]
@@ -148,6 +155,10 @@ def test_by_default_a_gradient_is_accumulated_in_its_hook_and_stays_readable(tmp
     with as_with_peers():
         assert train(tmp_path / "peers", reads) == expected
     assert seen == [(grads, True) for grads in alone]
+    seen.clear()
+    with as_with_peers(num_groups=1):
+        assert train(tmp_path / "no peer is alive", reads) == expected
+    assert [grads for grads, _ in seen] == alone and not any(is_folded for _, is_folded in seen[2:])
     assert "accumulated after" not in "".join(capsys.readouterr())
 
 
