@@ -19,7 +19,7 @@ from outlast.utils.background import DaemonThreadPool
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.sockets import gloo_address
 
-MIN_PIECE_BYTES = 1 << 19
+MIN_PIECE_BYTES = 1 << 18
 Messages = Iterable[tuple[int, torch.Tensor]]
 
 
