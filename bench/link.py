@@ -1,6 +1,6 @@
 """Compare the step time and network traffic of outlast and DistributedDataParallel on a rate-limited link.
 
-    python bench/link.py [--mbit 500] [--microbatches 1 4] [--variants ddp exact exact-deferred float]
+    python bench/link.py [--mbit 500] [--microbatches 1 4] [--variants ddp data-parallel exact] [--dtype bfloat16]
     python bench/link.py --microbatches 1 --variants exact --steps 5        # one measurement, in about 30 s
     python bench/link.py --rtt-ms 30 --layer-size 4096 --compute-s 0.3 --microbatches 1 --steps 30     # latency
     python bench/link.py --mbit 2000 --flow-mbit 250 --connections 1 8 --microbatches 1    # a limit per connection
@@ -9,17 +9,19 @@ Two groups train in network namespaces of their own, which needs root privileges
 instead of computing, a third of the time in the forward pass and the rest in the backward pass, so the result doesn't
 depend on this host's compute speed. Each microbatch has its own normally distributed gradient. The variants are:
 
-    ddp              DistributedDataParallel over Gloo, in float32
+    ddp              DistributedDataParallel over Gloo
+    data-parallel    `outlast.run` without options, launched with `--data-parallel 2`
     exact            `outlast.run` with exact accumulation and `accumulate_in_backward=True`
     exact-deferred   `outlast.run` without options: gradients are freed only after each microbatch
-    float            `outlast.run` with float accumulation and `accumulate_in_backward=True`
+
+With `--flow-mbit`, the rate from which outlast uses several connections is scaled down in proportion to 5 Gbit/s.
 
 Prints one JSON line per variant and number of microbatches. The first two steps are not measured.
 
     step_s, range_s           median step time, and the shortest and longest
     bytes                     median bytes sent per parameter, group and step, as the network interface counts them
     step_ratio, bytes_ratio   the same, relative to ddp
-    matches_ddp               whether a sample of the final weights equals ddp's, up to rounding
+    matches_ddp, equals_ddp   whether a sample of the final weights equals ddp's, up to rounding and exactly
 """
 
 import argparse
@@ -49,7 +51,7 @@ from outlast.replication.transport import cross_group
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.safe_stdout import fast_exit
 
-VARIANTS = ("ddp", "exact", "exact-deferred", "float")
+VARIANTS = ("ddp", "data-parallel", "exact", "exact-deferred")
 GROUPS = 2
 WARM_UP_STEPS = 2
 GRADIENT_SCALE = 1e-3
@@ -70,6 +72,7 @@ class Setting:
     layer_size: int
     compute_s: float
     steps: int
+    dtype: str
 
     @property
     def parameters(self) -> int:
@@ -101,12 +104,12 @@ class SleepingModel(nn.Module):
     are summed for an element are still independent, which matters to lossless compression.
     """
 
-    def __init__(self, layers: int, layer_size: int, microbatch_s: float) -> None:
+    def __init__(self, layers: int, layer_size: int, microbatch_s: float, dtype: torch.dtype) -> None:
         super().__init__()
         self.weights = nn.ParameterList(
-            torch.zeros(layer_size).view(-1, math.gcd(layer_size, 2048)) for _ in range(layers)
+            torch.zeros(layer_size, dtype=dtype).view(-1, math.gcd(layer_size, 2048)) for _ in range(layers)
         )
-        self.noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0))
+        self.noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0)).to(dtype)
         self.layer_s = microbatch_s / layers
 
     def forward(self, number: int) -> Tensor:
@@ -136,11 +139,11 @@ def train_outlast(
     setting: Setting, model: nn.Module, optimizer: torch.optim.Optimizer, update: Callable[[], None], directory: Path
 ) -> None:
     """Train as one replica group."""
-    microbatches, cross_group.CONNECTIONS = GROUPS * setting.microbatches, setting.connections
+    microbatches = setting.microbatches * (1 if setting.variant == "data-parallel" else GROUPS)  # that flag multiplies
+    cross_group.CONNECTIONS = setting.connections
     if setting.flow_mbit:  # a small host can't fill a cloud's link, so this one is scaled down from 5 Gbit/s per flow
         cross_group.FAST_RATE *= min(1, setting.flow_mbit / 5000)
-    options: dict[str, Any] = {"exact": setting.variant != "float", "accumulate_in_backward": True}
-    options = {} if setting.variant == "exact-deferred" else options
+    options: dict[str, Any] = {"accumulate_in_backward": True} if setting.variant == "exact" else {}
     run_dir = str(directory / "run")
     with outlast.run(run_dir, model, optimizer, steps=setting.steps, microbatches=microbatches, **options) as run:
         for step in run:
@@ -153,7 +156,8 @@ def train(setting: Setting, rank: int, interface: str, directory: Path) -> None:
     """Train as one of the two processes. The first one writes its measurements to `steps.jsonl`."""
     torch.set_num_threads(1)
     retain_freed_memory()  # outlast does this anyway, and it helps DDP too
-    model = SleepingModel(setting.layers, setting.layer_size, setting.compute_s / setting.microbatches)
+    dtype = getattr(torch, setting.dtype)
+    model = SleepingModel(setting.layers, setting.layer_size, setting.compute_s / setting.microbatches, dtype)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 
     def update() -> None:
@@ -201,6 +205,7 @@ def run_groups(setting: Setting) -> list[dict[str, Any]]:
                 if setting.variant != "ddp":
                     flags = f"enable replica_id={rank} min_replica_size={GROUPS} detection=wan interface={interface}"
                     flags = [f"--fault_tolerance.{f}" for f in (*flags.split(), f"lighthouse=http://{lighthouse}")]
+                    flags += [f"--data-parallel={GROUPS}"] * (setting.variant == "data-parallel")
                     args = ["-m", "outlast.script", __file__, *flags, "--checkpoint.enable=false", "--"]
                 worker = json.dumps([asdict(setting), rank, interface, directory])
                 children.append(stack.enter_context(python_in(name, [*args, f"--worker={worker}"], env)))
@@ -251,8 +256,11 @@ def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) 
     if ddp:
         result["step_ratio"] = round(step_s / statistics.median(ddp.steps_s), 3)
         result["bytes_ratio"] = round(measured.num_bytes / ddp.num_bytes, 3)
-        result["matches_ddp"] = torch.allclose(measured.weights, ddp.weights, atol=1e-5 * GRADIENT_SCALE)
+        tolerance = GRADIENT_SCALE * (1e-5 if setting.dtype == "float32" else 0.05)
+        result["matches_ddp"] = torch.allclose(measured.weights, ddp.weights, atol=tolerance)
+        result["equals_ddp"] = torch.equal(measured.weights, ddp.weights)
     return result | {
+        "dtype": setting.dtype,
         "connections": setting.connections,
         "mbit": setting.mbit,
         "flow_mbit": setting.flow_mbit,
@@ -275,6 +283,7 @@ def main() -> None:
     parser.add_argument("--layer-size", type=int, default=2**21, help="parameters per layer")
     parser.add_argument("--compute-s", type=float, default=3.0, help="a group's forward and backward time per step")
     parser.add_argument("--steps", type=int, default=7, help=f"number of steps, including {WARM_UP_STEPS} to warm up")
+    parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32", help="of weights and gradients")
     parser.add_argument("--worker", type=json.loads, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.worker:
@@ -297,7 +306,16 @@ def main() -> None:
     ):
         parser.error("a size, rate or time is 0 or negative: expected positive values")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-    sizes = (args.mbit, args.flow_mbit, args.rtt_ms, args.layers, args.layer_size, args.compute_s, args.steps)
+    sizes = (
+        args.mbit,
+        args.flow_mbit,
+        args.rtt_ms,
+        args.layers,
+        args.layer_size,
+        args.compute_s,
+        args.steps,
+        args.dtype,
+    )
     for microbatches in args.microbatches:
         measured: dict[str, Measurement] = {}
         for variant in (name for name in VARIANTS if name in args.variants):

@@ -8,8 +8,9 @@ order. Prints one JSON line, with median step times in ms:
 
     plain, float, exact        one process: plain PyTorch, and outlast with float or exact accumulation
     ddp, groups                two processes: DistributedDataParallel, and two outlast groups with exact accumulation
+    data_parallel              two processes: `outlast launch --data-parallel 2`
     float_ratio, exact_ratio   step time relative to plain: median, minimum and maximum over the rounds
-    groups_ratio               the same, relative to ddp
+    groups_ratio, data_parallel_ratio   the same, relative to ddp
 """
 
 import argparse
@@ -27,11 +28,13 @@ from typing import Any
 
 from hf import SIZE_HELP
 
-VARIANTS = {"plain": "", "float": "plain", "exact": "plain", "ddp": "", "groups": "ddp"}
+VARIANTS = {"plain": "", "float": "plain", "exact": "plain", "ddp": "", "groups": "ddp", "data_parallel": "ddp"}
 """Maps each variant to its baseline."""
+EXACT = {"float": False, "exact": True}
 LAUNCHERS = {
     "ddp": ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"],
     "groups": ["-m", "outlast.cli", "launch", "--groups=2", "--run-dir"],
+    "data_parallel": ["-m", "outlast.cli", "launch", "--data-parallel=2", "--run-dir"],
 }
 
 
@@ -64,6 +67,7 @@ def train(variant: str, directory: str, steps: int, units: int, rows: int, width
     if variant == "ddp":
         torch.distributed.init_process_group("gloo")
         model = nn.parallel.DistributedDataParallel(model)
+    if variant in ("ddp", "data_parallel"):  # each process has half of them
         units //= 2
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
@@ -88,7 +92,7 @@ def train(variant: str, directory: str, steps: int, units: int, rows: int, width
                     (microbatch_loss() / units).backward()
             update()
     else:
-        sizes = {"steps": steps, "microbatches": units, "digest_every": 1000, "exact": variant != "float"}
+        sizes = {"steps": steps, "microbatches": units, "digest_every": 1000, "exact": EXACT.get(variant)}
         with outlast.run(directory, model, optimizer, scheduler, **sizes) as run:
             for step in run:
                 for microbatch in step:
@@ -101,7 +105,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser("bench/loop.py", description=__doc__.split("\n")[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=5, help="number of runs of each variant")
     parser.add_argument("--way", choices=VARIANTS, help="run only this variant, and print its step time in seconds")
-    parser.add_argument("--only", choices=["float", "exact", "groups"], help="run only this variant and its baseline")
+    parser.add_argument("--only", nargs="+", choices=[v for v in VARIANTS if VARIANTS[v]], help="and their baselines")
     for name, size in {"steps": 12, "units": 4, "rows": 8, "width": 256}.items():
         parser.add_argument(f"--{name}", type=int, default=size, help=SIZE_HELP[name])
     args = parser.parse_args(argv)
@@ -110,15 +114,16 @@ def main(argv: Sequence[str]) -> int:
         with tempfile.TemporaryDirectory() as directory:
             print(f"a step takes {train(args.way, directory, *sizes)} s")
         return 0
-    step_times: dict[str, list[float]] = {v: [] for v in ((VARIANTS[args.only], args.only) if args.only else VARIANTS)}
+    chosen = [v for only in args.only for v in (VARIANTS[only], only)] if args.only else VARIANTS
+    step_times: dict[str, list[float]] = {v: [] for v in chosen}
     names = ("steps", "units", "rows", "width")
     options = [f"--{name}={size}" for name, size in zip(names, sizes, strict=True)]
     for number in range(args.rounds):
         variants = [*step_times]
         for variant in variants[number % len(variants) :] + variants[: number % len(variants)]:
             with tempfile.TemporaryDirectory() as directory:
-                command = [*LAUNCHERS.get(variant, [])] + [directory, __file__, "--"] * (variant == "groups")
-                command += [__file__] * (variant != "groups") + [f"--way={variant}", *options]
+                script = [directory, __file__, "--"] if VARIANTS[variant] == "ddp" else [__file__]
+                command = [*LAUNCHERS.get(variant, []), *script, f"--way={variant}", *options]
                 run = subprocess.run(
                     [sys.executable, *command], capture_output=True, text=True, check=True, timeout=600
                 )

@@ -1,9 +1,10 @@
 """Measure the throughput that is left while one replica group stays away.
 
-    python bench/missing.py [--groups 8] [--microbatches 1 2 4] [--microbatch-s 1.0]
+    python bench/missing.py [--groups 8] [--microbatches 1 2 4] [--microbatch-s 1.0] [--variants data-parallel]
 
-The microbatches sleep, so the groups needn't have a core each. After a few steps the last group leaves. Prints one JSON
-line per number of microbatches per group, and one for the smallest number with a spare group:
+The microbatches sleep, so the groups needn't have a core each. After a few steps one group leaves. Prints one JSON
+line per number of microbatches per group, and one for the smallest number with a spare group, for `data-parallel`
+(`outlast launch --data-parallel`) and for `exact` accumulation:
 
     before_s, after_s   median step time with all groups, and without that one
     kept                before_s / after_s. The batch is fixed, so this is the fraction of the throughput that is kept
@@ -11,6 +12,7 @@ line per number of microbatches per group, and one for the smallest number with 
 """
 
 import argparse
+import itertools
 import json
 import statistics
 import subprocess
@@ -23,6 +25,7 @@ import torch
 import outlast
 from outlast.events import read_events
 
+VARIANTS = ("data-parallel", "exact")
 STEPS, LEAVES_AFTER = 11, 6
 BEFORE, AFTER = range(3, LEAVES_AFTER + 1), range(LEAVES_AFTER + 3, STEPS + 1)
 """The measured steps. The first ones check a microbatch, and the group finishes a step before it leaves."""
@@ -42,12 +45,18 @@ def train(microbatches: int, microbatch_s: float) -> None:
             optimizer.zero_grad()
 
 
-def measure(groups: int, microbatches: int, microbatch_s: float) -> dict[str, float]:
-    """Return the step times of a run with `microbatches` per step, before and after one of its groups leaves."""
+def measure(variant: str, working: int, spares: int, per_group: int, microbatch_s: float) -> dict[str, float]:
+    """Return the step times of a run before and after one of the groups that have work leaves."""
+    microbatches = working * per_group
     with tempfile.TemporaryDirectory(prefix="outlast-missing-") as run_dir:
-        flags = [f"--groups={groups}", f"--run-dir={run_dir}", f"--chaos=leave g{groups - 1} at step {LEAVES_AFTER}"]
+        flags = [f"--groups={working + spares}", f"--run-dir={run_dir}", f"--chaos=leave g1 at step {LEAVES_AFTER}"]
+        flags += [f"--data-parallel={working}"] * (variant == "data-parallel")  # which multiplies the microbatches
         command = [sys.executable, "-m", "outlast.cli", "launch", __file__, *flags, "--fault_tolerance.detection=wan"]
-        command += ["--", f"--worker={microbatches}", f"--microbatch-s={microbatch_s}"]
+        command += [
+            "--",
+            f"--worker={microbatches if variant == 'exact' else per_group}",
+            f"--microbatch-s={microbatch_s}",
+        ]
         subprocess.run(command, stdout=sys.stderr, check=True, timeout=120 + STEPS * microbatches * microbatch_s)
         commits = [event for event in read_events(run_dir) if event["kind"] == "commit"]
     before, after = (statistics.median(c["seconds"] for c in commits if c["step"] in s) for s in (BEFORE, AFTER))
@@ -60,6 +69,7 @@ def main() -> None:
     parser.add_argument("--groups", type=int, default=8, help="the number of groups that have work")
     parser.add_argument("--microbatches", nargs="+", type=int, default=[1, 2, 4], help="per group and step")
     parser.add_argument("--microbatch-s", type=float, default=1.0, help="how long each microbatch sleeps")
+    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
     parser.add_argument("--worker", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.worker:
@@ -67,9 +77,10 @@ def main() -> None:
         return
     if args.groups < 2 or min(*args.microbatches, args.microbatch_s) <= 0:
         parser.error("expected at least 2 groups, and positive counts and times")
-    for count, spares in [*((count, 0) for count in args.microbatches), (min(args.microbatches), 1)]:
-        setting = {"groups": args.groups, "spares": spares, "microbatches": count}
-        result = measure(args.groups + spares, args.groups * count, args.microbatch_s)
+    sizes = [*((count, 0) for count in args.microbatches), (min(args.microbatches), 1)]
+    for variant, (count, spares) in itertools.product(args.variants, sizes):
+        setting = {"variant": variant, "groups": args.groups, "spares": spares, "microbatches": count}
+        result = measure(variant, args.groups, spares, count, args.microbatch_s)
         print(json.dumps(setting | result | {"proportional": round(1 - 1 / args.groups, 2)}), flush=True)
 
 

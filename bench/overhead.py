@@ -4,11 +4,13 @@
 
 Each group is one process on loopback, and computes one microbatch per step, which sleeps. The model is tiny, so what
 remains is the protocol: the quorum, the step counters, the messages of the all-reduce, hashing and the event log.
-DDP runs over Gloo with as many processes. Prints one JSON line per number of groups, with these for each of the two:
+DDP runs over Gloo with as many processes. Prints one JSON line per number of groups, with these for `ddp`,
+`data_parallel` (`outlast launch --data-parallel`) and `exact` (`outlast launch --groups`):
 
     overhead_ms   median step time minus the sleep. With more groups than cores, it is mostly waiting for a core
     cpu_ms        CPU time per group and step, including the group's watchdog process and the tiny model's own work.
                   This is the figure that carries over to groups on separate hosts
+    cpu_ratio     the same, relative to DDP
 
 The lighthouse's CPU time is not included; `bench/lighthouse.py` measures it.
 """
@@ -47,6 +49,7 @@ class Setting:
     steps: int
     microbatch_s: float
     directory: str
+    variant: str
 
     @property
     def timeout_s(self) -> float:
@@ -93,7 +96,8 @@ class Worker:
 def train_outlast(setting: Setting) -> None:
     """Train as one replica group."""
     worker = Worker(setting)
-    sizes: dict[str, Any] = {"steps": WARM_UP_STEPS + setting.steps, "microbatches": setting.groups}
+    microbatches = setting.groups if setting.variant == "exact" else 1  # --data-parallel multiplies it
+    sizes: dict[str, Any] = {"steps": WARM_UP_STEPS + setting.steps, "microbatches": microbatches}
     run_dir = f"{setting.directory}/run"
     with outlast.run(run_dir, worker.model, worker.optimizer, **sizes) as run:
         for step in run:
@@ -118,7 +122,7 @@ def train_ddp(setting: Setting, rank: int) -> None:
 def launch_outlast(setting: Setting) -> None:
     """Run all groups with `outlast launch`, which forks them from one process."""
     flags = {
-        "groups": setting.groups,
+        "groups" if setting.variant == "exact" else "data-parallel": setting.groups,
         "run-dir": f"{setting.directory}/run",
         "checkpoint.enable": "false",
         "fault_tolerance.min_replica_size": setting.groups,
@@ -170,11 +174,12 @@ def main() -> None:
         parser.error("a count or time is 0 or negative: expected positive values")
     for groups in args.groups:
         result: dict[str, Any] = {"groups": groups}
-        for name, launch in {"ddp": launch_ddp, "outlast": launch_outlast}.items():
+        for name, launch in {"ddp": launch_ddp, "data_parallel": launch_outlast, "exact": launch_outlast}.items():
             with tempfile.TemporaryDirectory(prefix="outlast-overhead-") as directory:
-                setting = Setting(groups, args.steps, args.microbatch_ms / 1e3, directory)
+                setting = Setting(groups, args.steps, args.microbatch_ms / 1e3, directory, name)
                 launch(setting)
                 result[name] = summarize(setting)
+                result[name]["cpu_ratio"] = round(result[name]["cpu_ms"] / result["ddp"]["cpu_ms"], 2)
         print(json.dumps(result | {"steps": args.steps, "microbatch_ms": args.microbatch_ms}), flush=True)
 
 

@@ -2,16 +2,20 @@
 
     python bench/traffic.py
     python bench/traffic.py --flavor 8B --units 2
+    python bench/traffic.py --accumulation float      # in two shares, as with `--data-parallel 2`
 
 The built-in trainer takes one step with a 1B-parameter Llama on torch's meta device, whose tensors have shapes but no
 data. A second accumulator stands for another group with the same number of microbatches. Gradients are folded, and the
 all-reduce runs in the exchange thread during the last backward pass, unless --no-overlap is given. Prints a JSON line:
 
-    add, mean         bytes read and written per parameter, to accumulate a microbatch and to compute a step's mean
+    add, mean         bytes read and written per parameter, to accumulate a microbatch and to compute a step's mean,
+                      in the kernels of exact accumulation
+    microbatch        the same for a whole microbatch, including the model's passes and autograd's additions
     all_reduce        the same for the entire all-reduce, including the mean and its hash, but not the transport
     waits             host-device synchronizations of the training thread per microbatch ("unit") and in the rest of a
                       step, and those of the exchange thread, which don't stall the backward pass
-    to_host           bytes copied to the host per microbatch, in the rest of a step, and for a digest of the state
+    to_host           bytes copied to the host per microbatch, in the rest of a step, for a digest of the state, and
+                      by the exchange thread apart from the transport
     pieces, piece_mb  number of chunks in the cross-group all-reduce, and size of the largest message
     logits_gb         size of the largest tensor with a vocabulary dimension
 """
@@ -39,6 +43,9 @@ from outlast.events import NullEventLog
 from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait, make_accumulator
 from outlast.gradients.chunk_exchange import ChunkExchange
 from outlast.gradients.overlap import Background
+from outlast.gradients.share_accumulator import ShareAccumulator
+from outlast.gradients.shares import divide
+from outlast.gradients.term_exchange import TermExchange
 from outlast.parallel import Ranks
 from outlast.trainer import Trainer
 from outlast.trainer.config import load_config
@@ -46,7 +53,7 @@ from outlast.trainer.optimizer import build_optimizer
 
 VOCAB = 128256
 TIMEOUT_S = 120.0
-WRITE_ONLY_OPS = ("aten::zero_", "aten::fill_.Scalar", "aten::copy_", "outlast::mean_of_grid")
+WRITE_ONLY_OPS = ("aten::zero_", "aten::fill_.Scalar", "aten::copy_", "aten::_foreach_copy_", "outlast::mean_of_grid")
 """Operators that overwrite their output without reading it."""
 GPU = torch.device("meta")
 setattr(torch, GPU.type, SimpleNamespace(manual_seed=lambda seed: None))  # where torch looks for a device's module
@@ -72,6 +79,10 @@ class OpCounter(TorchDispatchMode):
                 self.counts["waits"] += 1
                 self.counts["to_host"] += first.nbytes
                 return torch.zeros(first.shape, dtype=kwargs.get("dtype") or first.dtype)
+        if fn.name() == "aten::copy_" and args[0].is_cpu and args[1].is_meta:
+            self.counts["waits"] += not (kwargs.get("non_blocking") or args[-1] is True)
+            self.counts["to_host"] += args[1].nbytes
+            return args[0]
         out = fn(*args, **kwargs)
         outputs = [x for x in tree_leaves(out) if isinstance(x, Tensor) and x.is_meta]
         if fn.name() in ("aten::_to_copy", "aten::copy_") and outputs and inputs[-1].is_cpu:
@@ -81,7 +92,7 @@ class OpCounter(TorchDispatchMode):
             changed = [
                 x for x, a in zip(args, fn._schema.arguments, strict=False) if a.alias_info and a.alias_info.is_write
             ]
-            written = [] if fn.name() in WRITE_ONLY_OPS else changed if changed else outputs
+            written = [] if fn.name() in WRITE_ONLY_OPS else tree_leaves(changed) or outputs
             self.counts["bytes"] += (num_bytes := sum(t.nbytes for t in [*inputs, *written] if t.is_meta))
             self.counts[fn.name()] += num_bytes
         return out
@@ -117,11 +128,15 @@ class PairExchange(Exchange):
         return lambda: None
 
 
-def run_peer(like: GradientAccumulator, exchange: Exchange) -> None:
+def run_peer(like: GradientAccumulator | ShareAccumulator, exchange: Exchange) -> None:
     """Take part in the all-reduce as a group that has computed the second half of the microbatches."""
     params = [torch.empty_like(p) for p in like.params]
     with OpCounter():
-        sums = make_accumulator("exact", params, like.units, 1, like.ranks, 0, like.ranges, in_place=True)
+        if isinstance(like, ShareAccumulator):
+            sums = ShareAccumulator(params, like.units, 1, like.ranks)
+            sums.shares = like.shares
+        else:
+            sums = make_accumulator("exact", params, like.units, 1, like.ranks, 0, like.ranges, in_place=True)
         for unit in range(like.units // 2, like.units):
             for p in params:
                 p.grad = torch.empty_like(p)
@@ -129,8 +144,9 @@ def run_peer(like: GradientAccumulator, exchange: Exchange) -> None:
         sums.settle(exchange)
 
 
-def ignoring_stale_headers() -> AbstractContextManager[Any]:
-    """Return a context manager in which messages' headers are read as usual, but may be zeros."""
+@contextmanager
+def ignoring_stale_headers() -> Iterator[None]:
+    """Context manager in which messages' headers are read as usual, but may be zeros."""
     original = ChunkExchange._read_headers
 
     def read_headers(self: ChunkExchange, chunk: int, messages: Sequence[Tensor]) -> list[list[int]]:
@@ -138,7 +154,15 @@ def ignoring_stale_headers() -> AbstractContextManager[Any]:
             original(self, chunk, messages)
         return [[0] * 4 for _ in messages]
 
-    return patch.object(ChunkExchange, "_read_headers", read_headers)
+    def reduce_oldest(self: TermExchange, original: Any = TermExchange._reduce_oldest) -> None:
+        self._stamp = -self._scattering[0][0]
+        original(self)
+
+    with (
+        patch.object(ChunkExchange, "_read_headers", read_headers),
+        patch.object(TermExchange, "_reduce_oldest", reduce_oldest),
+    ):
+        yield
 
 
 def unfused_optimizer(*args: Any) -> torch.optim.Optimizer:
@@ -166,19 +190,24 @@ def main() -> None:
     parser.add_argument("--seq", type=int, default=4096, help="sequence length")
     parser.add_argument("--units", type=int, default=3, help="microbatches per group")
     parser.add_argument("--no-overlap", action="store_true", help="all-reduce after the last backward pass")
+    parser.add_argument("--accumulation", choices=["exact", "float"], default="exact")
     args = parser.parse_args()
     if args.units < 2:
         parser.error(f"--units {args.units}: expected at least 2, because the first microbatch isn't counted")
     with tempfile.TemporaryDirectory(prefix="outlast_traffic_") as out:
-        print(json.dumps(count(Path(out), args.flavor, args.seq, args.units, not args.no_overlap)))
+        print(json.dumps(count(Path(out), args.flavor, args.seq, args.units, not args.no_overlap, args.accumulation)))
 
 
-def count(out: Path, flavor: str, seq: int, units: int, overlaps: bool = True) -> dict[str, Any]:
+def count(
+    out: Path, flavor: str, seq: int, units: int, overlaps: bool = True, accumulation: str = "exact"
+) -> dict[str, Any]:
     """Take one step under the directory `out`, and return the counts."""
     if not (out / "corpus").exists():
         make_corpus(out, 2048)
     args = [
-        a for a in settings(Workload(batch=1, seq=seq, accumulation="exact"), out / "corpus") if "--model." not in a
+        a
+        for a in settings(Workload(batch=1, seq=seq, accumulation=accumulation), out / "corpus")
+        if "--model." not in a
     ]
     args += [
         f"--model.flavor={flavor}",
@@ -207,6 +236,10 @@ def count(out: Path, flavor: str, seq: int, units: int, overlaps: bool = True) -
     ):
         trainer = MetaDeviceTrainer(config, NullEventLog(group=0, life="traffic", rank=0), Ranks(device=GPU))
         sums = trainer.sums
+        sums.shares, size = (
+            divide(2 * units, 2, 1) if accumulation == "float" else None,
+            sum(p.numel() for p in sums.params),
+        )
         trainer.run_unit(0)  # not counted: the first microbatch overwrites the accumulator without reading it
         peer = threads.submit(run_peer, sums, peer_exchange)
         meter.counts.clear()
@@ -224,16 +257,18 @@ def count(out: Path, flavor: str, seq: int, units: int, overlaps: bool = True) -
         peer.result()
     c, both = meter.counts, meter.counts + background_meter.counts
     return {
-        "parameters": sums.size,
-        "add": round(c["outlast::add_to_grid"] / sums.size / (units - 1), 2),
-        "mean": round(both["outlast::mean_of_grid"] / sums.size, 2),
-        "all_reduce": round((c["all_reduce.bytes"] + background_meter.counts["bytes"]) / sums.size, 2),
+        "parameters": size,
+        "add": round(c["outlast::add_to_grid"] / size / (units - 1), 2),
+        "microbatch": round(c["unit.bytes"] / size / (units - 1), 2),
+        "mean": round(both["outlast::mean_of_grid"] / size, 2),
+        "all_reduce": round((c["all_reduce.bytes"] + background_meter.counts["bytes"]) / size, 2),
         "waits": {
             "unit": c["unit.waits"] / (units - 1),
             "step": c["step.waits"],
             "exchange_thread": background_meter.counts["waits"],
         },
-        "to_host": {name: c[f"{name}.to_host"] for name in ("unit", "step", "digest")},
+        "to_host": {name: c[f"{name}.to_host"] for name in ("unit", "step", "digest")}
+        | {"exchange_thread": background_meter.counts["to_host"]},
         "pieces": len(exchange.swaps) // 2,
         "piece_mb": max(exchange.swaps) >> 20,
         "logits_gb": round(meter.logits / 1e9, 2),
