@@ -72,7 +72,8 @@ def find_divergence(
         credible: The result of `agreeing_members`.
         rollbacks: The keys of the run's earlier rollbacks.
     """
-    diverged = [m for m in members if m not in credible and m.ran and not m.first_update]
+    names = {m.name for m in credible}
+    diverged = [m for m in members if m.name not in names and m.ran and not m.first_update]
     if not diverged:
         return None
     first = min(diverged, key=lambda m: (m.step, m.name))
