@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -57,7 +57,7 @@ class Gloo:
         def connect(index: int) -> Any:
             options = gloo._Options()
             options._devices, options._timeout = devices[index % num_threads], self.timeout
-            return gloo(PrefixStore(str(index), store.clone() if index else store), rank, size, options)
+            return gloo(PrefixStore(str(index), cast(Any, store).clone() if index else store), rank, size, options)
 
         started = [self._threads.submit(partial(connect, index)) for index in range(self._connections)]
         self.backends = [future.result() for future in started]
