@@ -79,10 +79,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
 
 def with_shares(rules: ProtocolRules, engine: Engine) -> ProtocolRules:
     """Return the rules of synchronous training with the shares of the engine's state, which a heal can change."""
-    shares = engine.workload.accumulator.shares
-    is_reproducible = bool(shares or engine.config.training.accumulation == "exact") and not rules.nondeterminism
-    term_size, share_size = (shares.term_size, shares.size) if shares else (1, 1)
-    return replace(rules, reproducible=is_reproducible, term_size=term_size, share_size=share_size)
+    return rules.with_shares(engine.workload.accumulator.shares, engine.config.training.accumulation == "exact")
 
 
 def _bucket_label(bucket: str) -> str:

@@ -40,11 +40,12 @@ def agreeing_members(members: Sequence[MemberInfo]) -> Sequence[MemberInfo]:
     return [m for m in members if all(2 * votes[claim] > voters[claim[0]] for claim in _claims(m))]
 
 
-def _claims(member: MemberInfo) -> Iterator[tuple[tuple[str, int], str]]:
-    for step, lineage in member.window.items():
-        yield ("lineage", step), lineage
-    if member.state_hash:
-        yield ("state", member.step), member.state_hash
+def _claims(member: MemberInfo) -> Iterator[tuple[tuple[str, int, int, int], str]]:
+    """Yield the hashes that a group must have in common with all others that add gradients in the same order."""
+    for step, lineage in member.window.items() if member.reproducible else ():
+        yield ("lineage", step, member.term_size, member.share_size), lineage
+    if member.state_hash and member.reproducible:
+        yield ("state", member.step, member.term_size, member.share_size), member.state_hash
 
 
 def name_diverged_tensor(me: MemberInfo, members: Sequence[MemberInfo], local: Mapping[str, str]) -> str:

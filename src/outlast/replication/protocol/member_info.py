@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from outlast.config import MAX_LEASED
 from outlast.events import from_ranges
 from outlast.events.suspect_steps import UncheckedWork, parse_unchecked
+from outlast.gradients.shares import Shares
 from outlast.replication.protocol.effects import Participant
 
 PROTOCOL_VERSION = 13  # raise when old and new code would plan differently; versions then reject each other
@@ -44,6 +45,12 @@ class ProtocolRules:
     def with_nondeterminism(self, reason: str) -> "ProtocolRules":
         """Return the rules for a run that isn't reproducible: there are no rechecks, and a minority heals."""
         return replace(self, nondeterminism=reason, reproducible=False, recheck=0.0, recheck_after_heal=False)
+
+    def with_shares(self, shares: Shares | None, is_exact: bool) -> "ProtocolRules":
+        """Return the rules for a state with these shares, which a heal can change."""
+        is_reproducible = bool(shares or is_exact) and not self.nondeterminism
+        term_size, share_size = (shares.term_size, shares.size) if shares else (1, 1)
+        return replace(self, reproducible=is_reproducible, term_size=term_size, share_size=share_size)
 
     @property
     def verifies(self) -> bool:
@@ -103,6 +110,7 @@ class MemberInfo:
     items_hash: str | None = None  # hash of the items' results that its microbatches use; None before those begin
     term_size: int = 1  # as in `ProtocolRules`; it is part of the state, so a group that is behind may have another
     share_size: int = 1  # likewise
+    reproducible: bool = True  # likewise
 
     @property
     def lineage(self) -> str:
@@ -168,6 +176,7 @@ def parse_member(p: Participant) -> MemberInfo:
             items_hash=None if d.get("items") is None else str(d["items"]),
             term_size=max(int(d.get("term_size", 1)), 1),
             share_size=max(int(d.get("share_size", 1)), 1),
+            reproducible=bool(d.get("reproducible", True)),
         )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:
         raise ValueError(f"{p.name}: {type(e).__name__}: {e}") from None

@@ -213,6 +213,7 @@ class StepStateMachine:
             "items": self.items_hash,
             "term_size": r.term_size,
             "share_size": r.share_size,
+            "reproducible": r.reproducible,
         }
         if self.may_find_fault:
             data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
