@@ -571,7 +571,8 @@ class ReplicatedCoordinator(Coordinator):
             self._warnings.inspect_exchange(self._plan, engine.config.fault_tolerance, self.ranks.device.type == "cuda")
             if engine.sync.is_synchronous and self._plan.exchange:
                 longest = max(sum(not engine.is_validation(i) for i in each) for each in self._plan.assignment.values())
-                self._warnings.inspect_absence(self._plan, len(engine.rank_tasks(range(longest))))
+                microbatches = len(engine.rank_tasks(range(longest)))
+                self._warnings.inspect_absence(self._plan, microbatches, has_terms=bool(engine.shares.counts))
         common: dict[str, float] = {"step": engine.step + 1} if kind in ("plan", "retry") else {}
         if kind == "retry":
             common["seconds"] = seconds_since(self.quorums.requested_at)

@@ -38,18 +38,19 @@ def slow_exchange_warning(
     )
 
 
-def missing_groups_notice(groups: int, microbatches: int, all_groups: int, usual_microbatches: int) -> str:
+def missing_groups_notice(groups: int, microbatches: int, all_groups: int, usual: int, has_terms: bool) -> str:
     """Return a notice if missing groups cost clearly more than their share of the throughput, or else "".
 
     The microbatches are the most that one process computes in a step: now, and while all groups were present.
+    Smaller ones don't help a run that `has_terms`, which move whole.
     """
-    if groups >= all_groups or usual_microbatches >= 0.85 * microbatches * groups / all_groups:
+    if groups >= all_groups or usual >= 0.85 * microbatches * groups / all_groups:
         return ""
     return (
-        f"notice: {groups} of {all_groups} groups are training at {usual_microbatches / microbatches:.0%} of the usual "
+        f"notice: {groups} of {all_groups} groups are training at {usual / microbatches:.0%} of the usual "
         f"speed, because the batch is fixed and a process computes {microbatches} microbatches instead of "
-        f"{usual_microbatches}: add a spare group, or use more and smaller microbatches in a new run; see "
-        "`outlast docs costs`"
+        f"{usual}: add a spare group, or use {'exact accumulation with ' * has_terms}more and smaller microbatches "
+        "in a new run; see `outlast docs costs`"
     )
 
 
@@ -72,13 +73,13 @@ class QuorumWarnings:
         self._usual, self._missing_s = (0, 0), 0.0
         """The most groups that have trained together, with their microbatches per process; the time without them."""
 
-    def inspect_absence(self, plan: Attempt, microbatches: int) -> None:
+    def inspect_absence(self, plan: Attempt, microbatches: int, has_terms: bool = False) -> None:
         """Record the most microbatches that a process has in a step, and explain once why missing groups slow it."""
         if len(plan.active) >= self._usual[0]:
             self._usual, self._missing_s = (len(plan.active), microbatches), min(self._missing_s, 0.0)
         self._missing_s += plan.step_us / 1e6 * (len(plan.active) < self._usual[0])
         if self._missing_s > MISSING_S and (
-            text := missing_groups_notice(len(plan.active), microbatches, *self._usual)
+            text := missing_groups_notice(len(plan.active), microbatches, *self._usual, has_terms)
         ):
             self._missing_s = -math.inf
             if plan.active[0] == self._name:

@@ -49,7 +49,10 @@ def assign_units(
     for kind, size in ((range(units), term_size), (range(units, units + validation_units), 1)):
         free = sorted(set(kind) - taken)
         counts = dict.fromkeys(assignment, 0)
-        next_done = [(paces[name] or 0.99 * known[0], name) for name in assignment]
+        # After a failure, a spare of about equal speed goes first: a peer's second term needs memory and traffic.
+        spares = {name for name, own in assignment.items() if len(free) < len(kind) and own.isdisjoint(kind)}
+        first_done = {name: min(paces[name], 0.995 * known[0]) for name in spares if paces[name] < 1.25 * known[0]}
+        next_done = [(first_done.get(name, paces[name]) or 0.99 * known[0], name) for name in assignment]
         heapq.heapify(next_done)
         for _ in free[::size]:
             _, name = next_done[0]
@@ -72,9 +75,12 @@ def smoothed_pace(reported: int, durations: Collection[float]) -> int:
     return reported if abs(pace - reported) <= reported / 20 else round(pace)
 
 
-def pace_after_idle_step(reported: int, step_duration: float) -> int:
-    """Lower the reported time per microbatch of a group that got no work in a step, so that it gets some again."""
-    return max(1, round(reported - step_duration / 20)) if reported else 0
+def pace_after_idle_step(reported: int, step_duration: float, term_size: int = 1, fastest: int = 0) -> int:
+    """Lower the reported time per microbatch of a group that got no work in a step, so that it gets some again.
+
+    It stays a tenth above the `fastest` group's, or else equally fast groups would take turns as the spare.
+    """
+    return min(reported, max(1, round(reported - step_duration / 20 / term_size), round(1.1 * fastest)))
 
 
 def pace_after_idle_round(reported: int) -> int:

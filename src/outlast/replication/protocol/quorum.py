@@ -187,6 +187,7 @@ class Attempt:
         unchecked: The unchecked work of this attempt, and any that the groups have reported.
         step_us: The groups' typical microseconds per step, or 0 if unknown.
         exchange_us: How long the last all-reduce went on after the slowest group had computed, or 0 if unknown.
+        pace: The fastest group's microseconds per microbatch, or 0 if unknown.
     """
 
     active: tuple[str, ...]
@@ -213,6 +214,7 @@ class Attempt:
     unchecked: UncheckedWork = field(default_factory=dict)
     step_us: int = 0
     exchange_us: int = 0
+    pace: int = 0
 
 
 Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave
@@ -331,16 +333,14 @@ def decide(
         return Wait(problem)
     joiners = [m for m in behind if m.heals < MAX_HEALS]
     accepted = accept_held({m.name: m.held for m in active if len(active) == 1 or _may_keep_held(m, rules)})
-    names = tuple(m.name for m in active)
+    names, term_size = tuple(m.name for m in active), active[0].term_size
     assignment, paces = dict.fromkeys(names, frozenset[int]()), dict[str, int]()
     if work and not done:
         paces = _median_pace_by_kind(active)
         assignment = work.assign(accepted, names, paces)
-    elif not done:  # joiners get a share too: they catch up before the others finish theirs
-        pace = {m.name: m.pace for m in (*active, *joiners)}
-        assignment = assign_units(
-            rules.units, accepted, pace, rules.validation_units_after(latest), active[0].term_size
-        )
+    elif not done:  # joiners may catch up before the others finish, so they get a share unless that leaves a peer idle
+        pace = {m.name: m.pace for m in (*active, *joiners[: max(0, rules.units // term_size - len(active))])}
+        assignment = assign_units(rules.units, accepted, pace, rules.validation_units_after(latest), term_size)
 
     present = len(active) + len(joiners)
     if joiners or not done:  # applies to joiners too, because a waiting group serves no state
@@ -359,7 +359,7 @@ def decide(
         own_units = assignment.get(me.name, frozenset())
         without_s = max(len(assignment[m.name] - m.held) * m.pace for m in active) / 1e6
         unit_s = max(m.pace for m in active) / 1e6
-        soon_s = without_s + (math.ceil(len(own_units) / len(active)) - len(own_units)) * unit_s
+        soon_s = without_s + (math.ceil(len(own_units) / term_size / len(active)) * term_size - len(own_units)) * unit_s
         kind = Replay if replay_donors else Heal
         return kind(donors, latest, lineage, away, reason, own_units, soon_s, unsharded, names)
 
@@ -399,6 +399,7 @@ def decide(
         hash_next=any(hashed) and not verified,
         rollbacks={key: step for m in active for key, step in m.rollbacks.items()},
         unchecked=merge(*reported),
+        pace=min((m.pace for m in active if m.pace), default=0),
         step_us=typical_step_us(active),
         exchange_us=min(m.exchange_us for m in active) if len(active) > 1 and not work else 0,
         longest_s=max(

@@ -312,9 +312,10 @@ class Replica:
         p.needs_snapshot, self._must_heal = self._must_heal, False
         self._recent_step_s.append(applied.took_s)
         p.measured_step_us = round(1e6 * median_low(self._recent_step_s))
-        if not action.assignment.get(self.name):
+        if p.plan and not action.assignment.get(self.name):
             self._recent_unit_us.clear()
-            p.pace = pace_after_idle_round(p.pace) if p.work else pace_after_idle_step(p.pace, 1e6 * applied.took_s)
+            lowered = pace_after_idle_step(p.pace, 1e6 * applied.took_s, p.rules.term_size, p.plan.pace)
+            p.pace = pace_after_idle_round(p.pace) if p.work else lowered
         status = yield effects.PollStatus()
         p.checkpoint = max(p.checkpoint, status.checkpoint)
         self._had_peers = self.needs_verification
