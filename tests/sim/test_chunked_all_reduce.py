@@ -12,7 +12,7 @@ from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.sim import all_reduce
 from outlast.sim.all_reduce import SimAllReduce
-from outlast.sim.faults import crash, freeze
+from outlast.sim.faults import crash
 from outlast.sim.microbatches import MicrobatchRunner
 from outlast.sim.model import PartialSum, SimAccumulator, StepCounters
 from outlast.sim.process import ProcessExit, SimCoroutine, SimProcess
@@ -39,25 +39,6 @@ class SpareMissesTheLastChunk(SimReplica):
         result = yield from super().collect(part, timeout_s, risk)
         is_last = isinstance(part, PartialSum) and 0 < len(self.sums.final) == self.sums.num_chunks - 1
         return Failed("connection reset") if is_last and not (self.sums.held or self.protocol.failures) else result
-
-
-class FinishesAChunkTwice(SimReplica):
-    """Of four groups, only a spare finishes a chunk, and freezes. One dies, and the other two finish it again."""
-
-    def collect(self, part: Any, timeout_s: float, risk: float = 1.0) -> SimCoroutine:
-        w, result = self.world, (yield from super().collect(part, timeout_s, risk))
-        if self.step or not isinstance(part, PartialSum) or isinstance(result, Failed):
-            return result
-        if len(result) == 4 and not self.sums.held:
-            freeze(w, self, 4.0)
-        elif len(result) == 4:
-            if 0 in self.sums.held:
-                w.after(0.0, w.terminate, self)
-            return Failed("connection reset")
-        elif len(result) == 2 and self.sums.final:
-            yield 5.0
-            return Failed("connection reset")
-        return result
 
 
 class BreaksAfterAChunk(World):
@@ -98,7 +79,6 @@ WORLDS: Mapping[str, Mapping[str, Any]] = {
     "mixed": {**CHANGES, "classic_groups": frozenset({0})},
     "overflows": {**BASE, "overflow_p": 0.3, "transport_p": 0.1, "fault_p": 0.05},
     "stale spare": {**SPARE, "overflow_p": 0.3, "replica_type": SpareMissesTheLastChunk},
-    "finished twice": {**SPARE, "exact": False, "steps": 1, "replica_type": FinishesAChunkTwice},
     "faulty": {**FAULTY, "corruption_p": 0.2},
     "quarantines": {**FAULTY, "min_groups": 3, "transport_p": 0.1, "fault_p": 0.0, "world": BreaksAfterAChunk},
     "faulty changes": {**FAULTY, "corruption_p": 0.2, "late_change_p": 0.3},
@@ -116,7 +96,6 @@ REACHED = {
     "mixed": ("recompute: unfolded",),
     "overflows": ("recompute: range", "straight to the closing"),
     "stale spare": ("recompute: basis",),
-    "finished twice": ("finals of different attempts",),
     "faulty": ("wrong", "final on some groups"),
     "quarantines": ("recompute: quarantine",),
     "faulty changes": ("wrong", "recompute: before opening"),
@@ -163,12 +142,6 @@ def keeps_finals(inner: Any, self: SimReplica, effect: Any) -> Any:
 def never_closes(inner: Any, self: SimAllReduce, opened: all_reduce.Reduced) -> Any:
     return opened
     yield
-
-
-def keeps_own_final(inner: Any, self: SimAllReduce, chunk: int, plan: ChunkPlan, counters: Any) -> Any:
-    if all(chunk in report.final for report in counters.reports):
-        return self.replica.sums.chunks[chunk]
-    return (yield from inner(self, chunk, plan, counters))
 
 
 def trusts_invalid_counters(inner: Any, self: SimAllReduce, counters: StepCounters, *means: Any) -> Any:
@@ -219,9 +192,6 @@ BUGS = {
     ),
     "ignores a quarantine": Bug("quarantines", "quarantine", MicrobatchRunner, "notice_quarantine", lambda *_: None),
     "skips the closing": Bug("late changes", "sum skip range", SimAllReduce, "close", never_closes),
-    "doesn't send a chunk that all hold": Bug(
-        "finished twice", "attempt", SimAllReduce, "exchange_chunk", keeps_own_final
-    ),
 }
 
 
@@ -257,7 +227,7 @@ def test_the_invariants_hold_in_the_rare_states(world: str) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("world", WORLDS)
 def test_the_invariants_hold_over_many_seeds(world: str) -> None:
-    for changes in ({}, {"exact": False}):
+    for changes in ({}, {"exact": False, "shares": WORLDS[world]["units"], "per_term": 1, "other_shares": None}):
         found = first_violation(range(MAX_SEEDS), **{**WORLDS[world], **changes})
         assert found is None, f"seed {found.seed}: {found.violation}"
 

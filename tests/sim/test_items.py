@@ -15,12 +15,12 @@ from outlast.sim.items import ItemReplica
 from outlast.sim.model import Snapshot, StepCounters
 from outlast.sim.runner import first_violation, simulate
 from outlast.sim.world import World
-from tests.sim.test_simulator import EVEN, WORLDS
+from tests.sim.test_simulator import EVEN, NO_SHARES, WORLDS
 
 UNREPRODUCIBLE: dict[str, Any] = {"replica_type": ItemReplica, "exact": False, "is_reproducible": False}
 FORKS: dict[str, Any] = {**WORLDS["forks"], **UNREPRODUCIBLE, "unit_s": 0.1, "first_s": 0.0}
 """Groups often disagree on the host, and so on the results."""
-FORKS |= {"chunks": 3, "classic_groups": frozenset(), "late_change_p": 0.0, "unfolded_p": 0.0}
+FORKS |= {"chunks": 3, "classic_groups": frozenset(), "late_change_p": 0.0, "overflow_p": 0.0, "unfolded_p": 0.0}
 NO_OVERLAP = {"classic_groups": frozenset(range(4))}
 
 
@@ -61,17 +61,20 @@ MAX_SEEDS = 30
 def test_a_planted_bug_violates_the_expected_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     kind, options, all_reduce = BUGS[name]
     monkeypatch.setattr("outlast.sim.replica.SimAllReduce", all_reduce)
-    found = first_violation(range(MAX_SEEDS), **{**FORKS, "mixed_hardware": False, **options})
+    found = first_violation(range(MAX_SEEDS), **{**FORKS, "exact": True, "mixed_hardware": False, **options})
     assert found and found.violation and found.violation.kind == kind, found
 
 
-def test_a_step_is_committed_with_one_set_of_results_of_its_weights() -> None:
+@pytest.mark.variations
+@pytest.mark.parametrize("exact", [True, False], ids=["exact", "float"])
+def test_a_step_is_committed_with_one_set_of_results_of_its_weights(exact: bool) -> None:
     seen = Counter[str]()
     for seed in range(MAX_SEEDS):
-        result = simulate(seed, **FORKS)
+        result = simulate(seed, **{**FORKS, "exact": exact})
         assert result.violation is None, f"seed {seed}: {result.violation}"
         seen.update(result.event_counts)
-    assert all(seen[event] for event in ("item host failed", "refused", "replay", "heal same step")), seen
+    rare = "final on some groups" if exact else "heal same step"
+    assert all(seen[event] for event in ("item host failed", "refused", "replay", rare)), seen
 
 
 def test_reproducible_runs_end_as_without_faults() -> None:
@@ -105,6 +108,7 @@ class FirstNameHosts(StepStateMachine):
 def test_a_kill_costs_only_the_unfinished_items() -> None:
     """The group also rejoins without computing items that its peers have finished, which would change the results."""
     options = {**WORLDS["calm"], **EVEN, **UNREPRODUCIBLE, "items": 12, "steps": 10, "world": HostIsKilled}
+    options |= NO_SHARES
 
     def wasted_items(seed: int, **changes: Any) -> int:
         result = simulate(seed, **options, **changes)

@@ -5,21 +5,34 @@ import random
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from typing import Any
 
 import pytest
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol import effects, quorum, replica
+from outlast.replication.protocol import divergence, effects, quorum, replica
+from outlast.replication.protocol.assignment import assign_units
 from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable as WorkLedger
 from outlast.replication.protocol.member_info import MemberInfo
 from outlast.replication.protocol.state_machine import Action, StepStateMachine
+from outlast.sim import all_reduce
 from outlast.sim.custom_loop import CustomLoopReplica
 from outlast.sim.faults import crash, cut, freeze, inject_fault
 from outlast.sim.lighthouse import SimLighthouse, Waiter
-from outlast.sim.model import INITIAL, PartialSum, Snapshot, StepCounters, expected_sum, is_bad, mix
-from outlast.sim.process import SimCoroutine, SimProcess
+from outlast.sim.model import (
+    INITIAL,
+    PartialSum,
+    SimAccumulator,
+    SimTerm,
+    Snapshot,
+    StepCounters,
+    expected_sum,
+    is_bad,
+    mix,
+)
+from outlast.sim.process import ProcessExit, SimCoroutine, SimProcess
 from outlast.sim.replica import SimReplica
 from outlast.sim.runner import first_violation, simulate
 from outlast.sim.scenario import draw
@@ -96,6 +109,7 @@ def accept_all(claims: Mapping[str, frozenset[int]]) -> dict[str, frozenset[int]
     return {name: held for name, held in claims.items() if held}
 
 
+NO_SHARES = {"shares": 0, "other_shares": None}
 NO_RECOMPUTATION = {"late_change_p": 0.0, "overflow_p": 0.0}
 WORLDS: Mapping[str, Mapping[str, Any]] = {
     "everyday": {},
@@ -150,7 +164,7 @@ BUGS = {
     "heals by step number only": Bug(
         125,
         "forks",
-        {"replica_type": SnapshotsByStep},
+        {"replica_type": SnapshotsByStep, **NO_SHARES},
         lambda m: m.setattr(MemberInfo, "lineage", property(lambda self: "any")),
         exact=False,
     ),
@@ -254,7 +268,7 @@ def test_the_protocol_keeps_its_invariants(world: str, exact: bool, seeds: int) 
     assert all(seeds >= b.seeds for b in BUGS.values() if (b.world, b.exact) == (world, exact))
     seen: Counter[str] = Counter()
     for seed in range(seeds):
-        result = simulate(seed, exact=exact, **WORLDS[world])
+        result = simulate(seed, exact=exact, **WORLDS[world], **(NO_SHARES if world == "forks" else {}))
         assert result.violation is None, f"seed {seed}: {result.violation}"
         assert not result.refused or result.incarnations > 2, "refused without a total loss"
         seen.update(result.event_counts)
@@ -398,6 +412,116 @@ def test_unregistered_state_does_not_corrupt_the_run(replica_type: type[SimRepli
         assert result.violation is None, f"seed {seed}: {result.violation}"
         seen.update(result.event_counts)
     assert seen["heal"] > 20 and (seen["refused"] > 5) == (replica_type is Forgetful)
+
+
+# --- Terms of a float sum --------------------------------------------------------------------------
+
+TERMS: dict[str, Any] = {"exact": False, "units": 12, "shares": 6, "per_term": 2, "other_shares": None, "recheck": 0.0}
+"""Three terms of two shares of two microbatches."""
+TERMS |= {"groups": 3, "min_groups": 1, "speed": (1.0,) * 3, "unit_s": 0.05, "first_s": 0.0, "steps": 4, "heal_s": 0.05}
+
+
+def adds_by_group(terms: tuple[SimTerm, ...]) -> SimTerm:
+    return reduce(SimTerm.__add__, terms)
+
+
+def adds_own_terms(self: SimAccumulator) -> None:
+    """Add all of a group's terms, and not only the step's first ones."""
+    self.terms, self.running = [adds_by_group((*self.all_terms,))] if self.all_terms else [], []
+
+
+def splits_terms(units: int, held: Any, paces: Any, validation_units: int, term_size: int) -> Any:
+    return assign_units(units, held, paces, validation_units)
+
+
+def rechecks_any(active: list[MemberInfo], *args: Any, inner: Any = quorum._rechecks) -> Any:
+    return inner([replace(m, share_size=1) for m in active], *args)
+
+
+def compares_all_lineages(member: MemberInfo) -> Any:
+    return member.window.items()
+
+
+TERM_BUGS: dict[str, tuple[str, dict[str, Any], Any, str, Any]] = {
+    "terms are added in the order of their groups": ("order", {}, all_reduce, "add_terms", adds_by_group),
+    "a group adds up all its terms": ("order", {}, SimAccumulator, "end_term", adds_own_terms),
+    "a term is split": ("term", {}, quorum, "assign_units", splits_terms),
+    "a share's later microbatch is rechecked": ("recheck", {"recheck": 0.3}, quorum, "_rechecks", rechecks_any),
+    "other shares count as a divergence": (
+        "needless",
+        {"other_shares": 2, **WORLDS["calm"], "allow_exits": False},
+        divergence,
+        "_claims",
+        compares_all_lineages,
+    ),
+}
+"""Name -> the invariant that it violates, the scenario, and the attribute that it replaces."""
+
+
+@pytest.mark.parametrize("name", TERM_BUGS)
+def test_a_planted_bug_with_terms_violates_the_expected_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    kind, changes, *patch = TERM_BUGS[name]
+    monkeypatch.setattr(*patch)
+    found = first_violation(range(20), **{**TERMS, **changes})
+    assert found and found.violation and found.violation.kind == kind, found
+    monkeypatch.undo()
+    assert simulate(found.seed, **{**TERMS, **changes}).violation is None
+
+
+class DiesInTheExchange(SimReplica):
+    """Often dies in an all-reduce, and counts in which phase, and whether it had two terms."""
+
+    def collect(self, part: StepCounters | PartialSum, timeout_s: float, risk: float = 1.0) -> SimCoroutine:
+        w = self.world
+        if isinstance(part, PartialSum):
+            phase = "all-gather" if part.rounding else "reduce-scatter"
+        else:
+            phase = "closing" if risk < 1 else "opening"
+        if self.process_group and w.unlucky(0.03):
+            w.event_counts[f"killed: {phase}, {'two terms' if sum(self.sums.counts[:12]) > 4 else 'one term'}"] += 1
+            raise ProcessExit("killed", restart=True)
+        return (yield from super().collect(part, timeout_s, risk))
+
+
+def test_runs_with_terms_end_bitwise_identical_after_kills_in_every_phase() -> None:
+    def run(seed: int, **changes: Any) -> World:
+        rng = random.Random(seed)
+        scenario = replace(draw(rng, exact=False), **{**TERMS, **WORLDS["calm"], **changes})
+        (world := World(scenario, rng, DiesInTheExchange, inject_fault)).run()
+        return world
+
+    worlds = [run(seed, save_every=1, chunks=2, groups=2 + seed % 2) for seed in range(30)]
+    assert {w.history[4] for w in worlds} == {run(0, groups=1).history[4]} != {run(0, groups=1, shares=2).history[4]}
+    assert len({event for w in worlds for event in w.event_counts if event.startswith("killed")}) == 4 * 2
+
+
+@pytest.mark.parametrize(("shares", "other_shares"), [(6, 2), (6, 0), (0, 6)])
+def test_a_group_that_starts_with_other_shares_adopts_the_runs(shares: int, other_shares: int) -> None:
+    options = {**TERMS, **DEATHS, "units": 12, "shares": shares, "other_shares": other_shares, "max_faults": 1}
+    for seed in range(5):
+        result = simulate(seed, **options)
+        assert result.violation is None and result.event_counts["heal"] and not result.event_counts["undo"], result
+
+
+class LosesAGroup(World):
+    """Kills a group that has a term, and counts the commits for which a group has computed two."""
+
+    def run(self) -> None:
+        self.after(30.0, lambda: crash(self, next(p for p in self.alive if p.protocol.plan.assignment[p.name])))
+        super().run()
+
+    def committing(self, process: SimProcess, action: effects.ApplyUpdate, total: int, skipped: bool) -> None:
+        self.event_counts["two terms"] += max(map(len, action.assignment.values())) > 4
+        super().committing(process, action, total, skipped)
+
+
+@pytest.mark.full
+def test_with_a_spare_no_group_computes_two_terms_through_a_kill_and_a_restart() -> None:
+    options = {**TERMS, **WORLDS["calm"], "groups": 9, "speed": (1.0,) * 9, "units": 32, "shares": 16, "min_groups": 8}
+    options |= {"unit_s": 1.0, "heal_s": 10.0, "steps": 16, "validation_units": 0, "save_every": 0}
+    for seed in range(3):
+        result = simulate(seed, world=LosesAGroup, **options)
+        assert result.violation is None and result.event_counts["heal"] and not result.event_counts["two terms"]
 
 
 # --- The simulated lighthouse ----------------------------------------------------------------------
@@ -621,14 +745,20 @@ def test_semi_sync_keeps_its_invariants_over_many_seeds(first: int) -> None:
         assert found is None, f"{world}, seed {found.seed}: {found.violation}"
 
 
+MODES = pytest.mark.parametrize(
+    "mode", [{}, {"exact": False, "shares": 3, "per_term": 1, "other_shares": None}], ids=["exact", "terms"]
+)
+
+
 @pytest.mark.full
-def test_a_faulty_machine_corrupts_nothing_when_every_unit_is_rechecked() -> None:
+@MODES
+def test_a_faulty_machine_corrupts_nothing_when_every_unit_is_rechecked(mode: dict[str, Any]) -> None:
     """Despite other faults, no commit has a corrupt sum, and the run finishes without the faulty machine."""
     options: dict[str, Any] = {"groups": 4, "min_groups": 2, "units": 6, "speed": (1.0,) * 4}
     options |= {"recheck": 1.0, "faulty_group": 1, "corruption_p": 0.2}
     seen = Counter[str]()
     for seed in range(100):
-        result = simulate(seed, **options)
+        result = simulate(seed, **options, **mode)
         assert result.violation is None, f"seed {seed}: {result.violation}"
         seen.update(result.event_counts)
     assert seen["wrong"] > 100
@@ -641,11 +771,14 @@ INTERMITTENT |= {"recheck": 0.5, "faulty_group": 1, "corruption_p": 0.1, "unit_s
 @pytest.mark.full
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.full)], ids=len)
 @pytest.mark.parametrize(("budget_s", "ending"), [(math.inf, "ends cleared"), (0.5, "ends suspect")])
-def test_an_intermittent_fault_is_rolled_back_or_reported(seeds: range, budget_s: float, ending: str) -> None:
+@MODES
+def test_an_intermittent_fault_is_rolled_back_or_reported(
+    seeds: range, budget_s: float, ending: str, mode: dict[str, Any]
+) -> None:
     """Despite other faults, no corrupt step of a machine that was found goes unreported, or stays if time allows."""
     seen = Counter[str]()
     for seed in seeds:
-        result = simulate(seed, max_rollback_s=budget_s, **INTERMITTENT)
+        result = simulate(seed, max_rollback_s=budget_s, **INTERMITTENT, **mode)
         assert result.violation is None, f"seed {seed}: {result.violation}"
         seen[ending] += bool(result.event_counts["corrupt commit"] and result.event_counts[ending])
     assert seen[ending] > len(seeds) / 10
@@ -679,9 +812,17 @@ class HashesTheLineageOnly(SimReplica):
 
 @pytest.mark.variations
 @pytest.mark.parametrize("groups", [2, 3])
-def test_a_flipped_bit_is_rolled_back_before_it_is_checkpointed(groups: int) -> None:
+@MODES
+def test_a_flipped_bit_is_rolled_back_before_it_is_checkpointed(groups: int, mode: dict[str, Any]) -> None:
     calm: dict[str, Any] = {"groups": groups, "min_groups": groups, "speed": (1.0,) * groups, **WORLDS["calm"]}
-    calm |= {"steps": 8, "save_every": 3, "allow_exits": True, "pause_s": 60.0}
+    calm |= {
+        "steps": 8,
+        "save_every": 3,
+        "allow_exits": True,
+        "pause_s": 60.0,
+        **mode,
+        **({"units": 6} if mode else {}),
+    }
     for seed in range(24):
         result = simulate(seed, flip=(seed % groups, 1 + seed % 8), **calm)
         assert result.violation is None, f"seed {seed}: {result.violation}"

@@ -2,17 +2,18 @@
 
 An *opening* all-reduce of the step counters is followed by the chunks. If a group opened before its backward pass had
 ended, a *closing* all-reduce of the complete counters runs beside the last chunks. Here it precedes the last one, so
-that one group may commit while another lacks a chunk.
+that one group may commit while another lacks a chunk. With float accumulation, no chunk is ever final.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import reduce
 
 from outlast.gradients.chunk_plan import ChunkPlan, plan_chunks, recompute_after_overlap
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.sim.group import SimGroup
-from outlast.sim.model import PartialSum, StepCounters, add_counters, add_partial_sums
+from outlast.sim.model import PartialSum, SimTerm, StepCounters, add_counters, add_terms
 from outlast.sim.process import SimCoroutine
 
 Backward = Callable[[int], SimCoroutine]
@@ -167,17 +168,20 @@ class SimAllReduce:
     def exchange_chunk(self, chunk: int, plan: ChunkPlan, counters: StepCounters) -> SimCoroutine:
         """Sum one chunk over the groups, or take it from its source. Return its mean, or `Failed`."""
         r, w, limit = self.replica, self.world, min(counters.limits)
-        parts = yield from r.collect(r.sums.chunks[chunk], self.chunk_timeout_s(counters), 1 / r.sums.num_chunks)
+        risk = (0.5 if counters.terms else 1) / r.sums.num_chunks
+        parts = yield from r.collect(r.sums.chunks[chunk], self.chunk_timeout_s(counters), risk)
         if isinstance(parts, Failed):
             return parts
         if chunk in plan.sources:
             mean = parts[plan.sources[chunk]]
-            held = [part for part, report in zip(parts, counters.reports, strict=True) if chunk in report.final]
-            w.event_counts["final on some groups" if len(held) < len(parts) else "final on all groups"] += 1
-            w.event_counts["finals of different attempts"] += len({part.order for part in held}) > 1
+            is_everywhere = all(chunk in report.final for report in counters.reports)
+            w.event_counts["final on all groups" if is_everywhere else "final on some groups"] += 1
         else:
-            total, bits = add_partial_sums(parts, w.scenario.exact)
-            mean = PartialSum(total >> limit, (bits,), frozenset(m for part in parts for m in part.machines))
+            mean = PartialSum(sum(p.total for p in parts) >> limit, frozenset(m for p in parts for m in p.machines))
+        if counters.terms:  # that was the reduce-scatter, and the all-gather follows
+            mean = replace(mean, rounding=hash(add_terms(counters.terms)))
+            if isinstance(error := (yield from r.collect(mean, self.chunk_timeout_s(counters), risk)), Failed):
+                return error
         if r.microbatches.is_in_place:
             r.sums.store_final(chunk, mean)
         r.microbatches.check_chunks()
@@ -208,13 +212,19 @@ class SimAllReduce:
         return None
 
     def check_result(self, result: Reduced) -> None:
-        """Check that means that will be committed have the right range, and nothing left by a quarantined machine."""
+        """Check that the means to be committed have the right range or order, and nothing of a quarantined machine."""
         r, plan = self.replica, self.replica.protocol.plan
         assert plan is not None
         if not result.means or not self.is_sealed(result.counters):
             return
         if result.counters.limits != {r.microbatches.truth.limit}:
             self.world.fail("range", f"{r.name} commits with the fixed-point ranges {sorted(result.counters.limits)}")
+        if r.shares and (size := r.shares.term_size):
+            if any(term.units[0] % size or len(term.units) % size for term in result.counters.terms):
+                self.world.fail("term", f"{r.name} commits parts of terms of {size}: {result.counters.terms}")
+            terms = (SimTerm(tuple(range(first, first + size))) for first in range(0, r.sums.units, size))
+            if {mean.rounding for mean in result.means} != {hash(reduce(SimTerm.__add__, terms))}:
+                self.world.fail("order", f"{r.name} commits terms that weren't added in their order")
         absent = {m for mean in result.means for m in mean.machines} - set(plan.machines.values())
         if quarantined := absent & r.protocol.rollbacks.keys():
             self.world.fail("quarantine", f"{r.name} commits gradients of {sorted(quarantined)}")

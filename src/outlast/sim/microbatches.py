@@ -54,8 +54,8 @@ class MicrobatchRunner:
 
     def __init__(self, replica: SimGroup) -> None:
         self.replica, self.world = replica, replica.world
-        self.is_in_place = replica.group not in self.world.scenario.classic_groups
-        self.can_fold = self.is_in_place
+        self.can_fold = replica.group not in self.world.scenario.classic_groups
+        self.is_in_place = self.can_fold and self.world.scenario.exact
         self.num_rollbacks = 0
         self.busy_until = 0.0
         """The time at which the computation that has been simulated so far ends."""
@@ -64,7 +64,8 @@ class MicrobatchRunner:
     def truth(self) -> StepGradients:
         """The correct gradients of the current step."""
         r, c = self.replica, self.world.scenario
-        return step_gradients(r.inputs, r.step + 1, c.units, c.chunks, c.overflow_p * c.exact, c.late_change_p)
+        rates = (c.overflow_p, c.late_change_p) if c.exact else (0.0, 0.0)
+        return step_gradients(r.inputs, r.step + 1, c.units, c.chunks, *rates)
 
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Compute the microbatches of a `Compute` effect. Return `Failed` after an exception."""
@@ -84,7 +85,17 @@ class MicrobatchRunner:
                 error = yield from self.recompute()
             if error:
                 return error
+        r.sums.end_term()
         return None
+
+    def count(self, unit: int) -> None:
+        """Count a microbatch. With float accumulation, add it to the running term, unless that is full."""
+        sums, shares = self.replica.sums, self.replica.shares
+        sums.counts[unit] += 1
+        if shares and len(sums.running) == shares.term_size:
+            sums.end_term()
+        if unit < sums.units and not self.world.scenario.exact:
+            sums.running.append(unit)
 
     def notice_quarantine(self) -> None:
         """Invalidate the final chunks if a machine, which may have contributed to them, was quarantined since."""
@@ -113,7 +124,7 @@ class MicrobatchRunner:
         yield from self.spend(r.draw_unit_s())
         if error := r.end_unit(unit):
             return error
-        r.sums.counts[unit] += 1
+        self.count(unit)
         if unit < r.sums.units:
             grad = self.gradient(unit, folds)
             for chunk in range(r.sums.num_chunks):
@@ -138,7 +149,7 @@ class MicrobatchRunner:
             return None
 
         yield from self.spend(unit_s / 3)
-        r.sums.counts[unit] += 1
+        self.count(unit)
         if error := (yield from r.reducer.start(produce)) or (yield from produce(chunks - 1)):
             return error
         self.end_backward(unit, folds=True)

@@ -7,6 +7,7 @@ world delivered meanwhile, or `TIMEOUT`. A frozen process isn't resumed until it
 from collections.abc import Generator
 from typing import Any, Protocol
 
+from outlast.gradients.shares import Shares
 from outlast.replication.protocol import effects, state_machine
 from outlast.sim.lighthouse import NumberedQuorum
 from outlast.sim.model import CachedUpdate, Snapshot
@@ -42,6 +43,7 @@ class SimProcess:
 
     protocol: state_machine.StepStateMachine
     state: int
+    shares: Shares | None
 
     def __init__(self, group: int, uid: int, name: str) -> None:
         self.group, self.uid, self.name = group, uid, name

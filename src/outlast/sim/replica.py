@@ -10,7 +10,7 @@ from outlast.errors import StorageError, UserError
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import Finish
+from outlast.replication.protocol.quorum import Finish, next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
@@ -40,7 +40,7 @@ class SimReplica(SimGroup):
         w, c = self.world, self.world.scenario
         floor = w.committed if c.shared_run_dir else 0
         yield w.between(0.02, 0.5)
-        saved, logged = w.saved or FRESH, dict(w.checkpoints.rollbacks)
+        saved, logged = w.saved or replace(FRESH, shares=c.initial_shares(self.group)), dict(w.checkpoints.rollbacks)
         self.saving = False
         self.install(saved)
         self.unit_s = c.unit_s * c.speed[self.group]
@@ -54,7 +54,7 @@ class SimReplica(SimGroup):
             steps=c.steps,
             num_groups=c.groups,
             min_groups=c.min_groups,
-            reproducible=c.exact,
+            reproducible=False,
             fingerprint={"config": "the same"},
             floor=floor,
             validation_units=c.validation_units,
@@ -71,6 +71,9 @@ class SimReplica(SimGroup):
             mixed_hardware=c.mixed_hardware,
         )
         window = dict(saved.history.window)
+        if saved.shares and not saved.step:  # as in `ReplicatedCoordinator.join`
+            window = {0: next_lineage(window[0], str(saved.shares.counts))}
+        rules = rules.with_shares(self.shares, c.exact)
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)
         self.protocol.load_history(saved.history, logged=logged)
         self.replica = Replica(self.protocol, w.times.ask)
@@ -126,6 +129,8 @@ class SimReplica(SimGroup):
                 self.drop_gradients()
             case effects.Compute(_, hashed, rechecks):
                 w.training(self)
+                if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
+                    w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
                 for unit in rechecks:
                     yield self.unit_s
                     self.hash_gradient(unit)
@@ -187,7 +192,7 @@ class SimReplica(SimGroup):
             self.sums.is_retry = True
             return result
         counters, skipped = result.counters, any(result.counters.flags)
-        total, bits = (0, mix(*counters.flags)) if skipped else add_partial_sums(list(result.means), w.scenario.exact)
+        total, bits = (0, mix(*counters.flags)) if skipped else add_partial_sums(result.means)
         if w.scenario.is_reproducible and not w.scenario.recheck and counters.seal != effect.seal * len(effect.active):
             w.fail("attempts", f"{self.name}: members of different attempts joined one all-reduce")
         self.total, self.reduced = total, CachedUpdate(bits, skipped, FRESH)
@@ -240,11 +245,12 @@ class SimReplica(SimGroup):
 
     def make_snapshot(self) -> Snapshot:
         """Return a copy of the simulated training state, for a checkpoint or a peer."""
-        return Snapshot(self.step, self.state, self.protocol.history, corrupt=self.corrupt)
+        return Snapshot(self.step, self.state, self.protocol.history, corrupt=self.corrupt, shares=self.shares)
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the simulated training state with a snapshot, and drop the accumulated gradients."""
         self.step, self.state, self.corrupt = snapshot.step, snapshot.state, snapshot.corrupt
+        self.shares = snapshot.shares
         self.drop_gradients()
 
     def serve(self, effect: effects.ServeState) -> int | None:
@@ -274,6 +280,7 @@ class SimReplica(SimGroup):
         self.cached_from = None
         self.install(result)
         self.protocol.load_history(result.history)
+        self.protocol.rules = self.protocol.rules.with_shares(self.shares, w.scenario.exact)
         return effects.FetchResult(result.history.window, took_s=w.now - began, work=self.work)
 
     def receive_update(self, effect: effects.FetchUpdate) -> SimCoroutine:

@@ -5,6 +5,7 @@ import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from outlast.gradients.shares import Shares, divide
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.state_machine import StepStateMachine
 
@@ -49,6 +50,9 @@ class Scenario:
 
     Attributes:
         exact: Whether accumulation is exact. Otherwise sums depend on grouping and order, like float rounding.
+        shares: The number of shares with which a float run begins, or 0 for none.
+        other_shares: If set, the number with which group 0 begins, unless it resumes from a checkpoint.
+        per_term: The number of shares in a term.
         groups: The expected number of groups. A "twin" fault can add more.
         min_groups: No step is committed with fewer groups.
         units: The number of training microbatches per step.
@@ -91,12 +95,15 @@ class Scenario:
         overflow_p: The fraction of microbatches that don't fit the fixed-point range with which a step begins.
         unfolded_p: The probability that a group that could fold a microbatch adds it without folding.
         items: The number of items that precede each step's microbatches, for an `ItemReplica`.
-        is_reproducible: Whether an item has the same result each time. If not, `exact` must be false.
+        is_reproducible: Whether an item has the same result each time.
         mixed_hardware: Whether a joiner never replays updates. Only for runs that aren't reproducible.
         protocol: The state machine class under test.
     """
 
     exact: bool = True
+    shares: int = 0
+    other_shares: int | None = None
+    per_term: int = 1
     groups: int = 3
     min_groups: int = 1
     units: int = 6
@@ -143,6 +150,11 @@ class Scenario:
     protocol: type[StepStateMachine] = StepStateMachine
     times: SimTimeouts = SimTimeouts()
 
+    def initial_shares(self, group: int) -> Shares | None:
+        """Return the shares with which a group starts if there is no checkpoint."""
+        count = self.shares if group or self.other_shares is None else self.other_shares
+        return divide(self.units, count, self.per_term) if count and not (self.exact or self.mixed_hardware) else None
+
     @property
     def may_commit_corruption(self) -> bool:
         """Whether a corrupt gradient can escape the rechecks."""
@@ -168,6 +180,11 @@ class Scenario:
 def draw(rng: random.Random, exact: bool) -> Scenario:
     """Draw random parameters for a simulated synchronous run."""
     base = _draw_common(rng, exact)
+    if not exact:
+        terms, per_term = base.groups + rng.choice((-1, 0, 0, 2)), rng.choice((1, 1, 2))
+        shares, other = terms * per_term * (rng.random() < 0.8), rng.choice((*[None] * 6, 0, per_term))
+        base = replace(base, units=terms * per_term * rng.randint(1, 2), recheck=rng.choice((0.0, 0.0, 0.0, 0.3, 1.0)))
+        base = replace(base, shares=shares, other_shares=other, per_term=per_term)
     classic_p = rng.choice((0.0, 0.0, 0.0, 0.4, 1.0))
     return replace(
         base,
@@ -180,7 +197,7 @@ def draw(rng: random.Random, exact: bool) -> Scenario:
 
 
 def draw_with_items(rng: random.Random, exact: bool) -> Scenario:
-    """Draw random parameters for a run whose steps begin with items. Unless it is exact, their results may vary."""
+    """Draw random parameters for a run whose steps begin with items. In float runs, their results may vary."""
     base = draw(rng, exact)
     fault_p = base.fault_p / 3  # steps have more actions, and the faults should still reach the later ones
     base = replace(base, items=rng.randint(1, 8), is_reproducible=exact or rng.random() < 0.2, fault_p=fault_p)
