@@ -11,6 +11,7 @@ from concurrent import futures
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import cache, partial
+from typing import Any
 
 import torch
 from torch.distributed import AllreduceOptions, AllToAllOptions, ReduceOp, Work
@@ -87,7 +88,7 @@ class CrossGroupTransport:
         self._sockets: dict[int, str] = {}
         self._joining: Callable[[], dict[int, str]] | None = None  # during a rendezvous: returns its sockets so far
         self._connected = futures.Future[None]()
-        self._pending: list[futures.Future[None]] = []
+        self._pending: list[futures.Future[str]] = []
         self._swaps, self._rates, self._is_fast = 0, deque[int](maxlen=3), False
         self.traffic = TrafficCounter().total
         """Returns the bytes that this process has sent and received."""
@@ -225,37 +226,36 @@ class CrossGroupTransport:
             pending.begin(operations)
         nccl = self._nccl
 
-        def run() -> None:
+        def run() -> str:  # an exception's traceback would keep the process group and the buffers alive
             try:
                 set_thread_device(self._device)
                 if ready:
                     ready()
                     pending.begin(operations)
                 with nccl.waiting() if nccl else nullcontext():
-                    error = pending.wait()
+                    return pending.wait()
             except Exception as e:  # any error must reach the waiting thread
-                error = first_line(e)
-            if error:
-                raise TransportError(error)
+                return first_line(e)
 
         # Wait in a separate thread, so that this one can handle signals and abandon the operations.
         self._pending.append(future := self._threads.submit(run))
 
         def wait() -> None:
-            self._wait_for(future)
+            if error := self._wait_for(future):
+                raise TransportError(error)
             with suppress(ValueError):  # another thread has cancelled
                 self._pending.remove(future)
 
         return wait
 
-    def _wait_for(self, future: futures.Future[None]) -> None:
+    def _wait_for(self, future: futures.Future[Any]) -> Any:
         """Wait for a future or a broken connection. Gloo doesn't report a break in the middle of a message."""
         while not futures.wait([future], self._times.heartbeat_interval / 5).done:
             if not all_open(self._sockets) and not futures.wait([future], self._times.heartbeat_interval / 2).done:
                 raise TransportError("a connection between groups was closed")
             if count := count_unanswered(self._sockets, self._times.connect / 2):
                 raise TransportError("another group stopped responding", unanswered=count)
-        future.result()
+        return future.result()
 
     def measure_rate(self) -> int:
         """Measure the bytes per second sent to all peers, and return the least of the last few results, or 0."""
