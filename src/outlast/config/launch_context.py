@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.settings import Settings
+from outlast.utils.batch_multiplier import data_parallel
 
 
 @dataclass
@@ -58,6 +59,11 @@ class LaunchContext:
     def num_groups(self) -> int:
         """The number of replica groups that were launched."""
         return self.config.fault_tolerance.group_size if self.is_launched else 1
+
+    @property
+    def ddp_ranks(self) -> int | None:
+        """The number of DDP ranks whose result a framework's trainer must compute, if `--data-parallel` promises it."""
+        return None if self.is_semi_sync else data_parallel()
 
     @property
     def is_semi_sync(self) -> bool:

@@ -2,7 +2,7 @@
 
 `Trainer` passes `num_items_in_batch` to every model whose `forward` takes `**kwargs`, and assumes that the loss was
 divided by it. Many heads, such as BERT's for classification, ignore it and return the mean of their microbatch. The
-gradient and the logged loss are then `gradient_accumulation_steps` times too large.
+gradient and the logged loss are then `gradient_accumulation_steps` times too large. `--data-parallel` leaves them so.
 """
 
 from typing import Any
@@ -11,6 +11,7 @@ from torch import Tensor
 from transformers import Trainer
 
 from outlast.api.integrations.subclasses import is_user_class
+from outlast.config.launch_context import launch_context
 from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
 
 
@@ -38,11 +39,13 @@ def is_correctable(trainer: Any, original: type) -> bool:
 
 
 def multiplier_warning(trainer: Any) -> str:
-    """Return a warning if the batch multiplier would multiply a custom mean loss that DDP averages, or "" otherwise."""
+    """Return a line that says how a multiplied batch scales a custom loss, which may be a mean, or an empty string."""
     owner = next((c for c in type(trainer).__mro__[2:] if "compute_loss" in vars(c)), Trainer)
     is_summed = trainer.model_accepts_loss_kwargs and getattr(trainer, "loss_is_scaled_for_ga", None) is None
     if batch_multiplier() == 1 or not is_summed or not is_user_class(owner):
         return ""
+    if count := launch_context.ddp_ranks:
+        return f"notice: as under DDP, {owner.__name__}.compute_loss is summed on each of {count} ranks, then averaged"
     return (
         f"warning: with {multiplier_flag()}, transformers sums {owner.__name__}.compute_loss over "
         f"{trainer.args.gradient_accumulation_steps} microbatches, which is right if it divides by num_items_in_batch; "
@@ -51,7 +54,12 @@ def multiplier_warning(trainer: Any) -> str:
 
 
 def notice(trainer: Any) -> str:
-    """Return the log message saying that outlast averages a loss that transformers would sum over microbatches."""
+    """Return the log message about a mean loss that transformers sums over microbatches."""
+    if launch_context.ddp_ranks:
+        return (
+            f"notice: {type(trainer.model).__name__} returns a mean loss, which transformers sums over microbatches, "
+            "here as without outlast; trainer.model_accepts_loss_kwargs = False averages it"
+        )
     return (
         f"{type(trainer.model).__name__} returns a mean loss, which transformers would sum over "
         f"gradient_accumulation_steps={trainer.args.gradient_accumulation_steps} microbatches; outlast averages it, so "

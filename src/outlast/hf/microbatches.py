@@ -2,11 +2,13 @@
 
 The trainer's loop iterates over placeholders. What a microbatch adds to the trainer's counters and logs travels in its
 side values, and is applied in microbatch order on every group.
+
+With `--data-parallel N`, each loss is scaled as on one of DDP's N ranks, and the run divides the sum by N.
 """
 
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -23,7 +25,8 @@ from outlast.gradients import side_values
 from outlast.gradients.numerics.rng import RngState
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
-from outlast.hf.trl import TrlMetrics, is_reproducible
+from outlast.hf.sharding import accelerate_states
+from outlast.hf.trl import TrlMetrics, generates_completions, is_reproducible
 from outlast.hf.trl_buffer import GenerationBuffer
 from outlast.utils.patching import assigned, replaced
 
@@ -81,6 +84,9 @@ class MicrobatchRunner:
         """Whether the model has returned a mean loss regardless of `num_items_in_batch`."""
         self._has_custom_step = any(is_user_class(c) and "training_step" in vars(c) for c in type(trainer).__mro__[2:])
         self._gradients = list[tuple[int, int]]()
+        # A generation batch is that of all ranks, so its trainer must scale losses as one process that has them all.
+        self._world_size = 1 if generates_completions(trainer) else launch_context.ddp_ranks or 1
+        self._counts_by_share = self._world_size > 1 and not trainer.args.average_tokens_across_devices
 
     def begin_step(self, step: Step, count: int) -> list[Placeholder]:
         """Start a step, and return the `count` dummy batches that the `Trainer` loop iterates over for it."""
@@ -90,8 +96,8 @@ class MicrobatchRunner:
         self._next: Microbatch | None = None
         self._rng: RngState | None = None
         self._applied, self._has_computed = 0, False
-        self._counted: tuple[int, Any] | None = None
-        """The step whose `num_items_in_batch` is known, and that value."""
+        self._counted: tuple[tuple[int, range], Any] | None = None
+        """The step and the batches whose `num_items_in_batch` is known, and that value."""
         self._batches = dict[int, tuple[Any, dict[str, Any]]]()
         """The batches that were read to count that step's items, with their records, by index in the epoch."""
         return [Placeholder(self._main_input, i, i == count - 1) for i in range(count)]
@@ -178,7 +184,8 @@ class MicrobatchRunner:
             self._apply(values, share)
         if self._metrics:
             self._metrics.end_step(self._step.values)
-        if has_means := any("is_mean" in values for values in self._step.values):
+        has_means = any("is_mean" in values for values in self._step.values)
+        if has_means or any("is_summed" in values for values in self._step.values):
             self.run.notify(mean_loss.notice(self._trainer))
         if has_means or launch_context.is_semi_sync:
             self._add_loss(self._step.loss)
@@ -194,9 +201,10 @@ class MicrobatchRunner:
         batch, record, items = self._read(step, 0 if is_empty else slot)  # all ranks must run a sharded model together
         if items is not None and self._multiplier_warning:
             self.run.notify(self._multiplier_warning)
-        self._scale, self._microbatch_items = 1 / size, None
+        self._scale, self._microbatch_items = self._world_size / size, None
         # The trainer has scaled each loss so that the gradients add up: all microbatches get the same weight.
-        self._weight = 0 if is_empty else NOMINAL_TARGETS if items is None else max(1, round(float(items) / size))
+        is_nominal = items is None or self._counts_by_share
+        self._weight = 0 if is_empty else NOMINAL_TARGETS if is_nominal else max(1, round(float(items) / size))
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
         microbatch.report_batch(batch)
@@ -207,9 +215,8 @@ class MicrobatchRunner:
         if is_empty:
             microbatch.values.clear()
         else:
-            microbatch.values.update(
-                loss=loss, flos=float(sum(self._original.floating_point_ops(b) for b, _ in trained))
-            )
+            flos = float(sum(self._original.floating_point_ops(b) for b, _ in trained))
+            microbatch.values.update(loss=loss / self._world_size, flos=flos)
             microbatch.values["tokens"] = sum(self._count_tokens(b) for b, _ in trained)
             microbatch.values.update({"read": record} if record else {})
             microbatch.report_own_mean(lambda: self._own_mean(batch, items, size))
@@ -231,6 +238,8 @@ class MicrobatchRunner:
         """Run the trainer's `training_step` on one of `size` accumulated batches, and return the loss."""
         t = self._trainer
         t.current_gradient_accumulation_steps = size
+        if items is not None and self._counts_by_share:
+            items = items / self._world_size
         if self._microbatch_items is None:
             self._expect()
         else:
@@ -240,19 +249,33 @@ class MicrobatchRunner:
             self.generations.serving(slot, batch, self._has_custom_step) if self.generations else nullcontext(),
             replaced(t, "_prepare_inputs", before_backward(t._prepare_inputs)),
             replaced(t, "compute_loss", before_backward(t.compute_loss)),
+            self._as_ddp_rank(size, items) if self._world_size > 1 else nullcontext(),
         ):
             loss = float(self._original.training_step(model, batch, items))
         if self._gradients and self._gradients != self._gradient_versions():
             self.run.notify(
-                f"warning: {type(t).__name__}.training_step changes gradients after backward, where they are those of "
-                "one microbatch and not yet accumulated; clip or rescale them in a callback's on_pre_optimizer_step"
+                f"warning: {type(t).__name__}.training_step changes gradients after backward, where they are only a "
+                "part of the step's sum; clip or rescale them in a callback's on_pre_optimizer_step"
             )
         self._gradients = []
         return loss
 
+    @contextmanager
+    def _as_ddp_rank(self, size: int, items: Any) -> Iterator[None]:
+        """Context manager in which the trainer scales a loss as one rank does, in a step of `size` batches in all."""
+        t, count = self._trainer, self._world_size
+        with ExitStack() as stack:
+            own = size / count if size % count else size // count  # DDP would repeat samples to fill a short step
+            stack.enter_context(assigned(t, "current_gradient_accumulation_steps", own))
+            stack.enter_context(assigned(t.args, "gradient_accumulation_steps", self._steps.num_microbatches // count))
+            # A loss that is divided by all ranks' items is multiplied by their number. Other code gathers from one.
+            for state in () if items is None or self._counts_by_share else accelerate_states(t):
+                stack.enter_context(assigned(state, "num_processes", count))
+            yield
+
     def _expect(self) -> None:
-        """Declare the weight of the next backward pass, which a sharded model needs in advance."""
-        if self.microbatch and self._trainer._sharding:
+        """Declare the weight of the next backward pass, which a sharded model and a share need in advance."""
+        if self.microbatch and (self._trainer._sharding or not self.run.is_exact):
             self.microbatch.expect(0 if self._is_filler else self._weight, scale=self._scale)
 
     def _train_on_leftover(self, model: Any, slot: int) -> list[tuple[Any, float]]:
@@ -281,16 +304,20 @@ class MicrobatchRunner:
 
     def after_backward(self) -> None:
         """Record the gradients' versions after `accelerator.backward`, to detect edits by a custom `training_step`."""
-        if self.microbatch and self._steps.num_microbatches > 1 and self._has_custom_step:
+        if self.microbatch and self._has_custom_step and not self.run.has_one_share:
             self._gradients = self._gradient_versions()
 
     def _gradient_versions(self) -> list[tuple[int, int]]:
-        return [(id(p.grad), p.grad._version) for p in self._trainer.model.parameters() if p.grad is not None]
+        read: Any = (
+            torch._C.TensorBase.grad
+        )  # the run takes a read of `p.grad` for a change, and repeats the all-reduce
+        return [(id(g), g._version) for g in map(read.__get__, self._trainer.model.parameters()) if g is not None]
 
     def _read(self, step: int, slot: int) -> tuple[Any, dict[str, Any], Any]:
         """Return a batch of a step, the record of its read, and the step's `num_items_in_batch`.
 
-        The step's other batches are read only if the loss depends on them.
+        The step's other batches are read only if the loss depends on them. If each of DDP's ranks counts its own
+        items, the result is that count times their number.
         """
         epoch, indices = self._steps.locate(step)
 
@@ -298,8 +325,10 @@ class MicrobatchRunner:
             record = dict[str, Any]()
             return self._steps.read(epoch, index, record), record
 
-        own = indices[slot]
-        if self._counted and self._counted[0] == step:
+        own, shares = indices[slot], self._world_size if self._counts_by_share else 1
+        size = len(indices) if len(indices) % shares else len(indices) // shares
+        shares, indices = len(indices) // size, indices[slot - slot % size :][:size]
+        if self._counted and self._counted[0] == (step, indices):
             return *(self._batches.pop(own, None) or read(own)), self._counted[1]
         if launch_context.is_semi_sync:
             self._steps.require(epoch, indices)
@@ -310,8 +339,8 @@ class MicrobatchRunner:
                 return batch, record, items
         self._batches = {index: read(index) for index in indices if index != own}
         items = self._items_of([batch if index == own else self._batches[index][0] for index in indices])
-        self._counted = step, items
-        return batch, record, items
+        self._counted = (step, indices), items if items is None or shares == 1 else items * shares
+        return batch, record, self._counted[1]
 
     def _items_of(self, batches: list[Any]) -> Any:
         return self._original.get_batch_samples(iter(batches), len(batches), self._trainer.args.device)[1]
@@ -334,6 +363,8 @@ class MicrobatchRunner:
             return loss
         if isinstance(loss, mean_loss.TracedCount):
             loss = loss.as_subclass(Tensor)
+        elif launch_context.ddp_ranks:
+            self.microbatch.values["is_summed"] = True
         else:
             self._ignores_count, self._weight = True, self._microbatch_items
             loss = loss * (1 / self._trainer.current_gradient_accumulation_steps)

@@ -28,7 +28,7 @@ from outlast.hf.starting_point import StartingPoint
 from outlast.hf.state import BestWeights, LogHistory, TrainerCounters
 from outlast.hf.trl_buffer import indexed_loader, scale_generation_batch
 from outlast.parallel import Ranks
-from outlast.parallel.shards import reshard
+from outlast.parallel.shards import full_tensor, reshard
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.patching import assigned, replaced
@@ -204,13 +204,15 @@ class Session:
         self.microbatches.after_backward()
 
     def _clip(self, parameters: Iterable[torch.Tensor], max_norm: float, norm_type: float = 2) -> torch.Tensor:
-        """Clip gradients as accelerate does, with a result that is bitwise independent of the sharding."""
+        """Clip gradients as accelerate does. With exact accumulation, the bits are independent of the sharding."""
         assert self.run
         step = self.steps.current
         if norm_type != 2 or step is None or not step.settled:
             return self._clip_grad_norm(parameters, max_norm, norm_type)
         if step.skipped:
             return torch.tensor(step.grad_norm, device="cpu")
+        if not self.run.is_exact:
+            return full_tensor(self._clip_grad_norm(parameters, max_norm, norm_type))
         self._trainer.accelerator.unscale_gradients()
         parameters = [parameters] if isinstance(parameters, torch.Tensor) else parameters
         grads = [p.grad for p in parameters if p.grad is not None]

@@ -22,7 +22,7 @@ from outlast.audit import audit
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 from outlast.hf import survive
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
+from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
 full = pytest.mark.full
 
@@ -133,15 +133,16 @@ def test_training_matches_plain_trl(name: str, model: Path, tmp_path: Path) -> N
 
 @pytest.mark.usefixtures("equal_sampling")
 @pytest.mark.parametrize("name", [NAMES[0], *(pytest.param(n, marks=full) for n in ("RLOO", "Distillation", "GOLD"))])
+@pytest.mark.parametrize("variable", [BATCH_MULTIPLIER, pytest.param(DATA_PARALLEL, marks=full)])
 def test_a_multiplier_multiplies_the_generation_batch(
-    name: str, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, variable: str, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = {"gradient_accumulation_steps": 2, "max_steps": 4} | CASES[name]
     doubled = {
         key: 2 * settings[key] for key in ("gradient_accumulation_steps", "steps_per_generation") & settings.keys()
     }
-    monkeypatch.setenv(BATCH_MULTIPLIER, "2")
-    found = survive(build(model, tmp_path / "found", **settings))
+    monkeypatch.setenv(variable, "2")
+    found = survive(build(model, tmp_path / "found", **settings), exact=variable == BATCH_MULTIPLIER)
     before = found.args.to_dict()
     assert_matches_plain(found, build(model, tmp_path / "plain", **settings | doubled))
     assert found.args.to_dict() == before

@@ -101,6 +101,16 @@ class IntegrationRun(Run):
         """Whether a microbatch gives the same bits each time, as far as the kernels are concerned."""
         return not (self._engine.nondeterminism or nondeterministic_operation())
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether gradients are summed as integers. Otherwise autograd adds a share's microbatches in `p.grad`."""
+        return self._loop.gradients.is_exact
+
+    @property
+    def has_one_share(self) -> bool:
+        """Whether a step's last backward pass leaves its entire gradient in `p.grad`, as in a single process."""
+        return (shares.size if (shares := self._loop.accumulator.shares) else 1) == self._loop.microbatches
+
     def log_once(self, line: str) -> None:
         """Log a line on this group's rank 0, unless it has been logged."""
         self._loop.log_once(line)
@@ -149,7 +159,7 @@ class IntegrationRun(Run):
 
         `weight` and `scale` are those that `Microbatch.count` gets afterwards.
         """
-        if not (self.may_fold and weight) or (self._folding.is_enabled and not self._folding.is_safe(self.notify)):
+        if not (self.may_fold and weight) or (self._loop.gradients.frees and not self._folding.is_safe(self.notify)):
             return nullcontext()
         microbatch.expect(weight, scale)
         return microbatch.backward_pass()
