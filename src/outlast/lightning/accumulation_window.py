@@ -8,6 +8,8 @@ Every group runs Lightning's loop for every batch, so hooks run in Lightning's o
   effects and undoes them. After the exchange, each closure replays its batch's effects.
 
 In a sequential step only the first batch is a microbatch. Every group computes the others as Lightning does.
+
+With `--data-parallel`, each loss is scaled as on one of DDP's ranks, and the sum of the ranks' shares is averaged.
 """
 
 import math
@@ -24,6 +26,7 @@ from torch import Tensor
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.api.step import Microbatch, Step
 from outlast.config import remedies
+from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import copy_batch
 from outlast.lightning.attributes import UserAttributes, batch_changes, describe
 from outlast.lightning.batch_buffers import BatchBuffers
@@ -32,6 +35,7 @@ from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
+from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.weight_changes import Weights
 from outlast.state.tracking.snapshot import Snapshot
@@ -141,6 +145,9 @@ class Window:
         self._residual: Gradients = []
         """What a custom `optimizer_zero_grad` has left of the previous step's gradient."""
         self._is_skipped = False
+        self.num_shares = device_multiplier(trainer) if launch_context.ddp_ranks else 1
+        """Each loss is multiplied by this, and the sum of the gradients divided. It is 1 once that has happened."""
+        self._share_sums = dict[Tensor, Tensor]()
 
     def needs_batch(self, index: int) -> bool:
         """Return whether Lightning's loop must load the batch at `index`; if not, it is loaded only on demand."""
@@ -169,12 +176,8 @@ class Window:
             if self._dependency and i < self._shared > 1:
                 self._fall_back(i)
                 self._context.buffers.begin_step(has_several_records=False)
-        if i < self._shared:
-            result = self._compute_shared(i, closure, run)
-        else:
-            reseed(self._trainer, self.span.first_number + i)
-            result = run()
-        if i >= self._shared - 1:
+        result = self._compute_shared(i, closure, run) if i < self._shared else self._compute_in_order(i, run)
+        if index == self.span.indices[-1] or (i >= self._shared - 1 and self.num_shares == 1):
             add_gradients(self._residual)
             self._residual = []
         if index == self.span.indices[-1]:
@@ -191,6 +194,7 @@ class Window:
             self._exchange()
             self._context.reader.receive(self._step.values)
             self._take_gradients()
+            self.num_shares = 1
 
     @contextmanager
     def zeros_if_skipped(self) -> Iterator[None]:
@@ -217,12 +221,36 @@ class Window:
     def _compute_shared(self, i: int, closure: Any, run: Callable[[], Any]) -> Any:
         raise NotImplementedError
 
+    def _compute_in_order(self, i: int, run: Callable[[], Any]) -> Any:
+        """Compute a batch of a sequential step, whose shares are added in host memory and rounded as by the run."""
+        reseed(self._trainer, self.span.first_number + i)
+        if self.num_shares > 1 and i % (self._trainer.accumulate_grad_batches // self.num_shares) == 0:
+            self._end_share()
+        if self.num_shares == 1 or i < len(self.span.indices) - 1:
+            return run()
+        post_backward = (plugin := self._trainer.precision_plugin).post_backward  # it calls `on_after_backward`
+        with replaced(plugin, "post_backward", lambda *args: self._average_shares() or post_backward(*args)):
+            result = run()
+        self._average_shares()  # if `training_step` has returned None
+        return result
+
+    def _end_share(self) -> None:
+        for p, gradient in self._take_gradients():
+            part = gradient.to("cpu", torch.promote_types(gradient.dtype, torch.float32))
+            self._share_sums[p] = self._share_sums[p] + part if p in self._share_sums else part
+
+    def _average_shares(self) -> None:
+        if self.num_shares > 1:
+            self._end_share()
+            assign_gradients([(p, (total * (1 / self.num_shares)).to(p)) for p, total in self._share_sums.items()])
+            self.num_shares, self._share_sums = 1, {}
+
     def _exchange(self) -> None:
         """Process the step's remaining microbatches and all-reduce the gradient, unless that is already done."""
         raise NotImplementedError
 
     def _finish(self) -> None:
-        self._is_closed = True
+        self._is_closed, self.num_shares = True, 1
         self._context.reader.receive(self._step.values)
         self._context.clock.tick(self._step.values)
         self._is_skipped = bool(self._step.skipped and self._shared)
@@ -311,7 +339,8 @@ class Window:
 
     @property
     def _loss_scale(self) -> float:
-        return 1 / (self._trainer.accumulate_grad_batches if self.span.leased else self._shared)
+        shares = self.num_shares if self._shared == len(self.span.indices) else 1
+        return shares / (self._trainer.accumulate_grad_batches if self.span.leased else self._shared)
 
     def _folding(self, microbatch: Microbatch | None) -> AbstractContextManager[None]:
         """Return a context manager in which a batch that is computed out of order may be folded into `microbatch`."""

@@ -21,6 +21,7 @@ from outlast.lightning.accumulation_window import Gradients, Span, WindowContext
 from outlast.lightning.attributes import describe
 from outlast.lightning.batch_effects import Recording
 from outlast.lightning.hooks import reseed
+from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.weight_changes import StagedWeights
 from outlast.state.tracking.objects import resolve
@@ -29,24 +30,29 @@ from outlast.utils.patching import replaced
 
 
 class _DeviceStep:
-    """A view of the run's step with one microbatch per batch, which is yielded once for each device."""
+    """A view of the run's step with one microbatch per batch, which is yielded once for each device.
 
-    def __init__(self, step: Step, strategy: Any) -> None:
-        self._step, self._strategy, self._devices = step, strategy, strategy.world_size
+    The devices take turns, with `size` consecutive microbatches each.
+    """
+
+    def __init__(self, step: Step, strategy: Any, size: int) -> None:
+        self._step, self._strategy, self._devices, self._size = step, strategy, strategy.world_size, size
 
     def __iter__(self) -> Iterator[Microbatch]:
         for microbatch in self._step:
-            microbatch.number, device = divmod(microbatch.number, self._devices)
+            turn, offset = divmod(microbatch.number, self._size)
+            microbatch.number, device = turn // self._devices * self._size + offset, turn % self._devices
             with self._strategy.as_device(device):
                 yield microbatch
 
     @property
     def values(self) -> Sequence[dict[str, Any]]:
-        return self._step.values[:: self._devices]
+        return [values for slot, values in enumerate(self._step.values) if slot // self._size % self._devices == 0]
 
     def other_values(self, i: int) -> Sequence[dict[str, Any]]:
         """Return the side values of batch `i` on the devices after the first."""
-        return self._step.values[i * self._devices + 1 : (i + 1) * self._devices]
+        first = i // self._size * self._size * self._devices + i % self._size
+        return self._step.values[first :: self._size][1 : self._devices]
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._step, name)
@@ -56,7 +62,9 @@ class DeviceWindow(ReplicatedWindow):
     """Computes the batches of one optimizer step for all devices of a DDP job."""
 
     def __init__(self, context: WindowContext, step: Step, span: Span, staging: StagedWeights) -> None:
-        self._strategy, self._device_step = context.trainer.strategy, _DeviceStep(step, context.trainer.strategy)
+        trainer, has_shares = context.trainer, not (context.run.is_exact or span.leased)
+        size = trainer.accumulate_grad_batches // device_multiplier(trainer) if has_shares else 1
+        self._strategy, self._device_step = trainer.strategy, _DeviceStep(step, trainer.strategy, size)
         super().__init__(context, cast(Step, self._device_step), span, staging)
         self._other_gradients: Gradients = []
         self._is_shared_batch = False

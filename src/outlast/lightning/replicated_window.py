@@ -111,10 +111,12 @@ class ReplicatedWindow(Window):
         self.span = replace(self.span, first_number=microbatch.number)
         if batch is not None:
             self._first_batch = self._context.data.transfer(batch)
+        earlier = self._take_gradients() if batch is None else []
         self._serve(microbatch, record=True, position=0, folds=batch is not None)
         if batch is None:  # past the end of its epoch
             microbatch.values.get("forward", {}).get("buffers", {}).clear()
             self._take_gradients()
+            assign_gradients(earlier)
 
     def _real_forward(self, i: int, step_fn: Callable[[], Any]) -> Callable[[], Any]:
         def forward() -> Any:

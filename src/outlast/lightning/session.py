@@ -247,7 +247,8 @@ class Session:
 
     def loss_factor(self) -> float:
         """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""
-        return 1.0 if launch_context.is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
+        own = 1.0 if launch_context.is_semi_sync else loss_factor(self._loop, self._loop.batch_idx, self.reader.length)
+        return own * (self._window.num_shares if self._window else 1)
 
     def note_batch(self, batch: Any) -> None:
         """Record the state of a batch's tensors, to detect whether `on_train_batch_start` modifies them."""

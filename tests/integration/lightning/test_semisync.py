@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 from forked import outlast
 
 from outlast.errors import EXIT_OK, EXIT_REFUSED
@@ -30,8 +31,10 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 lightning.seed_everything(0)
-trainer = lightning.Trainer(max_epochs=1, accumulate_grad_batches=2, accelerator="cpu", logger=False)
-survive(trainer).fit(Module(), torch.utils.data.DataLoader(torch.arange(32.0).view(32, 1)))
+batches = 3 if "short" in sys.argv else 2
+trainer = lightning.Trainer(max_epochs=1, accumulate_grad_batches=batches, accelerator="cpu", logger=False)
+survive(trainer).fit(module := Module(), torch.utils.data.DataLoader(torch.arange(32.0).view(32, 1)))
+torch.save(module.state_dict(), "weights.pt")
 """
 
 
@@ -55,6 +58,17 @@ def test_the_batches_of_a_killed_group_are_trained_on(tmp_path: Path) -> None:
     launch(tmp_path, "--", "kill")
     assert (tmp_path / "killed").exists()
     assert set(map(int, (tmp_path / "seen").read_text().split())) == set(range(32))
+
+
+@pytest.mark.full
+def test_float_accumulation_keeps_the_gradient_of_an_epochs_short_last_step(tmp_path: Path) -> None:
+    """That step has two batches and a dummy, whose gradient is discarded."""
+    weights = []
+    for mode in ("exact", "float"):
+        (directory := tmp_path / mode).mkdir()
+        launch(directory, f"--training.accumulation={mode}", "--", "short", groups=1)
+        weights.append(torch.load(directory / "weights.pt"))
+    torch.testing.assert_close(*weights)
 
 
 @pytest.mark.full
