@@ -34,7 +34,7 @@ def compare_steps(args: argparse.Namespace, directory: Path, peer: Peer) -> dict
 
 def compare_kills(args: argparse.Namespace, directory: Path, peer: Peer) -> dict[str, Any]:
     """Return the throughput that each job keeps under the same kills."""
-    work, result = replace(kills.WORKLOAD, groups=args.groups), dict[str, Any]()
+    work, result = replace(kills.WORKLOAD, groups=args.groups, accumulation=args.accumulation), dict[str, Any]()
     for name, start in (("outlast", kills.start_titan_on_outlast), ("torchft", kills.TorchtitanJob)):
         with ExitStack() as stack:
             result[name] = kills.measure(start(work, directory, stack, peer), args)
@@ -49,7 +49,7 @@ def main() -> None:
     parser.set_defaults(kills=5)
     parser.add_argument("--rounds", type=int, default=2, help="rounds of ten timed steps, each in fresh processes")
     parser.add_argument("--batch", type=int, default=2, help="sequences per group in a timed step")
-    parser.add_argument("--accumulation", choices=["exact", "float"], default="exact", help="of the timed steps")
+    parser.add_argument("--accumulation", choices=["exact", "float"], default="float", help="float has fixed shares")
     args = parser.parse_args()
     peer, result = require_peer(parser), dict[str, Any](bench="titan")
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # exit cleanly, so that paused processes are killed
@@ -65,7 +65,7 @@ def main() -> None:
                 result |= compare_kills(args, directory, peer)
         except (ChildProcessError, TimeoutError) as e:
             raise SystemExit(f"bench/titan.py: {e}; pass --folder to keep the logs") from None
-    print(json.dumps(result | {"groups": args.groups, "every": args.every}))
+    print(json.dumps(result | {"accumulation": args.accumulation, "groups": args.groups, "every": args.every}))
 
 
 if __name__ == "__main__":

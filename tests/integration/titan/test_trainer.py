@@ -127,6 +127,29 @@ def test_it_matches_plain_torchtitan_and_kills_change_no_bit(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(
+    ("version", "case", "flag"),
+    [
+        ("0.3", "llama-masked", "--data-parallel=2"),
+        ("0.3", "moe-dp2-ep2-masked", "--data-parallel=2"),
+        ("0.3", "llama-tp2", "--training.accumulation=float"),
+        ("0.4", "llama-pp2-masked", "--data-parallel=2"),
+    ],
+)
+def test_float_accumulation_matches_plain_torchtitan_and_kills_change_no_bit(
+    titan: Servers, tmp_path: Path, version: str, case: str, flag: str
+) -> None:
+    server, case = titan(version), f"{case}-checkpoint3"
+    train(server, tmp_path, f"{case}-accumulate4-plain", "plain")
+    case += "-accumulate2" if "parallel" in flag else "-accumulate4"
+    assert "warning:" not in launch(server, tmp_path, case, "steady", "", flag)
+    assert_parity(server, tmp_path / "steady", tmp_path / "plain", range(1, 7))
+    text = launch(server, tmp_path, case, "killed", "kill g0 at step 2", flag, "--fault_tolerance.min_replica_size=1")
+    assert "SIGKILL" in text, text
+    same_bits(tmp_path / "killed/outlast", audit(read_events(tmp_path / "steady/outlast")))
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(("version", "case"), [("0.3", "moe"), ("0.3", "llama-dp2-stream"), ("0.4", "moe-ema")])
 def test_checkpoints_pass_between_torchtitan_and_outlast(
     titan: Servers, tmp_path: Path, version: str, case: str
