@@ -53,6 +53,15 @@ def test_unseeded_module_with_a_kill_equals_a_script(titan: Titan, tmp_path: Pat
 
 
 @pytest.mark.full
+def test_data_parallel_counts_groups_and_a_kill_changes_no_bit(titan: Titan, tmp_path: Path) -> None:
+    module, case = ("-m", "torchtitan.train", "--data-parallel=2"), "llama-tp2-accumulate1-steps12"
+    assert "2 groups of 2 ranks" in launch(titan("0.3"), tmp_path, *module, "--run-dir=two", *KILL, *TINY, CASE=case)
+    launch(titan("0.3"), tmp_path, *module, "--run-dir=one", "--groups=1", *TINY, CASE=case)
+    two, one = audited(tmp_path / "two"), audited(tmp_path / "one")
+    assert two.lives > 2 and two.shares == (2, 1) and two.final_digest == one.final_digest
+
+
+@pytest.mark.full
 def test_launcher_takes_the_settings_of_a_torchft_config(titan: Titan, tmp_path: Path) -> None:
     flags = ("--fault_tolerance.group_size", "2", "--fault-tolerance.sync-steps", "4", "--training.steps", "8")
     output = launch(titan("0.3"), tmp_path, "-m", "torchtitan.train", *RECIPE, *flags, "--dump_folder=out")
