@@ -776,9 +776,10 @@ def test_an_intermittent_fault_is_rolled_back_or_reported(
     seeds: range, budget_s: float, ending: str, mode: dict[str, Any]
 ) -> None:
     """Despite other faults, no corrupt step of a machine that was found goes unreported, or stays if time allows."""
+    options = {**INTERMITTENT, **mode, **({"units": 9, "corruption_p": 0.15} if mode else {})}
     seen = Counter[str]()
     for seed in seeds:
-        result = simulate(seed, max_rollback_s=budget_s, **INTERMITTENT, **mode)
+        result = simulate(seed, max_rollback_s=budget_s, **options)
         assert result.violation is None, f"seed {seed}: {result.violation}"
         seen[ending] += bool(result.event_counts["corrupt commit"] and result.event_counts[ending])
     assert seen[ending] > len(seeds) / 10
