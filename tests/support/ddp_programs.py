@@ -6,6 +6,7 @@ data is reordered so that each rank has consecutive batches, and `plain` otherwi
 """
 # The libraries' type annotations are narrower than what they accept.
 # pyright: reportArgumentType=false, reportCallIssue=false, reportIncompatibleMethodOverride=false
+# pyright: reportPrivateImportUsage=false, reportAssignmentType=false
 
 import os
 import sys
@@ -120,14 +121,14 @@ def train_hf(words: set[str], is_ddp: bool, directory: Path, wrap: Callable[[Any
         disable_tqdm=True,
         **{"fsdp": True} if "fsdp" in words and not is_ddp else {},
     )
-    trainer = kind(model=model, args=arguments, train_dataset=rows, callbacks=[Paced()], **options)
-    trainer._get_train_sampler = torch.utils.data.SequentialSampler
+    trainer: Any = kind(model=model, args=arguments, train_dataset=rows, callbacks=[Paced()], **options)
+    vars(trainer)["_get_train_sampler"] = torch.utils.data.SequentialSampler
     if "unscaled" in words:
         trainer.model_accepts_loss_kwargs = False
     if "fp16" in words:  # as accelerate does on a GPU
         trainer.accelerator.native_amp, trainer.accelerator.scaler = True, scaler()
     wrap(trainer).train()
-    weights = {name: getattr(t, "full_tensor", t.clone)() for name, t in trainer.model.state_dict().items()}
+    weights = {name: getattr(t, "full_tensor", t.clone)() for name, t in model.state_dict().items()}
     logged = {key: [line[key] for line in trainer.state.log_history[:-1]] for key in ("loss", "grad_norm")}
     outcome = {"weights": weights, "norms": logged["grad_norm"], "losses": logged["loss"]}
     return outcome if trainer.is_world_process_zero() else {}

@@ -203,8 +203,8 @@ class MicrobatchRunner:
             self.run.notify(self._multiplier_warning)
         self._scale, self._microbatch_items = self._world_size / size, None
         # The trainer has scaled each loss so that the gradients add up: all microbatches get the same weight.
-        is_nominal = items is None or self._counts_by_share
-        self._weight = 0 if is_empty else NOMINAL_TARGETS if is_nominal else max(1, round(float(items) / size))
+        weight = NOMINAL_TARGETS if items is None or self._counts_by_share else max(1, round(float(items) / size))
+        self._weight = 0 if is_empty else weight
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
         microbatch.report_batch(batch)
@@ -238,12 +238,12 @@ class MicrobatchRunner:
         """Run the trainer's `training_step` on one of `size` accumulated batches, and return the loss."""
         t = self._trainer
         t.current_gradient_accumulation_steps = size
-        if items is not None and self._counts_by_share:
-            items = items / self._world_size
         if self._microbatch_items is None:
             self._expect()
         else:
             items = items.as_subclass(mean_loss.TracedCount)
+        if items is not None and self._counts_by_share:
+            items = items / self._world_size
         before_backward = replaced(self, "_is_before_backward", True)
         with (
             self.generations.serving(slot, batch, self._has_custom_step) if self.generations else nullcontext(),
