@@ -22,6 +22,7 @@ from parity.healing import InProcessHeal
 from parity.programs import LOOPS, Program, programs
 from parity.traces import FINAL, Checker, DivergedError, Recorder, assert_same, updates
 
+from outlast.config.launch_context import launch_context
 from outlast.errors import EXIT_STOPPED
 
 MIN_DIFFERENCES = 9
@@ -46,9 +47,10 @@ def record(program: Program, folder: Path, recorder: Recorder | None = None) -> 
     """Train a program under outlast, until it finishes or is stopped."""
     recorder = recorder or Recorder()
     try:
-        with mock.patch(
-            "outlast.state.checkpoint.manager.LAST_TRIES_S", ()
-        ):  # don't wait to retry a checkpoint that fails
+        with (
+            mock.patch("outlast.state.checkpoint.manager.LAST_TRIES_S", ()),  # don't retry a checkpoint that fails
+            mock.patch.object(launch_context, "shares", (program.shares, 1)),  # as on that many groups
+        ):
             frontend_of(program).train(program, recorder, folder)
     except SystemExit as e:
         assert e.code == EXIT_STOPPED, f"outlast exited with code {e.code}: {e.__context__}"
@@ -105,6 +107,11 @@ def check_as_large(program: Program) -> None:
     """Assert parity and identity as for a large model, whose microbatches are recomputed when a range changes."""
     with mock.patch("outlast.api.gradients.RETAINED_BYTES", 0):
         check(program)
+
+
+def in_mode(test: Callable[[Program], None], mode: str) -> Callable[[Program], None]:
+    """Return a test that runs its program with `exact` or `float` accumulation."""
+    return test if mode == "exact" else lambda program: test(program.with_shares())
 
 
 def for_programs(

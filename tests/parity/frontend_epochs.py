@@ -90,7 +90,7 @@ def _script(workload: Workload, open_run: Callable[..., Any]) -> None:
 
 def train(program: Program, recorder: Recorder, folder: Path) -> None:
     """Train under `outlast.run`."""
-    _script(Workload(program, recorder), partial(outlast.run, str(folder), accumulate_in_backward=program.folds))
+    _script(Workload(program, recorder), partial(outlast.run, str(folder), **program.run_options))
 
 
 def train_plain(program: Program, checker: Checker, folder: Path) -> None:

@@ -71,7 +71,7 @@ def _fit(workload: Workload, folder: Path, wrap: Any) -> None:
 
 def train(program: Program, recorder: Recorder, folder: Path) -> None:
     """Train under `survive`."""
-    _fit(Workload(program, recorder), folder, partial(survive, accumulate_in_backward=program.folds))
+    _fit(Workload(program, recorder), folder, partial(survive, **program.run_options))
 
 
 def train_plain(program: Program, checker: Checker, folder: Path) -> None:

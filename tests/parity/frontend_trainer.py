@@ -66,6 +66,7 @@ def flags(program: Program) -> list[str]:
         f"--training.local_batch_size={program.batch_size}",
         f"--training.global_batch_size={program.batch_size * program.microbatches}",
         f"--training.max_norm={program.clip_threshold if program.clip else 0}",
+        f"--training.accumulation={'float' if program.shares else 'exact'}",
         "--training.threads=1",
         "--metrics.enable_tensorboard=false",
     ]

@@ -79,7 +79,7 @@ def _build(workload: Workload, folder: Path) -> Trainer:
 
 def train(program: Program, recorder: Recorder, folder: Path) -> None:
     """Train under `survive`."""
-    survive(_build(Workload(program, recorder), folder), accumulate_in_backward=program.folds).train()
+    survive(_build(Workload(program, recorder), folder), **program.run_options).train()
     recorder.finish()
 
 

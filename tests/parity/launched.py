@@ -51,17 +51,24 @@ class KillingRecorder(Recorder):
         (self.folder / name).write_text(json.dumps({"step": step, "trace": self.trace(step)}))
 
 
+def load_program() -> Program:
+    """Return the program in the environment, and fix its shares, of which the two groups may have unequal numbers."""
+    program = Program.from_json(os.environ["PARITY_PROGRAM"])
+    launch_context.shares = (program.shares, 1)
+    return program
+
+
 class LaunchedTrainer(ProgramTrainer):
     """Trains the program in the environment."""
 
     def open_data(self) -> None:
         cls = type(self)
-        cls.program = Program.from_json(os.environ["PARITY_PROGRAM"])
+        cls.program = load_program()
         cls.recorder = KillingRecorder(self.config.fault_tolerance.replica_id)
         super().open_data()
 
 
 if __name__ == "__main__":
     assert launch_context.is_launched
-    program = Program.from_json(os.environ["PARITY_PROGRAM"])
+    program = load_program()
     frontend_of(program).train(program, KillingRecorder(launch_context.group), Path("unused"))

@@ -9,18 +9,22 @@ import torch
 from outlast.api.gradients import GradientManager
 from outlast.api.step import Unit
 from outlast.engine.core import Engine
+from outlast.gradients import term_exchange
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.term_reduction import TermReduction
+from outlast.gradients.terms import add_in_order
 from outlast.state.forward_buffers import BufferRecorder
 
 
 class Plant(NamedTuple):
-    """A fault, and a regular expression for the assertion that reports it."""
+    """A fault, a regular expression for the assertion that reports it, and the accumulation that it is in."""
 
     apply: Callable[[], None]
     symptom: str
+    mode: str = "exact"
 
 
-def _after(cls: type, name: str, effect: Callable[[Any], None]) -> None:
+def after(cls: type, name: str, effect: Callable[[Any], None]) -> None:
     method = getattr(cls, name)
 
     def patched(self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -69,18 +73,29 @@ def _keep_the_last_statistics() -> None:
     BufferRecorder.apply = lambda self, records: apply(self, records[-1:])
 
 
+def reverse_the_exchange() -> None:
+    """Add the terms that reach the exchange from last to first."""
+    term_exchange.add_in_order = lambda parts, factors: add_in_order(parts[::-1], factors[::-1])
+
+
+def _add_in_reverse() -> None:
+    TermReduction.store_terms = lambda self: None  # or else one group would add the first terms before the exchange
+    reverse_the_exchange()
+
+
 PLANTS = {
     "contiguous gradients": Plant(
-        lambda: _after(GradientManager, "assign", _make_gradients_contiguous),
+        lambda: after(GradientManager, "assign", _make_gradients_contiguous),
         r"parity: gradient .* strides .*, not .* strides",
     ),
     "zeros for unused parameters": Plant(
-        lambda: _after(GradientManager, "assign", _fill_in_missing_gradients), r"parity: gradient .*, not None"
+        lambda: after(GradientManager, "assign", _fill_in_missing_gradients), r"parity: gradient .*, not None"
     ),
-    "step counts restart": Plant(lambda: _after(Engine, "resume", _restart_step_counts), "identity: the resumed run"),
+    "step counts restart": Plant(lambda: after(Engine, "resume", _restart_step_counts), "identity: the resumed run"),
     "small gradients are rounded away": Plant(_fix_the_range, "parity: gradient .* off by"),
     "hooks see a scaled backward": Plant(_scale_the_backward, "parity: gradient .* off by"),
     "statistics of one microbatch": Plant(_keep_the_last_statistics, r"parity: \S+running_mean .* off by"),
+    "terms out of order": Plant(_add_in_reverse, "parity: gradient .* off by .* > 0 ", "float"),
 }
 
 

@@ -1,7 +1,7 @@
 """Training programs as plain values, and the Hypothesis strategy that generates them."""
 
 import json
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
 import xxhash
@@ -93,6 +93,8 @@ class Program:
     """The joining group replays the donor's updates up to `stop_step` instead of computing them."""
     folds: bool = False
     """Gradients are accumulated during backward. It isn't generated: the checks run each program both ways."""
+    shares: int = 0
+    """The number of shares of float accumulation, or 0 for exact accumulation. See `with_shares`."""
 
     def __repr__(self) -> str:
         return f"Program({', '.join(f'{name}={getattr(self, name)!r}' for name in self.differences(Program()))})"
@@ -108,6 +110,16 @@ class Program:
     def choice(self, what: str) -> bool:
         """Return an arbitrary but reproducible decision about how to check this program."""
         return bool(xxhash.xxh3_64_intdigest(f"{what} {self.to_json()}".encode()) % 2)
+
+    def with_shares(self) -> "Program":
+        """Return this program with float accumulation, in an arbitrary but reproducible number of shares."""
+        counts = [count for count in range(1, self.microbatches + 1) if self.microbatches % count == 0]
+        return replace(self, shares=counts[xxhash.xxh3_64_intdigest(self.to_json().encode()) % len(counts)])
+
+    @property
+    def run_options(self) -> dict[str, bool]:
+        """The arguments of `outlast.run` that say how gradients are accumulated."""
+        return {"accumulate_in_backward": self.folds, "exact": not self.shares}
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -1,4 +1,4 @@
-"""`python -m parity.real_heals FRONTEND COUNT`: programs on two real groups, one of which is killed and heals.
+"""`python -m parity.real_heals FRONTEND COUNT MODE`: programs on two real groups, one of which is killed and heals.
 
 It is a process of its own, so that its fork server can import the framework once for all groups.
 """
@@ -13,7 +13,7 @@ import zlib
 from pathlib import Path
 
 import forked
-from parity.checks import check_parity, for_programs
+from parity.checks import check_parity, for_programs, in_mode
 from parity.frontend_trainer import flags
 from parity.programs import Program
 from parity.traces import FINAL, assert_same
@@ -61,7 +61,7 @@ def check_with_a_kill(program: Program) -> None:
 
 
 if __name__ == "__main__":
-    frontend, count = sys.argv[1], int(sys.argv[2])
+    frontend, count, mode = sys.argv[1], int(sys.argv[2]), sys.argv[3]
     modules = [*forked.PRELOAD, "parity.checks", "parity.frontend_trainer", f"parity.frontend_{frontend}"]
     multiprocessing.get_context("forkserver").set_forkserver_preload([*modules, "transformers.optimization"])
-    for_programs(check_with_a_kill, count, f"real heals {frontend}", frontend, shrinks=False)
+    for_programs(in_mode(check_with_a_kill, mode), count, f"real heals {frontend}", frontend, shrinks=False)

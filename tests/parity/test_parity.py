@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from parity.checks import check, check_as_large, for_programs, frontend_of
+from parity.checks import check, check_as_large, for_programs, frontend_of, in_mode
 from parity.optimizers import OPTIMIZERS, SCHEDULERS
 from parity.plants import PLANTS
 from parity.programs import FRONTENDS, Program, optimizers_for
@@ -22,6 +22,7 @@ ENV = os.environ | {
 FULL_BATCHES = {"run": 12, "epochs": 8, "transformers": 8, "lightning": 8, "trainer": 8}
 """Of 50 programs each."""
 REAL_HEALS = {"run": 15, "epochs": 10, "transformers": 10, "lightning": 10, "trainer": 10}
+MODES = ["exact", "float"]
 SHRINKS = "PARITY_PLANT" not in os.environ
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about such small programs
@@ -47,14 +48,16 @@ def test_every_optimizer_and_scheduler_of_torch_is_listed() -> None:
 
 @pytest.mark.variations
 @pytest.mark.parametrize("optimizer", optimizers_for("run"))
-def test_custom_loops(optimizer: str) -> None:
-    for_programs(check, 1, optimizer, "run", optimizer, shrinks=SHRINKS)
+@pytest.mark.parametrize("mode", MODES)
+def test_custom_loops(optimizer: str, mode: str) -> None:
+    for_programs(in_mode(check, mode), 1, optimizer, "run", optimizer, shrinks=SHRINKS)
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(6, marks=pytest.mark.full)])
 @pytest.mark.parametrize("frontend", ["epochs", "transformers", "lightning", "trainer"])
-def test_trainers(frontend: str, count: int) -> None:
-    for_programs(check, count, frontend, frontend, shrinks=SHRINKS)
+@pytest.mark.parametrize("mode", MODES)
+def test_trainers(frontend: str, count: int, mode: str) -> None:
+    for_programs(in_mode(check, mode), count, frontend, frontend, shrinks=SHRINKS)
 
 
 @pytest.mark.full
@@ -70,15 +73,17 @@ def test_one_process_rounds_like_groups_after_a_step_becomes_sequential() -> Non
 
 @pytest.mark.full
 @pytest.mark.parametrize(("frontend", "batch"), [(f, i) for f, count in FULL_BATCHES.items() for i in range(count)])
-def test_many_programs(frontend: str, batch: int) -> None:
-    for_programs(check_as_large if batch % 2 else check, 50, f"{frontend} {batch}", frontend)
+@pytest.mark.parametrize("mode", MODES)
+def test_many_programs(frontend: str, batch: int, mode: str) -> None:
+    for_programs(in_mode(check_as_large if batch % 2 else check, mode), 50, f"{frontend} {batch}", frontend)
 
 
 @pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", FRONTENDS)
-def test_real_groups_that_are_killed(name: str) -> None:
-    command = [sys.executable, "-m", "parity.real_heals", name, str(REAL_HEALS[name])]
+@pytest.mark.parametrize("mode", MODES)
+def test_real_groups_that_are_killed(name: str, mode: str) -> None:
+    command = [sys.executable, "-m", "parity.real_heals", name, str(REAL_HEALS[name]), mode]
     done = subprocess.run(command, env=ENV, capture_output=True, text=True, timeout=1700)
     assert done.returncode == 0, done.stderr[-8000:]
 
@@ -93,7 +98,7 @@ def test_a_few_dozen_programs_catch_a_planted_fault(plant: str) -> None:
         "no:cacheprovider",
         "--maxfail=3",
         "-k",
-        "test_custom_loops or test_trainers",
+        f"(test_custom_loops or test_trainers) and {PLANTS[plant].mode}",
         "--tb=line",
         "--show-capture=no",
     ]

@@ -3,6 +3,7 @@
 Comparing final weights needs loose tolerances, because optimizers such as Adam and Lion amplify rounding noise.
 The plain program therefore runs in lockstep with the record. In each step, its gradient must match the recorded one up
 to summation rounding. It then continues with the recorded values, so all of its state must match bitwise.
+With float accumulation, the gradient itself must match bitwise where `Checker._adds_alike` says so.
 Running statistics are treated like the gradient. The key of a step's second update is the step's number plus 0.5.
 """
 
@@ -119,6 +120,7 @@ class Checker:
         self._magnitudes: dict[str, float] = defaultdict(float)
         """For each parameter, the sum over this step's microbatches of the gradient's largest element."""
         self._unclipped_norms: dict[str, float] = {}
+        self._weights = set[float]()
         self.weight = 1.0
         """Multiplies the gradient of the current microbatch, after the program's hooks have seen it."""
 
@@ -130,6 +132,7 @@ class Checker:
 
     def _weigh(self, name: str, grad: Tensor) -> Tensor:
         grad = grad * self.weight
+        self._weights.add(self.weight)
         # A sparse gradient may list a row several times, and those entries are summed too.
         magnitude = float(grad._values().abs().sum(0).max() if grad.is_sparse else grad.abs().max())
         self._magnitudes[name] += magnitude / self.workload.scaler.get_scale()
@@ -157,6 +160,7 @@ class Checker:
             self._adopt_gradients(step)
         self._magnitudes.clear()
         self._unclipped_norms.clear()
+        self._weights.clear()
         recorded = self.record.losses[step]
         assert loss is None or math.isclose(recorded, loss, rel_tol=1e-14), f"parity: loss {recorded}, not {loss}"
         return recorded
@@ -171,15 +175,30 @@ class Checker:
             expected.copy_(found)
 
     def _adopt_gradients(self, step: float) -> None:
-        tolerances = self._tolerances()
+        tolerances, adds_alike = self._tolerances(), self._adds_alike()
         for name, param in self.workload.params.items():
             found, what = self.record.gradients[step][name], f"parity: gradient of {name} in step {step}"
             assert _layout(found) == _layout(param.grad), f"{what}: found {_layout(found)}, not {_layout(param.grad)}"
             if found is not None:
                 error = float((_widen(found) - _widen(param.grad)).abs().max())
                 size = float(_widen(param.grad).abs().max())
-                assert error <= tolerances[name], f"{what}: off by {error:.3g} > {tolerances[name]:.3g} at {size:.3g}"
+                tolerance = 0.0 if adds_alike and not found.is_sparse else tolerances[name]
+                assert error <= tolerance, f"{what}: off by {error:.3g} > {tolerance:.3g} at {size:.3g}"
+                if adds_alike and self.workload.program.shares == 1:  # further shares may add a zero of the other sign
+                    assert [*describe(found)] == [*describe(param.grad)], f"{what}: its bits differ"
                 param.grad = _copy(found)
+
+    def _adds_alike(self) -> bool:
+        """Return whether float accumulation has added this step's gradients in the plain program's order and precision.
+
+        That is so with one share, or one for each microbatch, unless a weight rounds. Three or more 16-bit terms are
+        added in float32, and the built-in trainer clips with a norm of its own.
+        """
+        program = self.workload.program
+        is_in_order = program.shares == program.microbatches and (program.shares == 2 or program.dtype != "bfloat16")
+        is_unweighted = len(self._weights) == 1 and math.log2(*self._weights).is_integer()
+        clips_alike = program.frontend != "trainer" or not program.clip
+        return (program.shares == 1 or is_in_order) and is_unweighted and clips_alike
 
     def finish(self) -> None:
         self._check_state(FINAL)
