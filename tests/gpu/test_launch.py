@@ -29,8 +29,10 @@ def launch(gpu: Runner, directory: Path, script: Path, *args: str, **env: str) -
     ("kind", "ranks", "backend"),
     [("in_backward", 1, "gloo"), ("scaled", 1, "nccl"), ("ddp", 2, "gloo"), ("fsdp", 2, "gloo"), ("fsdp", 2, "nccl")],
 )
-def test_a_kill_changes_no_bit(kind: str, ranks: int, backend: str, gpu: Runner, tmp_path: Path) -> None:
-    args = (f"--ranks-per-group={ranks}", "--", kind)
+@pytest.mark.parametrize("mode", ["exact", "float"])
+def test_a_kill_changes_no_bit(kind: str, ranks: int, backend: str, mode: str, gpu: Runner, tmp_path: Path) -> None:
+    """With float accumulation, each of the two groups has two terms."""
+    args = (*[f"--data-parallel={4 * ranks}"] * (mode == "float"), f"--ranks-per-group={ranks}", "--", kind)
     alone = launch(gpu, tmp_path / "alone", LOOP, "--groups=1", *args)
     options = (*TWO_GROUPS, f"--fault_tolerance.process_group={backend}")
     killed = launch(gpu, tmp_path / "killed", LOOP, *options, *args, MOMENTS="1:3:update")

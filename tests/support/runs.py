@@ -99,6 +99,16 @@ def reference(ranks: int = 1, **trajectory: Any) -> Audit:
     return report
 
 
+@functools.cache
+def float_reference(groups: int, ranks: int = 1, **trajectory: Any) -> Audit:
+    """Return the audit of an uninterrupted run with float accumulation, which has a term for each of its groups."""
+    run_dir = Path(tempfile.mkdtemp(prefix="float-", dir=scratch()))
+    Launch(run_dir, groups, ranks=ranks, training__accumulation="float", **trajectory).end_in_order()
+    report = audit(read_events(run_dir))
+    assert report.finished and not report.broken
+    return report
+
+
 # --- Processes -------------------------------------------------------------------------------------
 
 

@@ -15,7 +15,16 @@ MARKERS = [FAULT_DIR / fault for fault in os.environ.get("MOMENTS", "").split()]
 
 
 def inject_fault(replica_id: int, step: int, point: str) -> None:
-    """Inject the next fault if it is due at this point.
+    """Inject the next fault if it is due at this point. The arguments are those of `is_due`."""
+    if marker := is_due(replica_id, step, point):
+        if pause_s := marker.name.split(":")[3:]:
+            time.sleep(float(pause_s[0]))
+        else:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def is_due(replica_id: int, step: int, point: str) -> Path | None:
+    """If the next fault is due at this point, record that it has happened, and return its marker file.
 
     Args:
         replica_id: The number of this group.
@@ -26,16 +35,13 @@ def inject_fault(replica_id: int, step: int, point: str) -> None:
         (FAULT_DIR / f"g{replica_id}").touch()
     marker = next((marker for marker in MARKERS if not marker.exists()), None)
     if marker is None:
-        return
-    group, first_step, fault_point, *pause_s = marker.name.split(":")
+        return None
+    group, first_step, fault_point, *_ = marker.name.split(":")
     if int(group) != replica_id or step < int(first_step) or fault_point != point:
-        return
+        return None
     previous = MARKERS[MARKERS.index(marker) - 1]
     alive_marker = FAULT_DIR / f"g{previous.name[0]}"
     if marker != MARKERS[0] and alive_marker.stat().st_mtime_ns <= previous.stat().st_mtime_ns:
-        return
+        return None
     marker.touch()
-    if pause_s:
-        time.sleep(float(pause_s[0]))
-    else:
-        os.kill(os.getpid(), signal.SIGKILL)
+    return marker

@@ -19,15 +19,18 @@ import pytest
 from paths import ROOT
 from runs import (
     STEPS,
+    UNITS,
     Event,
     Launch,
     alive,
     command_line,
     end_all,
     eventually,
+    float_reference,
     groups_of,
     name_of,
     reference,
+    same_bits,
     tiny_disk,
     wasted,
 )
@@ -35,6 +38,7 @@ from runs import (
 from outlast.audit import audit
 from outlast.events import from_ranges, read_events
 from outlast.state.storage import checkpoint_files
+from outlast.utils.startup_notices import NO_SHARES
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
@@ -215,12 +219,16 @@ def test_no_step_commits_with_fewer_than_min_replica_size_groups(tmp_path: Path)
     assert {len(groups_of(e)) for e in run.events("commit")} == {2}
 
 
-def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path) -> None:
+@pytest.mark.parametrize("groups", [3, 4])
+def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: int) -> None:
+    """If the microbatches divide evenly among the groups, faults change no bit either."""
     floats: dict[str, Any] = {"training__accumulation": "float"}
     expected = reference(**floats)
     chaos = "kill every 1700ms times 4; stop g1 for 1s at step 15; kill lighthouse at step 20"
-    run = Launch(tmp_path / "run", 3, chaos, training__min_unit_ms=40, **floats)
-    run.end_in_order(0)
+    run = Launch(tmp_path / "run", groups, chaos, training__min_unit_ms=40, **floats)
+    assert (NO_SHARES in run.end_in_order(0)) == bool(UNITS % groups)
+    if not UNITS % groups:
+        same_bits(run.run_dir, float_reference(groups))
     report = audit(run.events())
     assert report.broken == () and report.finished and report.samples_exactly_once
     same = ("step", "samples", "data", "tokens", "lr", "skipped")

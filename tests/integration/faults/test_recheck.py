@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from paths import SUPPORT
-from runs import STEPS, Launch, reference
+from runs import STEPS, Launch, float_reference, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit
@@ -65,12 +65,14 @@ def test_a_lagging_group_waits_until_all_faulty_groups_have_left() -> None:
     [("1 6 0.3", 1, False), ("2 7 1", 0.05, True)],
     ids=["intermittent, with everything rechecked", "constant, detected some steps later"],
 )
+@pytest.mark.parametrize("mode", ["exact", "float"])
 def test_a_corrupting_host_is_quarantined_and_the_result_is_correct(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, share: float, rolls_back: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, share: float, rolls_back: bool, mode: str
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
     (tmp_path / "run.wrong").write_text(fault)
     overrides = {"job__trainer": "computes_wrong:ComputesWrong", "fault_tolerance__recheck": share}
+    overrides["training__accumulation"] = mode
     run = Launch(tmp_path / "run", 3, checkpoint__interval=3, training__min_unit_ms=5, **overrides)
     output = run.end_in_order()
     group = int(fault[0])
@@ -80,6 +82,7 @@ def test_a_corrupting_host_is_quarantined_and_the_result_is_correct(
     assert last_commit(run.run_dir) == STEPS, "the last commit is correct despite the rollback"
     report, done = audit(run.events()), checkpoint_files.done_marker(run.run_dir)
     assert report.broken == () and report.finished and done and report.checked_units
-    assert report.final_digest == done["digest"] == reference(1).final_digest
+    expected = reference(1) if mode == "exact" else float_reference(3)
+    assert report.final_digest == done["digest"] == expected.final_digest
     rejected = Counter(e["group"] for e in run.events("exit") if e["code"] == 2)
     assert rejected == {group: 1}, "it isn't readmitted"
