@@ -176,6 +176,8 @@ class Checker:
 
     def _adopt_gradients(self, step: float) -> None:
         tolerances, adds_alike = self._tolerances(), self._adds_alike()
+        # Adding 0.0 turns -0.0 into 0.0: for a term without the gradient, or in plain PyTorch after zeroing in place.
+        has_same_zeros = self.workload.program.shares == 1 and self.workload.program.zero_grad != "in_place"
         for name, param in self.workload.params.items():
             found, what = self.record.gradients[step][name], f"parity: gradient of {name} in step {step}"
             assert _layout(found) == _layout(param.grad), f"{what}: found {_layout(found)}, not {_layout(param.grad)}"
@@ -184,7 +186,7 @@ class Checker:
                 size = float(_widen(param.grad).abs().max())
                 tolerance = 0.0 if adds_alike and not found.is_sparse else tolerances[name]
                 assert error <= tolerance, f"{what}: off by {error:.3g} > {tolerance:.3g} at {size:.3g}"
-                if adds_alike and self.workload.program.shares == 1:  # further shares may add a zero of the other sign
+                if adds_alike and has_same_zeros:
                     assert [*describe(found)] == [*describe(param.grad)], f"{what}: its bits differ"
                 param.grad = _copy(found)
 
