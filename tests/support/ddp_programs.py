@@ -207,6 +207,7 @@ def record_exchanges() -> None:
     """Make group 0 write to exchanges.txt whether each all-reduce between groups starts during a backward pass."""
     kind = import_module("outlast.gradients.term_exchange").TermExchange
     start = kind.start
+    import_module("outlast.gradients.sum_buffer").PIECE_BYTES["cpu"] = 1024  # a single chunk wouldn't overlap
 
     def recorded(self: Any, *args: Any) -> None:
         if self._size > 1 and not self._rank:

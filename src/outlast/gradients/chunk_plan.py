@@ -69,7 +69,6 @@ def plan_chunks(reports: Sequence[ChunkReport], basis: int) -> ChunkPlan:
     for group, report in enumerate(reports):
         for chunk in report.final:
             holders.setdefault(chunk, []).append(group)
-    # One source even if all have the chunk: means from different attempts may differ in their rounding.
     return ChunkPlan(sources={chunk: groups[chunk % len(groups)] for chunk, groups in holders.items()})
 
 

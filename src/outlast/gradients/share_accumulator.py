@@ -83,6 +83,8 @@ class ShareAccumulator(Accumulator):
         self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size)
         scale = 2.0 ** -math.ceil(math.log2(unit_tokens))
         reduction = TermReduction(layout, ranges, units, units + validation_units, scale)
+        # A single chunk is complete only when the backward pass is. Ranks would have to agree on their numbers.
+        reduction.can_overlap = layout.num_chunks > 1 or ranks.size > 1
         super().__init__(params, [], ranks, ShareWatcher(params, reduction, ranks, self._replicated), reduction)
         self.grad = torch.empty(0, device="cpu")
         self.complete: Callable[[], None] | None = None

@@ -42,8 +42,6 @@ class TermReduction(Reduction):
         on_device: Whether the means stay on the device, as in DDP, because the transport doesn't pass through the host.
     """
 
-    can_overlap = True
-
     def __init__(
         self, layout: ChunkLayout, ranges: GradientRanges, num_microbatches: int, num_slots: int, scale: float
     ) -> None:

@@ -308,9 +308,8 @@ class MicrobatchRunner:
             self._gradients = self._gradient_versions()
 
     def _gradient_versions(self) -> list[tuple[int, int]]:
-        read: Any = (
-            torch._C.TensorBase.grad
-        )  # the run takes a read of `p.grad` for a change, and repeats the all-reduce
+        # The run would take a read of `p.grad` for a change, and repeat the all-reduce.
+        read: Any = torch._C.TensorBase.grad
         return [(id(g), g._version) for g in map(read.__get__, self._trainer.model.parameters()) if g is not None]
 
     def _read(self, step: int, slot: int) -> tuple[Any, dict[str, Any], Any]:

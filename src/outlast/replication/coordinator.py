@@ -44,7 +44,8 @@ from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
-from outlast.replication.recovery import Recovery, has_custom_update
+from outlast.replication.recovery import Recovery
+from outlast.replication.state_loader import has_custom_update
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.state.checkpoint.state_dict import copy_state, fast_digest
 from outlast.state.storage.checkpoint_files import checkpoints_dir, is_complete

@@ -17,7 +17,7 @@ from outlast.parallel.full_tensors import gather
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
-from outlast.replication.state_loader import StateLoader
+from outlast.replication.state_loader import StateLoader, has_custom_update
 from outlast.replication.transfer.client import Donor, FetchedPayload, fetch
 from outlast.replication.transfer.server import PayloadServer
 from outlast.replication.transfer.snapshot_cache import SnapshotCache, state_name, update_name
@@ -28,11 +28,6 @@ if TYPE_CHECKING:
 
 USER_PROGRAM_COPY_S = 1.0
 """How long a custom loop waits while its state is copied for peers, as its next step may edit tensors in place."""
-
-
-def has_custom_update(engine: Engine) -> bool:
-    """Return whether a user's loop applies the updates that all groups share, which they then compare."""
-    return engine.workload.spec.is_user_program and engine.sync.is_synchronous
 
 
 class Recovery(StateLoader):

@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from outlast.semisync.strategy import SemiSync
 
 
+def has_custom_update(engine: Engine) -> bool:
+    """Return whether a user's loop applies the updates that all groups share, which they then compare."""
+    return engine.workload.spec.is_user_program and engine.sync.is_synchronous
+
+
 class StateLoader(ABC):
     """Base class that brings a lagging group up to date, with all its ranks agreeing on each outcome.
 
@@ -95,7 +100,8 @@ class StateLoader(ABC):
         """
         engine = self._engine
         unsharded = engine.coordinator.num_exchanging_ranks < self._ranks.size
-        state_hash = slice_digest(engine.replicated_tensors(), step, unsharded, by_tensor)
+        is_covered = has_custom_update(engine)  # by the hash of the last update
+        state_hash = "-" if is_covered else slice_digest(engine.replicated_tensors(), step, unsharded, by_tensor)
         by_rank = self._ranks.all([seal, totals_hash, state_hash])[: 1 if unsharded else None]
         return seal if all(each[0] == seal for each in by_rank) else 0, " ".join(f"{a} {b}" for _, a, b in by_rank)
 
