@@ -25,7 +25,7 @@ def train(flavor: str, dtype: str, threads: int, num_bytes: int) -> str:
     """Train with exact accumulation, and return a hash of every step's gradient and of the final state."""
     import torch
 
-    from outlast.gradients.accumulator import make_accumulator
+    from outlast.gradients.float_accumulator import make_accumulator
     from outlast.gradients.norms import sum_of_squares
     from outlast.state.checkpoint.state_dict import digest, named_state
     from outlast.trainer.config import Model, Optimizer

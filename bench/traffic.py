@@ -40,8 +40,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from outlast.events import NullEventLog
-from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait, make_accumulator
+from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait
 from outlast.gradients.chunk_exchange import ChunkExchange
+from outlast.gradients.float_accumulator import make_accumulator
 from outlast.gradients.overlap import Background
 from outlast.gradients.share_accumulator import ShareAccumulator
 from outlast.gradients.shares import divide

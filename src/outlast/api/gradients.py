@@ -1,4 +1,7 @@
-"""The gradient accumulator of a script, whose trained parameters may change between steps."""
+"""The gradient accumulator of a script, whose trained parameters may change between steps.
+
+A rank imports only the modules of its own mode and layout.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -15,20 +18,12 @@ from outlast.errors import UserError
 from outlast.gradients.accumulator import ExactAccumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.interface import Accumulator
-from outlast.gradients.mesh_gradients import MeshGradients, check_replicas
 from outlast.gradients.microbatch_stats import SPARSE
 from outlast.gradients.norms import norm_by_rows, norm_by_tensors
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
-from outlast.gradients.rank_accumulator import (
-    ReplicatedModelAccumulator,
-    ShardedModelAccumulator,
-    check_layout,
-    is_sharded,
-)
-from outlast.gradients.share_accumulator import ShardedShareAccumulator, ShareAccumulator
 from outlast.gradients.watcher import Expected
 from outlast.parallel import Ranks
-from outlast.parallel.shards import local
+from outlast.parallel.shards import is_sharded, local
 from outlast.state.checkpoint.serialization import memory_of
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.utils.startup_notices import LARGE_SUMS
@@ -79,15 +74,21 @@ class GradientManager:
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
         self._aliases, self._uses_nccl = set[int](), engine.config.fault_tolerance.process_group == "nccl"
-        if not self._ranks.layout:
+        if self._ranks.size > 1 and not self._ranks.layout:
+            from outlast.gradients.rank_accumulator import check_layout
+
             check_layout(objects.parameters(), objects.modules(), self._ranks)
         self._build(trained := objects.trained_parameters())
         if self.mesh:
-            check_replicas(trained, self._ranks, is_initial=True)
+            self.mesh.check_replicas(trained, is_initial=True)
 
     def _build(self, trained: dict[str, Tensor]) -> None:
         self._trained, self.params, self._signature = trained, list(trained.values()), _signature(trained)
-        self.mesh = mesh = MeshGradients(trained, self._objects.modules(), self._ranks) if self._ranks.layout else None
+        self.mesh = mesh = None
+        if self._ranks.layout:
+            from outlast.gradients.mesh_gradients import MeshGradients
+
+            self.mesh = mesh = MeshGradients(trained, self._objects.modules(), self._ranks)
         self.num_elements = mesh.num_elements if mesh else sum(p.numel() for p in self.params)
         ranges = GradientRanges(mesh.slots if mesh else trained, self._num_microbatches, "tracking")
 
@@ -106,15 +107,20 @@ class GradientManager:
         elif self._ranks.size == 1:
             accumulator = make(self.params)
             accumulator.retains = accumulator.grad.nbytes * self._num_microbatches <= RETAINED_BYTES
-        elif any(map(is_sharded, self._objects.modules())):
-            accumulator = ShardedModelAccumulator(make, self.params, self._objects.modules(), self._ranks)
         else:
-            accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks)
+            from outlast.gradients.rank_accumulator import ReplicatedModelAccumulator, ShardedModelAccumulator
+
+            if any(map(is_sharded, modules := self._objects.modules())):
+                accumulator = ShardedModelAccumulator(make, self.params, modules, self._ranks)
+            else:
+                accumulator = ReplicatedModelAccumulator(make, self.params, self._ranks)
         folder = accumulator.folder
         folder.is_enabled, folder.on_disabled, folder.hooks.frees = self._folds, self._stop_folding, self.frees
         return accumulator
 
     def _build_float(self, ranges: GradientRanges) -> Accumulator:
+        from outlast.gradients.share_accumulator import ShardedShareAccumulator, ShareAccumulator
+
         ranks, modules, sizes = self._ranks, self._objects.modules(), (self._num_microbatches, NOMINAL_TARGETS)
         if mesh := self.mesh:
             accumulator = ShareAccumulator(list(mesh.slots.values()), *sizes, ranks, ranges=ranges)

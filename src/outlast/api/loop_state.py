@@ -20,10 +20,8 @@ from outlast.api.unseeded_resume import UnseededResume
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import StorageError, UserError
-from outlast.gradients.mesh_gradients import check_replicas
 from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix, differing_tensor
-from outlast.gradients.rank_accumulator import is_sharded
-from outlast.parallel.shards import local
+from outlast.parallel.shards import is_sharded, local
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.state.export_restore import export_state, restore_flags, restore_state
@@ -138,8 +136,8 @@ class CustomLoopState:
         """
         if self._engine.nondeterminism or not self._engine.config.training.deterministic:
             return
-        if self._ranks.layout:
-            check_replicas(self.objects.trained_parameters(), self._ranks, is_initial=False)
+        if mesh := self.gradients.mesh:
+            mesh.check_replicas(self.objects.trained_parameters(), is_initial=False)
         elif not self._has_updated or (self._is_sharded and not self._is_loaded):  # `hash_update` skips sharded models
             self.reject_if_new(describe_split_optimizer(self.objects, self._captured.shared, self._ranks))
 

@@ -33,7 +33,7 @@ class ShareSetup:
         self, config: Settings, workload: Workload, ranks: Ranks, events: EventLog, log: Callable[[str], None]
     ) -> None:
         ft, accumulator = config.fault_tolerance, workload.accumulator
-        self._workload, self._events, self._log, self._has_peers = workload, events, log, ft.enable
+        self._workload, self._event_log, self._log, self._has_peers = workload, events, log, ft.enable
         self._is_used = config.training.accumulation == "float" and not ft.semi_sync_method
         self._per_term = ranks.size if accumulator.divides_microbatches else 1
         self._has_started, self._is_mixed = False, ft.mixed_hardware
@@ -91,7 +91,7 @@ class ShareSetup:
                     f"{OTHER_SHARES} {_describe(self.counts)} instead of {_describe(stored)}, so rounding differs"
                 )
         if self._has_started and self.counts != before:
-            self._events.emit("shares", shares=self.counts)
+            self._event_log.emit("shares", shares=self.counts)
             self.on_start()
 
 

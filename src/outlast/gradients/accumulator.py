@@ -1,10 +1,8 @@
-"""The accumulators that leave a step's mean gradient in one flat buffer.
+"""The accumulator that sums the gradients of a step's microbatches in a flat buffer, in int64 fixed point.
 
-`ExactAccumulator` sums in int64 fixed point. Integer addition is associative, so the result is bitwise identical in any
-order and however the microbatches are divided among groups. `FloatAccumulator` sums the same samples in shares.
-
-Both keep counters (the *ledger*) beside the gradients (`microbatch_stats.py`). In a group with several ranks, each
-rank holds the sums of its shards, and all ranks hold the same counters.
+Integer addition is associative, so the result is bitwise identical in any order and however the microbatches are
+divided among groups. The counters (the *ledger*) are kept beside the gradients (`microbatch_stats.py`). In a group with
+several ranks, each rank holds the sums of its shards, and all ranks hold the same counters.
 """
 
 import math
@@ -24,8 +22,7 @@ from outlast.gradients.interface import Totals as Totals
 from outlast.gradients.microbatch_stats import BAD, COUNT, DATA, DENSE, TOKENS
 from outlast.gradients.microbatch_stats import IncompleteStepError as IncompleteStepError
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, peak_exponents
-from outlast.gradients.numerics.flat_gradients import flat_dtype, flat_size, flatten_bucket, shaped_like
-from outlast.gradients.share_accumulator import ShareAccumulator
+from outlast.gradients.numerics.flat_gradients import flatten_bucket, shaped_like
 from outlast.gradients.sum_buffer import PIECE_BYTES as PIECE_BYTES
 from outlast.gradients.sum_buffer import SumBuffer
 from outlast.gradients.sum_reduction import SumReduction
@@ -210,75 +207,3 @@ class ExactAccumulator(Accumulator):
 
 GradientAccumulator = ExactAccumulator
 """The original name of the class."""
-
-
-class FloatAccumulator(ShareAccumulator):
-    """A `ShareAccumulator` that takes the arguments of `ExactAccumulator`, and also has its flat `grad`.
-
-    That buffer exists only from `settle` to `clear`. Without `in_place`, `p.grad` never holds more than one microbatch.
-    """
-
-    keeps_mean = False
-
-    def __init__(
-        self,
-        params: Sequence[Tensor],
-        units: int,
-        unit_tokens: int,
-        ranks: Ranks | None = None,
-        validation_units: int = 0,
-        ranges: GradientRanges | None = None,
-        in_place: bool = False,
-    ) -> None:
-        super().__init__(params, units, unit_tokens, ranks, validation_units, ranges)
-        self._lends, self._sizes = in_place, [flat_size(p) for p in self.params]
-        self.size = sum(self._sizes)
-
-    def split(self, flat: Tensor) -> list[Tensor]:
-        """Split a flat tensor into one view per parameter."""
-        return list(flat.split(self._sizes))
-
-    def _allocate(self) -> list[Tensor]:
-        self.grad = torch.empty(self.size, dtype=flat_dtype(self.params), device=self._layout.device)
-        self.means = [*map(shaped_like, flats := self.split(self.grad), self.params)]
-        return flats
-
-    def _finish_mean(self) -> None:
-        flats = self._allocate()
-        for chunk in self._layout.own:
-            chunk.write(flats, self.reduction.mean_of(chunk))
-
-    def commit(self, totals: Totals) -> None:
-        super().commit(totals)
-        self.reduction.terms = []
-
-    def export_mean(self) -> Tensor:
-        return self.grad
-
-    def _load_mean(self, mean: Tensor) -> None:
-        self.reduction.clear()
-        self._allocate()
-        self.grad.copy_(mean)
-
-    def hand_out(self, reuses_memory: bool = False) -> None:
-        Accumulator.hand_out(self)
-
-    def clear(self) -> None:
-        super().clear()
-        self.grad = self.grad.new_empty(0)
-
-
-def make_accumulator(
-    kind: str,
-    params: Sequence[Tensor],
-    units: int,
-    unit_tokens: int,
-    ranks: Ranks | None = None,
-    validation_units: int = 0,
-    ranges: GradientRanges | None = None,
-    in_place: bool = False,
-) -> ExactAccumulator | FloatAccumulator:
-    """Create the accumulator that `training.accumulation` names: `kind` is "exact" or "float"."""
-    return {"exact": ExactAccumulator, "float": FloatAccumulator}[kind](
-        params, units, unit_tokens, ranks, validation_units, ranges, in_place
-    )

@@ -44,7 +44,7 @@ class MeshGradients:
 
     def __init__(self, trained: Mapping[str, Tensor], modules: Sequence[nn.Module], ranks: Ranks) -> None:
         assert ranks.layout is not None
-        self._layout, self._params = (layout := ranks.layout), list(trained.values())
+        self._ranks, self._layout, self._params = ranks, (layout := ranks.layout), list(trained.values())
         managed = fsdp_parameter_ids(modules)
         if error := ranks.error(_unsupported(trained, modules, managed, layout)):
             raise ConfigError(error)
@@ -75,25 +75,25 @@ class MeshGradients:
         for dim, params in self._unreduced.items():
             _all_reduce(params, self._layout.mesh.get_group(dim))
 
+    def check_replicas(self, params: Mapping[str, Tensor], is_initial: bool) -> None:
+        """Check that ranks which hold the same part of a parameter have equal values. All ranks call this together.
 
-def check_replicas(params: Mapping[str, Tensor], ranks: Ranks, is_initial: bool) -> None:
-    """Check that ranks which hold the same part of a parameter have the same values. All ranks call this together.
-
-    Raises:
-        UserError: They don't.
-    """
-    if not (name := next(filter(None, ranks.all(next(iter(unequal_replicas(params, ranks)), ""))), "")):
-        return
-    if is_initial:
-        raise ConfigError(
-            f"{name.removeprefix('model.')} differs between ranks of one stage that don't shard it as a DTensor: "
-            "expected the same values; set the same seed on these ranks, or shard it with distribute_tensor"
+        Raises:
+            UserError: They don't.
+        """
+        ranks = self._ranks
+        if not (name := next(filter(None, ranks.all(next(iter(unequal_replicas(params, ranks)), ""))), "")):
+            return
+        if is_initial:
+            raise ConfigError(
+                f"{name.removeprefix('model.')} differs between ranks of one stage that don't shard it as a DTensor: "
+                "expected the same values; set the same seed on these ranks, or shard it with distribute_tensor"
+            )
+        raise UserError(
+            f"the replicas of {name.removeprefix('model.')} differ after an update: expected the same gradient on all "
+            "ranks that hold it; give tensor-parallel ranks the same batch, and make a parameter that sees a part of "
+            "the sequence a DTensor, as SequenceParallel does"
         )
-    raise UserError(
-        f"the replicas of {name.removeprefix('model.')} differ after an update: expected the same gradient on all "
-        "ranks that hold it; give tensor-parallel ranks the same batch, and make a parameter that sees a part of the "
-        "sequence a DTensor, as SequenceParallel does"
-    )
 
 
 def _holders(p: Tensor, layout: MeshLayout) -> set[int]:

@@ -314,11 +314,6 @@ def check_layout(params: Mapping[str, Tensor], modules: Sequence[nn.Module], ran
         )
 
 
-def is_sharded(model: nn.Module) -> bool:
-    """Return whether any of the model's parameters is sharded across ranks."""
-    return any(isinstance(p, DTensor) for p in model.parameters())
-
-
 def _world_group() -> dist.ProcessGroup:
     """Return the default process group, whose backend supports the model's device."""
     group = dist.group.WORLD

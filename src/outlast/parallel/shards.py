@@ -47,6 +47,11 @@ def reshard(model: nn.Module) -> None:
         module.reshard()
 
 
+def is_sharded(model: nn.Module) -> bool:
+    """Return whether any of the model's parameters is sharded across ranks."""
+    return any(isinstance(p, DTensor) for p in model.parameters())
+
+
 def fsdp_parameter_ids(modules: Sequence[nn.Module]) -> set[int]:
     """Return the `id` of each parameter that FSDP2 shards."""
     wrapped = [m for module in modules for m in fsdp_modules(module) if isinstance(m, nn.Module)]

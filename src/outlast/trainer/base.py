@@ -26,7 +26,8 @@ from outlast.engine.step_plan import MicrobatchResult
 from outlast.engine.tasks import TaskKind
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
-from outlast.gradients.accumulator import ExactAccumulator, Exchange, FloatAccumulator, Totals, make_accumulator
+from outlast.gradients.accumulator import ExactAccumulator, Exchange, Totals
+from outlast.gradients.float_accumulator import FloatAccumulator, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.norms import sum_of_squares
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges

@@ -42,7 +42,7 @@ def test_the_faulty_group_is_identified_once_all_have_recomputed(
 
 def test_a_lagging_group_waits_until_all_faulty_groups_have_left() -> None:
     """Each group that is ahead has an intermittent error, in a different microbatch."""
-    rules = ProtocolRules("c", units=4, steps=9, num_groups=3, min_groups=1, exact=True, fingerprint={}, recheck=1.0)
+    rules = ProtocolRules("c", 4, steps=9, num_groups=3, min_groups=1, reproducible=True, fingerprint={}, recheck=1.0)
 
     def member(name: str, step: int, hashes: dict[int, tuple[int, ...]]) -> MemberInfo:
         counts = dict.fromkeys(("nonce", "heals", "failures", "exclusions", "floor", "pace", "catch_ups"), 0)

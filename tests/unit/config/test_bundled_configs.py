@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from paths import ROOT
 
-from outlast.gradients.accumulator import make_accumulator
+from outlast.gradients.float_accumulator import make_accumulator
 from outlast.parallel.shards import local
 from outlast.trainer.config import Config, check_config, load_config
 from outlast.trainer.models import build

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from outlast.gradients import sum_buffer, terms
 from outlast.gradients.accumulator import (
     ExactAccumulator,
-    FloatAccumulator,
     GradientAccumulator,
     IncompleteStepError,
     Totals,
 )
+from outlast.gradients.float_accumulator import FloatAccumulator
 from outlast.gradients.microbatch_stats import BAD as BAD_COLUMN
 from outlast.gradients.numerics.fixed_point_ranges import DEFAULT_LIMIT, OutOfRangeError
 from outlast.trainer.models import token_loss

@@ -11,7 +11,7 @@ from torch import nn
 
 from outlast.api import gradients
 from outlast.errors import ConfigError
-from outlast.gradients.rank_accumulator import is_sharded
+from outlast.parallel.shards import is_sharded
 
 OPTION = "accumulate_in_backward"
 

@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from outlast.config import Settings
 from outlast.config.settings import marked_values
 from outlast.data.private_generators import PrivateGenerators
-from outlast.gradients.rank_accumulator import is_sharded
 from outlast.parallel import Ranks
+from outlast.parallel.shards import is_sharded
 from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.fingerprint.hyperparameters import (

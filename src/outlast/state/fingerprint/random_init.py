@@ -22,7 +22,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from outlast.gradients.rank_accumulator import is_sharded
+from outlast.parallel.shards import is_sharded
 from outlast.state.fingerprint.entries import FingerprintEntries
 from outlast.state.storage.checkpoint_files import done_marker
 from outlast.state.storage.run_identity import INITIAL_STATE
