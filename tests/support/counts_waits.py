@@ -27,7 +27,7 @@ class CountsWaits(Trainer):
 
         def record() -> None:
             functions = {frame.f_code.co_name for frame, _ in traceback.walk_stack(None)}
-            thread = threading.current_thread().name.partition("_")[0]
+            thread = threading.current_thread().name.partition("_")[0].partition(" of ")[0]
             waits.append(next((name for name in LISTED_SEPARATELY if name in functions), thread))
 
         with on_host_wait(record):
