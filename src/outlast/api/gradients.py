@@ -289,9 +289,9 @@ class GradientManager:
         for name, p in self._trained.items():
             if cleared.get(name) and p.grad is None:
                 p.grad = prior[name][1].zero_() if name in prior else torch.zeros_like(p)
-        return (
-            (norm_by_rows if self.is_exact else norm_by_tensors)(self.assigned(), self._ranks) if norm is None else norm
-        )
+        if not self.is_exact:
+            return norm_by_tensors(self.assigned(), self._ranks)
+        return norm_by_rows(self.assigned(), self._ranks) if norm is None else norm
 
     def assign_zeros(self) -> None:
         """Give a zero gradient to each trained parameter whose gradient wasn't sparse in the last step."""

@@ -5,7 +5,6 @@ divided among groups. The counters (the *ledger*) are kept beside the gradients 
 several ranks, each rank holds the sums of its shards, and all ranks hold the same counters.
 """
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -66,7 +65,7 @@ class ExactAccumulator(Accumulator):
         self.device = params[0].device if params else ranks.device
         self.buffer = SumBuffer(params, ranges, self.device, in_place)
         self.num_slots, self.size = units + validation_units, len(self.buffer.grad)
-        reduction = SumReduction(self.buffer, ranges, units, self.num_slots, 2.0 ** -math.ceil(math.log2(unit_tokens)))
+        reduction = SumReduction(self.buffer, ranges, units, self.num_slots, unit_tokens)
         means = [shaped_like(part, p) for part, p in zip(self.split(self.buffer.grad), params, strict=True)]
         super().__init__(params, means, ranks, Folder(params, reduction, ranks, self._add_bucket), reduction)
         self.grad = self.buffer.grad

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 import xxhash
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 
 from outlast.engine.tasks import Task
 from outlast.events import HASH_BITS
@@ -20,8 +21,8 @@ from outlast.gradients import side_values
 from outlast.gradients.exchange import AttemptInfo, Exchange
 from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, DENSE, LENGTH, SPARSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
-from outlast.gradients.numerics.flat_gradients import gradient_of, sparse_indices, view_like
-from outlast.gradients.numerics.microbatch_check import combine_hashes, tensor_hash
+from outlast.gradients.numerics.flat_gradients import gradient_of, scale_, sparse_indices, view_like
+from outlast.gradients.numerics.microbatch_check import combine_hashes, gradient_hash, tensor_hash
 from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import Reduction
@@ -127,6 +128,7 @@ class Accumulator(ABC):
         self.units, self.scale, self.ranges = reduction.num_microbatches, reduction.scale, reduction.ranges
         self.settled = reduction.counters
         self._observer: Observer | None = None
+        self._hasher: xxhash.xxh3_64 | None = None
         self.always_hashes = self.is_trial = self._keeps_trial_gradients = False
         self._lent: list[weakref.ref[Tensor]] = []
         """The gradients that `hand_out` has assigned since the last `clear`."""
@@ -165,9 +167,7 @@ class Accumulator(ABC):
             return
         if self.folder.hooks.taken:
             self.folder.disable()
-        for p in self.params:
-            if p.grad is not None:
-                p.grad.detach().mul_(previous / factor)
+        scale_([p.grad.detach() for p in self.params if p.grad is not None], previous / factor)
 
     def expect(self, factor: float) -> None:
         """Announce the multiplier for the gradients of the next backward pass."""
@@ -410,10 +410,21 @@ class Accumulator(ABC):
 
     def start_hash(self) -> None:
         """Start hashing the next microbatch's gradients, which its backward pass may free or scatter."""
-        self._hashes = self.folder.hooks.summarize(tensor_hash)
+        if self.scatters_in_backward:
+            self._hasher = xxhash.xxh3_64()
+        else:
+            self._hashes = self.folder.hooks.summarize(tensor_hash)
+
+    def _hash_unsharded(self, grad: Tensor) -> None:
+        """Add a gradient that FSDP2 is about to scatter to the current microbatch's hash, if that has one."""
+        if self._hasher is not None:
+            self._hasher.update(digest_input(grad))
 
     def finish_hash(self) -> int:
         """Return a hash of the gradients of the microbatch that this rank, or its mesh, has just computed."""
+        if (hasher := self._hasher) is not None:
+            self._hasher = None
+            return hasher.intdigest() ^ gradient_hash([p for p in self.params if not isinstance(p, DTensor)])
         own = combine_hashes(self._hashes.results())
         return combine_hashes(self.ranks.all(own)) if self.ranks.layout else own
 

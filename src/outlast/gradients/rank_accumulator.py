@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-import xxhash
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 
@@ -27,8 +26,6 @@ from outlast.gradients.interface import Accumulator, Observer
 from outlast.gradients.microbatch_stats import COUNT, DENSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
 from outlast.gradients.numerics.flat_gradients import flat_size
-from outlast.gradients.numerics.microbatch_check import gradient_hash
-from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import IS_INVALID
 from outlast.gradients.watcher import Expected
@@ -158,8 +155,6 @@ class ShardedModelAccumulator(PerRankAccumulator):
         super().__init__(make(unsharded), group := make(params), group, ranks)
         self._expected: Callable[[], Expected | None] = lambda: None
         """Describes the current microbatch. Without that, the all-reduce between groups doesn't overlap with it."""
-        self._hasher: xxhash.xxh3_64 | None = None
-        """An optional hash that is updated with this rank's unsharded gradients before they are scattered."""
         self._is_bad = torch.zeros((), dtype=torch.bool, device=ranks.device)
         self._pending: tuple[Tensor, Tensor] | None = None
         self._stream: torch.cuda.Stream | None = None
@@ -175,8 +170,7 @@ class ShardedModelAccumulator(PerRankAccumulator):
             if previous and previous != self._stream:
                 self._stream.wait_stream(previous)
         grad = grad.to(torch.promote_types(grad.dtype, torch.float32))
-        if self._hasher is not None:
-            self._hasher.update(digest_input(grad))
+        self._hash_unsharded(grad)
         if not self.factor:
             return torch.zeros_like(grad)
         self._is_bad |= ~torch.stack(grad.aminmax()).isfinite().all()
@@ -277,14 +271,6 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self.group.drop()
         self._is_bad.zero_()
         self._pending, self._expected = None, lambda: None
-
-    def start_hash(self) -> None:
-        self._hasher = xxhash.xxh3_64()
-
-    def finish_hash(self) -> int:
-        hasher, self._hasher = self._hasher, None
-        assert hasher is not None
-        return hasher.intdigest() ^ gradient_hash([p for p in self.params if not isinstance(p, DTensor)])
 
 
 def check_layout(params: Mapping[str, Tensor], modules: Sequence[nn.Module], ranks: Ranks) -> None:

@@ -5,6 +5,7 @@ last backward pass is running. The counters are then incomplete, so all groups *
 while the last chunks are in flight. `sum_reduction.py` and `term_reduction.py` exchange the chunks.
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -58,9 +59,10 @@ class Reduction(ABC):
         ranges: The parameters' fixed-point ranges.
         num_microbatches: The number of training microbatches per step.
         num_slots: The same, including validation ones.
-        scale: The factor by which losses were multiplied.
+        num_targets: The number of targets in a full microbatch.
 
     Attributes:
+        scale: The factor by which losses are multiplied: the largest power of two up to `1 / num_targets`.
         counters: The counters of this group's microbatches.
         status: The ranks of a group share its maxima, so that all make the same decision to recompute.
         is_retry: Whether an attempt has failed since the sums were cleared.
@@ -72,10 +74,10 @@ class Reduction(ABC):
     """Whether this program's groups may start their all-reduces during a backward pass."""
 
     def __init__(
-        self, chunks: Chunks, ranges: GradientRanges, num_microbatches: int, num_slots: int, scale: float
+        self, chunks: Chunks, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int
     ) -> None:
-        self._chunks, self.ranges, self.num_microbatches, self.scale = chunks, ranges, num_microbatches, scale
-        self._num_slots = num_slots
+        self._chunks, self.ranges, self.num_microbatches = chunks, ranges, num_microbatches
+        self._num_slots, self.scale = num_slots, 2.0 ** -math.ceil(math.log2(num_targets))
         self.arrivals: Sequence[int] = range(len(chunks.buckets))[::-1]
         self.overlap: Overlap | None = None
         self.attempt = AttemptInfo()

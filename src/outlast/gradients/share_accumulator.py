@@ -4,10 +4,8 @@ Between two microbatches, the accumulator holds the share's gradients and each `
 changes them, unless microbatches differ in their weights. At a share's end, the group's ranks add theirs to a term.
 """
 
-# pyright: reportPrivateImportUsage=false
-
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import groupby
 from typing import Any
@@ -15,7 +13,6 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
-import xxhash
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
@@ -25,11 +22,9 @@ from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, scale_, shaped_like
-from outlast.gradients.numerics.microbatch_check import gradient_hash
-from outlast.gradients.numerics.tensor_hash import digest_input
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
-from outlast.gradients.share_watcher import ShareWatcher
+from outlast.gradients.share_watcher import ShareWatcher, version_of
 from outlast.gradients.term_reduction import TermReduction
 from outlast.gradients.terms import ChunkLayout, Term
 from outlast.gradients.watcher import Expected
@@ -81,8 +76,7 @@ class ShareAccumulator(Accumulator):
         self._weighted = [i for i in range(len(params)) if i in self._replicated or not divides]
         """The parameters whose gradients have this rank's `_factor`. FSDP2 sums the others in each backward pass."""
         self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size)
-        scale = 2.0 ** -math.ceil(math.log2(unit_tokens))
-        reduction = TermReduction(layout, ranges, units, units + validation_units, scale)
+        reduction = TermReduction(layout, ranges, units, units + validation_units, unit_tokens)
         # A single chunk is complete only when the backward pass is. Ranks would have to agree on their numbers.
         reduction.can_overlap = layout.num_chunks > 1 or ranks.size > 1
         super().__init__(params, [], ranks, ShareWatcher(params, reduction, ranks, self._replicated), reduction)
@@ -122,12 +116,14 @@ class ShareAccumulator(Accumulator):
         if self._is_lent:
             self.reduction.status[HAS_ACCUMULATED] = True
             self._lend()
-            self._versions = self._stamp(self._grads)
+            self._versions = [*map(version_of, self._grads)]
         accumulates = (self.shares.size if self.shares else self.units) > 1 and not self.adds_separately
-        is_own = self.ranks.size == 1  # otherwise the all-reduce is started by a collective of the ranks
-        on_first = (lambda: self._start_overlap(self._expected())) if is_own else lambda: None
-        with self.folder.watching(on_first, self._separate if accumulates and is_watched else None):
+        with self.folder.watching(self._on_first_gradient, self._separate if accumulates and is_watched else None):
             yield
+
+    def _on_first_gradient(self) -> None:
+        if self.ranks.size == 1:  # otherwise the all-reduce is started by a collective of the ranks
+            self._start_overlap(self._expected())
 
     def _lend(self) -> None:
         for p, grad in zip(self.params, self._grads, strict=True):
@@ -137,16 +133,11 @@ class ShareAccumulator(Accumulator):
         """Keep shares out of `p.grad` from now on. If this step has had one there, all groups recompute it."""
         self.adds_separately = self.reduction.status[IS_SEPARATE] = True
 
-    @torch.no_grad()
-    def _stamp(self, grads: Iterable[Tensor | None]) -> list[tuple[int, ...] | None]:
-        """Return what changes when a gradient is added to. A `DTensor` and its shard each count their own changes."""
-        return [None if grad is None else (id(grad), grad._version, local(grad)._version) for grad in grads]
-
     def has_gradients(self) -> bool:
         with self.folder.paused():
             grads = [self.params[i].grad for i in self._weighted]
         earlier = [self._versions[i] for i in self._weighted] if self._is_lent else [None] * len(grads)
-        return self._stamp(grads) != earlier
+        return [*map(version_of, grads)] != earlier
 
     def change_factor(self, previous: float | None, factor: float) -> None:
         if self._is_lent:  # the share takes the factor of the backward pass that is about to add to it
@@ -159,7 +150,7 @@ class ShareAccumulator(Accumulator):
             self._separate()
         with self.folder.paused():
             scale_([self.params[i].grad for i in self._weighted], previous / factor)
-            self._versions = self._versions if has_gradients else self._stamp(p.grad for p in self.params)
+            self._versions = self._versions if has_gradients else [version_of(p.grad) for p in self.params]
 
     def backward_pass(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
         if callable(expected):
@@ -273,9 +264,10 @@ class ShareAccumulator(Accumulator):
         grads[:] = [g if g is None or g.layout is torch.strided else g.to_dense() for g in grads]
         if self._replicated:
             self._all_reduce(grads, self._factor / factor if self._factor else 1.0)
-        for i, grad in enumerate(grads) if self._observer else ():
-            if self._observer and grad is not None and not (i in self._replicated and self.ranks.rank):
-                self._observer(i, flatten_gradient(grad), factor)
+        if observer := self._observer:
+            for i, grad in enumerate(grads):
+                if grad is not None and not (i in self._replicated and self.ranks.rank):
+                    observer(i, flatten_gradient(grad), factor)
         self.folder.end_term(grads)
         self.reduction.add(Term(slots, factor, grads))
 
@@ -344,7 +336,7 @@ class ShareAccumulator(Accumulator):
         self.means, reduction.means = [*map(shaped_like, flats, self.params)], None
 
     def _adopt(self, grads: list[Tensor | None]) -> list[Tensor]:
-        """Return a term's gradients as means. One that differs from those of another group, in any way, is copied."""
+        """Return a term's gradients as means. Copy those with an unusual dtype, strides or address."""
         means, addresses = list[Tensor](), set[int]()
         for i, (p, dtype) in enumerate(zip(self.params, self._layout.dtypes, strict=True)):
             grad, grads[i] = grads[i], None
@@ -356,8 +348,8 @@ class ShareAccumulator(Accumulator):
             address = local(grad).data_ptr()
             is_like = grad.dtype is dtype and grad.shape == p.shape and grad.stride() == p.stride()
             if not is_like or grad.requires_grad or address % _ALIGNMENT or address in addresses:
-                is_own = i in self._replicated  # it is flat, and a copy already
-                grad = shaped_like(flatten_gradient(grad).to(p.device, dtype, copy=not is_own), p)
+                is_copy = i in self._replicated  # `_all_reduce` has made it
+                grad = shaped_like(flatten_gradient(grad).to(p.device, dtype, copy=not is_copy), p)
             means.append(grad)
             addresses.add(address)
         return means
@@ -388,8 +380,6 @@ class ShardedShareAccumulator(ShareAccumulator):
         self, params: Sequence[Tensor], modules: Sequence[nn.Module], ranks: Ranks, *args: Any, **kwargs: Any
     ) -> None:
         super().__init__(params, *args, ranks=ranks, divides=True, **kwargs)
-        self._hasher: xxhash.xxh3_64 | None = None
-        """An optional hash that is updated with this rank's unsharded gradients before they are scattered."""
         for module in modules:
             use_sum_reduction(module, ranks, WeightedReduceScatter(self._weight))
 
@@ -399,8 +389,7 @@ class ShardedShareAccumulator(ShareAccumulator):
 
     def _weight(self, grad: Tensor) -> None:
         """Bring a gradient that FSDP2 is about to reduce to the term's factor. All ranks get here together."""
-        if self._hasher is not None:
-            self._hasher.update(digest_input(grad))
+        self._hash_unsharded(grad)
         if self.is_trial:
             return
         self._term_factor = self._term_factor or next(filter(None, self.ranks.all(self.factor)), 0.0)
@@ -413,14 +402,6 @@ class ShardedShareAccumulator(ShareAccumulator):
 
     def _end_term(self, slots: list[int], factor: float) -> None:
         super()._end_term(slots, self._term_factor or factor)
-
-    def start_hash(self) -> None:
-        self._hasher = xxhash.xxh3_64()
-
-    def finish_hash(self) -> int:
-        hasher, self._hasher = self._hasher, None
-        assert hasher is not None
-        return hasher.intdigest() ^ gradient_hash([self.params[i] for i in self._weighted])
 
 
 def _is_close(a: float, b: float) -> bool:

@@ -6,15 +6,23 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 
 from outlast.gradients.gradient_hooks import GradientHooks
 from outlast.gradients.term_reduction import TermReduction
 from outlast.gradients.watcher import GradientWatcher
 from outlast.parallel import Ranks
-from outlast.parallel.shards import local
 from outlast.utils.patching import replaced
 
 _GRAD: Any = Tensor.grad
+
+
+def version_of(grad: Tensor | None) -> tuple[int, ...] | None:
+    """Return a value that changes when a gradient is replaced or added to. A `DTensor` and its shard each count."""
+    if not isinstance(grad, DTensor):
+        return None if grad is None else (id(grad), grad._version)
+    with torch.no_grad():
+        return id(grad), grad._version, grad.to_local()._version
 
 
 class ShareWatcher(GradientWatcher):
@@ -36,7 +44,7 @@ class ShareWatcher(GradientWatcher):
     ) -> None:
         super().__init__(GradientHooks(params, []), reduction, ranks)
         self._params, self._unreduced, self._index_of = params, unreduced, {id(p): i for i, p in enumerate(params)}
-        self._released: dict[int, tuple[Tensor, int]] = {}
+        self._released: dict[int, tuple[int, ...] | None] = {}
         self._is_paused = False
 
     @contextmanager
@@ -90,13 +98,13 @@ class ShareWatcher(GradientWatcher):
             return
         grad = self._params[index].grad  # after a second backward pass, this read marks the term as stale
         if grad is not None and grad.layout is torch.strided and grad.device == self._reduction.layout.device:
-            term.grads[index], self._released[index] = grad, (grad, local(grad)._version)
+            term.grads[index], self._released[index] = grad, version_of(grad)
             overlap.release([index])
 
     def end_term(self, grads: Sequence[Tensor | None]) -> None:
         """Verify that the gradients which were released are those of the complete term."""
         released, self._released = self._released, {}
-        if any(grads[i] is not grad or local(grad)._version != version for i, (grad, version) in released.items()):
+        if any(version_of(grads[i]) != version for i, version in released.items()):
             self._reduction.is_stale = True
         self._reduction.arrivals = list(released) or self._reduction.arrivals
 

@@ -33,10 +33,10 @@ class SumReduction(Reduction):
     """Turns a buffer's sums into the means of a step, together with the other groups."""
 
     def __init__(
-        self, buffer: SumBuffer, ranges: GradientRanges, num_microbatches: int, num_slots: int, scale: float
+        self, buffer: SumBuffer, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int
     ) -> None:
         self.buffer, self.can_overlap = buffer, buffer.in_place
-        super().__init__(buffer, ranges, num_microbatches, num_slots, scale)
+        super().__init__(buffer, ranges, num_microbatches, num_slots, num_targets)
 
     def clear_chunks(self) -> None:
         """Forget the final chunks, because the same microbatches are summed again."""

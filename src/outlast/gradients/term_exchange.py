@@ -39,7 +39,7 @@ class TermSchedule:
 
     def mean(self, parts: Sequence[Tensor]) -> Tensor:
         """Return the mean gradient, in at least float32, given the same elements of each term."""
-        total, _ = add_in_order(parts, self.factors)
+        total = add_in_order(parts, self.factors)
         return total if self.multiplier == 1 else total * self.multiplier
 
 
@@ -72,7 +72,7 @@ class TermExchange(ChunkPipeline):
         super().__init__(opening.order, opening.stamp)
         self._rank, self._size = (exchange.rank, exchange.size) if exchange else (0, 1)
         self._swap = exchange.swap if exchange and self._size > 1 else lambda give, take: lambda: None
-        self._layout, self._terms, self.schedule, self._out = layout, terms, schedule, out
+        self._layout, self._terms, self._schedule, self._out = layout, terms, schedule, out
         self._hashes: dict[int, Tensor] = {}
 
     def hashes(self) -> list[Tensor]:
@@ -85,7 +85,7 @@ class TermExchange(ChunkPipeline):
         stamp = torch.full((1,), self._stamp + chunk, dtype=torch.int64, device=device).view(torch.uint8)
         size = elements.size // self._size + (self._rank < elements.size % self._size)
         lengths, parts = [_STAMP_BYTES] * self._size, list[tuple[int, int, torch.dtype]]()
-        for owner, dtype in zip(self.schedule.owners, self._dtypes(elements), strict=True):
+        for owner, dtype in zip(self._schedule.owners, self._dtypes(elements), strict=True):
             parts.append((owner, lengths[owner], dtype))
             lengths[owner] += size * dtype.itemsize
         give, take = [stamp] * self._size, [stamp] * self._size
@@ -100,8 +100,8 @@ class TermExchange(ChunkPipeline):
         return self._swap(give, take), (views, take)
 
     def _dtypes(self, chunk: Chunk) -> list[torch.dtype]:
-        first = sum_dtype(chunk.dtype) if self.schedule.starts_with_sum else chunk.dtype
-        return [first, *[chunk.dtype] * (len(self.schedule.owners) - 1)]
+        first = sum_dtype(chunk.dtype) if self._schedule.starts_with_sum else chunk.dtype
+        return [first, *[chunk.dtype] * (len(self._schedule.owners) - 1)]
 
     def _reduce(self, chunk: int, scattered: tuple[list[Tensor], list[Tensor]]) -> tuple[Wait, Tensor]:
         terms, messages = scattered
@@ -109,7 +109,7 @@ class TermExchange(ChunkPipeline):
         means = self._layout.own[chunk].view(self._out)
         means = means if means.device == terms[0].device else torch.empty_like(means, device=terms[0].device)
         parts = means.tensor_split(self._size)
-        parts[self._rank].copy_(self.schedule.mean(terms))
+        parts[self._rank].copy_(self._schedule.mean(terms))
         return self._swap([parts[self._rank]] * self._size, parts), means
 
     def _store(self, chunk: int, means: Tensor) -> None:

@@ -43,11 +43,11 @@ class TermReduction(Reduction):
     """
 
     def __init__(
-        self, layout: ChunkLayout, ranges: GradientRanges, num_microbatches: int, num_slots: int, scale: float
+        self, layout: ChunkLayout, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int
     ) -> None:
         self.layout, self.on_device, self._has_repeated = layout, False, False
         self._memory = HostBuffer(layout.device)
-        super().__init__(layout, ranges, num_microbatches, num_slots, scale)
+        super().__init__(layout, ranges, num_microbatches, num_slots, num_targets)
 
     @property
     def is_invalid(self) -> bool:
@@ -75,20 +75,21 @@ class TermReduction(Reduction):
 
     def store_terms(self) -> None:
         """Move the terms to host memory, because the device is needed for another. The step's first ones are added."""
-        device, terms = torch.device("cpu"), self.terms
+        terms = self.terms
         while len(terms) > 1 and (slots := terms[0].slots + terms[1].slots) == [*range(len(slots))]:
             first, second = terms[:2]
             stored, factor = {} if first.stored is None else first.stored, first.factor or second.factor
             for chunk in self.layout.own:  # a chunk at a time, so that there is never a second sum in memory
-                parts = [term.read(chunk, self.layout.device if term.stored is None else device) for term in terms[:2]]
-                stored[chunk], _ = add_in_order([part.to(device) for part in parts], [first.factor, second.factor])
+                parts = [self._read_to_host(term, chunk) for term in (first, second)]
+                stored[chunk] = add_in_order(parts, [first.factor, second.factor])
             terms[:2] = [Term(slots, factor, [], stored, is_sum=True)]
         for i, term in enumerate(terms):
             if term.stored is None:
-                stored = {
-                    chunk: term.read(chunk, self.layout.device).to(device, copy=True) for chunk in self.layout.own
-                }
+                stored = {chunk: self._read_to_host(term, chunk, copy=True) for chunk in self.layout.own}
                 terms[i] = replace(term, grads=[], stored=stored)
+
+    def _read_to_host(self, term: Term, chunk: Chunk, copy: bool = False) -> Tensor:
+        return term.read(chunk, self.layout.device).to("cpu", copy=copy) if term.stored is None else term.stored[chunk]
 
     # The all-reduce --------------------------------------------------------------------------------
 

@@ -131,8 +131,8 @@ def sum_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.promote_types(dtype, torch.float32)
 
 
-def add_in_order(parts: Sequence[Tensor], factors: Sequence[float]) -> tuple[Tensor, float]:
-    """Return the sum of the same elements of some terms, and its factor, which is the first that isn't zero.
+def add_in_order(parts: Sequence[Tensor], factors: Sequence[float]) -> Tensor:
+    """Return the sum of the same elements of some terms. It has the first of their factors that isn't zero.
 
     Each operation rounds once per element, so the bits depend neither on the device nor on where a part begins. A sum
     of the first terms can stand for them. `add_(alpha=…)` would fuse a multiplication in some kernels and not others.
@@ -143,4 +143,4 @@ def add_in_order(parts: Sequence[Tensor], factors: Sequence[float]) -> tuple[Ten
         part = part * (factor / first) if factor not in (0.0, first) else part
         total = part if total is None else total + part
     assert total is not None
-    return total, first
+    return total
