@@ -1,5 +1,6 @@
 """Running a blocking call in a background thread, so that the caller can abandon it."""
 
+import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -34,24 +35,32 @@ def run_cancellable(
 
 
 class DaemonThreadPool:
-    """Runs each call at once, in an idle thread or a new one. Unlike an executor's, the threads never delay an exit."""
+    """Runs calls in idle threads, or in new ones up to a limit. Unlike an executor's, they never delay an exit."""
 
-    def __init__(self, name: str) -> None:
-        self._name, self._idle = name, list[None]()
-        self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]]]()
+    def __init__(self, name: str, max_workers: float = math.inf) -> None:
+        self._name, self._max_workers, self._idle, self._num_threads = name, max_workers, list[None](), 0
+        self._calls, self._lock = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None](), threading.Lock()
 
-    def submit(self, call: Callable[[], T]) -> Future[T]:
-        """Start a call. Thread-safe."""
-        try:
-            self._idle.pop()
-        except IndexError:
-            threading.Thread(target=self._work, name=self._name, daemon=True).start()
-        self._calls.put((future := Future[T](), call))
+    def submit(self, call: Callable[..., T], *args: Any) -> Future[T]:
+        """Start a call, or queue it if the most threads are busy. Thread-safe."""
+        with self._lock:
+            if self._idle:
+                self._idle.pop()
+            elif self._num_threads < self._max_workers:
+                self._num_threads += 1
+                threading.Thread(target=self._work, name=self._name, daemon=True).start()
+        self._calls.put((future := Future[T](), lambda: call(*args)))
         return future
 
+    def shutdown(self, wait: bool = False) -> None:
+        """Let the threads end after the queued calls. This never waits; the argument is that of an executor."""
+        for _ in range(self._num_threads):
+            self._calls.put(None)
+
     def _work(self) -> None:
-        while True:
-            run_into_future(*self._calls.get())
+        while call := self._calls.get():
+            run_into_future(*call)
+            del call  # an idle thread must not keep the result alive
             self._idle.append(None)
 
 

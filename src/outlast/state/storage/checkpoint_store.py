@@ -10,8 +10,10 @@ have their hash in their name, so that two groups can upload the same step at on
 
 import hashlib
 import re
+import shutil
 from collections.abc import Callable, Collection, Mapping
-from pathlib import Path
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from outlast.events import rollback_log
@@ -29,6 +31,9 @@ Files = dict[str, int]
 
 _SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "retained", "losses")
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
+
+_DOWNLOADED = ".downloaded"
+"""The directory, beside the local checkpoints, in which a download that failed leaves its files for the next one."""
 
 
 class CheckpointStore:
@@ -128,11 +133,16 @@ class CheckpointStore:
             FileNotFoundError: The local checkpoint was deleted meanwhile, among other causes.
         """
         files = checkpoint_files.read_manifest(directory)["files"]
+        shutil.rmtree(directory.with_name(_DOWNLOADED), ignore_errors=True)  # the run has gone on without them
         prefix, sizes = _prefix(step), {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()}
         uploaded = {} if step in self.damaged else self._files().get(step, {})  # skip files that were already uploaded
-        for name, entry in files.items():
-            if uploaded.get(_stored_name(name, entry)) != entry["bytes"]:
-                self._remote.put(directory / name, prefix / _stored_name(name, entry))
+        self._remote.put_files(
+            {
+                f"{prefix}/{stored}": directory / name
+                for name, entry in files.items()
+                if uploaded.get(stored := _stored_name(name, entry)) != entry["bytes"]
+            }
+        )
         uploaded = self._files().get(step, {})
         if truncated := [name for name, size in sizes.items() if uploaded.get(name) != size]:
             raise OSError(
@@ -180,8 +190,7 @@ class CheckpointStore:
             except (ValueError, KeyError, TypeError) as e:
                 problems = [f"{self.checkpoint_url(step)}: {type(e).__name__}: {e}"]
             else:
-                for name in files.keys() - {"state.json"}:
-                    get(Path(name).name, _stored_name(name, files[name]))
+                self._download(step, {name: files[name] for name in files if name != "state.json"}, directory)
                 problems = [
                     problem.replace(str(directory), self.checkpoint_url(step))
                     for problem in checkpoint_files.find_corruption_in(directory, step)
@@ -192,6 +201,23 @@ class CheckpointStore:
             checkpoint_files.sync_files(directory)
             install_dir(directory, final, MANIFEST)
         return []
+
+    def _download(self, step: int, files: Mapping[str, Any], directory: Path) -> None:
+        """Download the files of some manifest entries into a directory, except those that a failed attempt has left."""
+        kept, missing = directory.with_name(_DOWNLOADED), dict[str, Path]()
+        for name, entry in files.items():
+            file = directory / Path(name).name
+            with suppress(OSError):
+                (kept / file.name).rename(file)
+            if not file.exists() or checkpoint_files.file_sha256(file) != entry["sha256"]:
+                missing[f"{_prefix(step)}/{_stored_name(name, entry)}"] = file
+        shutil.rmtree(kept, ignore_errors=True)
+        try:
+            self._remote.get_files(missing)
+        except Exception:
+            with suppress(OSError):
+                directory.rename(kept)
+            raise
 
 
 def valid_checkpoints(
@@ -205,9 +231,9 @@ def valid_checkpoints(
     }
 
 
-def _prefix(step: int) -> Path:
+def _prefix(step: int) -> PurePosixPath:
     """Return the directory of a step's checkpoint, relative to the store."""
-    return checkpoint_files.checkpoint_path("", step)
+    return PurePosixPath(checkpoint_files.checkpoint_path("", step).as_posix())
 
 
 def _stored_name(name: str, entry: dict[str, Any]) -> str:

@@ -71,7 +71,5 @@ def download_events(address: str, run_dir: Path) -> None:
         for file in directory.iterdir():
             if file.name not in stored:
                 file.unlink()
-        for name, size in stored.items():
-            file = directory / name
-            if not file.exists() or file.stat().st_size != size:
-                remote.get(f"events/{name}", file)
+        local = {file.name: file.stat().st_size for file in directory.iterdir()}
+        remote.get_files({f"events/{name}": directory / name for name in stored if local.get(name) != stored[name]})

@@ -9,14 +9,16 @@ import math
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from functools import partial
+from pathlib import Path, PurePath
 from typing import Any, TypeVar
 
 from outlast.config import is_folder
 from outlast.errors import StorageError, UserError
+from outlast.state.storage import s3_transfer
 from outlast.utils.atomic_fs import sync, unique_suffix
 from outlast.utils.background import run_cancellable
 
@@ -24,7 +26,7 @@ STALLED_S = 600.0
 """Seconds without progress after which a remote file operation fails. Most drivers time out sooner."""
 
 CHUNK_BYTES = 8 << 20
-"""Size in bytes of an S3 transfer's parts. s3fs reports progress every ten, so 1.2 Mbit/s avoids the timeout."""
+"""Size in bytes of the parts in which s3fs transfers a file. It reports progress every ten, so 1.2 Mbit/s is enough."""
 
 S3_MAX_PARTS = 10_000
 
@@ -71,7 +73,7 @@ class RemoteFS:
     def __init__(self, address: str) -> None:
         self.address = address.rstrip("/")
 
-    def files(self, directory: str | Path = "") -> dict[str, int]:
+    def files(self, directory: str | PurePath = "") -> dict[str, int]:
         """Return the size in bytes of every file below a directory, by path relative to the root.
 
         Raises:
@@ -85,19 +87,26 @@ class RemoteFS:
 
         return self._call(list_files)
 
-    def read(self, name: str | Path, max_bytes: int | None = None) -> bytes:
+    def read(self, name: str | PurePath, max_bytes: int | None = None) -> bytes:
         """Return the contents of a small file, truncated to `max_bytes` if that is given."""
         return self._call(lambda fs, root, _: _read(fs, f"{root}/{name}", max_bytes))
 
-    def put(self, file: Path, name: str | Path) -> None:
+    def put(self, file: Path, name: str | PurePath) -> None:
         """Upload a local file."""
-        self._call(lambda fs, root, progress: _upload(fs, file, f"{root}/{name}", progress.callback()))
+        self.put_files({str(name): file})
 
-    def write(self, name: str | Path, data: bytes) -> None:
+    def put_files(self, files: Mapping[str, Path], on_done: Callable[[str], object] = str) -> None:
+        """Upload local files, given by their names in the store. On S3, they share one window of parallel requests.
+
+        `on_done` is called with the name of each complete file, in order, in another thread. A failure ends the call.
+        """
+        self._transfer(files, True, on_done)
+
+    def write(self, name: str | PurePath, data: bytes) -> None:
         """Create or replace a small file."""
         self._call(lambda fs, root, _: fs.pipe_file(f"{root}/{name}", data))
 
-    def publish(self, name: str | Path, data: bytes) -> None:
+    def publish(self, name: str | PurePath, data: bytes) -> None:
         """Create or replace a file of a few megabytes, which readers see completely or not at all."""
 
         def publish(fs: Any, root: str, _: _Progress) -> None:
@@ -111,7 +120,7 @@ class RemoteFS:
 
         self._call(publish)
 
-    def create(self, name: str | Path, data: bytes) -> bool:
+    def create(self, name: str | PurePath, data: bytes) -> bool:
         """Write a small file unless it exists.
 
         Of concurrent calls exactly one succeeds, in a directory and on S3, GCS and Azure. A store without conditional
@@ -147,15 +156,38 @@ class RemoteFS:
 
         return self._call(probe)
 
-    def get(self, name: str | Path, file: Path) -> None:
+    def get(self, name: str | PurePath, file: Path) -> None:
         """Download a file."""
-        self._call(lambda fs, root, progress: _download(fs, f"{root}/{name}", file, progress.callback()))
+        self.get_files({str(name): file})
 
-    def copy(self, name: str | Path, to: str | Path) -> None:
+    def get_files(self, files: Mapping[str, Path], on_done: Callable[[str], object] = str) -> None:
+        """Download files to local paths, and create their directories. See `put_files`."""
+        for file in files.values():
+            file.parent.mkdir(parents=True, exist_ok=True)
+        self._transfer(files, False, on_done)
+
+    def _transfer(self, files: Mapping[str, Path], is_upload: bool, on_done: Callable[[str], object]) -> None:
+        pending = dict(files)  # a second attempt skips what the first has completed
+
+        def transfer(fs: Any, root: str, progress: _Progress, uses_driver: bool = False) -> None:
+            paths = {f"{root}/{name}": file for name, file in pending.items()}
+            move = _transfer_with_driver if uses_driver or not s3_transfer.is_usable(fs) else s3_transfer.transfer
+            for path in move(fs, paths, is_upload, progress.callback()):
+                del pending[name := path.removeprefix(f"{root}/")]
+                on_done(name)
+
+        try:
+            self._call(transfer)
+        except OSError as error:
+            if _http_status(error) != 501:  # some servers lack If-Match, which only s3transfer sends
+                raise
+            self._call(partial(transfer, uses_driver=True))
+
+    def copy(self, name: str | PurePath, to: str | PurePath) -> None:
         """Copy a file within the store, without downloading it."""
         self._call(lambda fs, root, _: fs.cp_file(f"{root}/{name}", f"{root}/{to}"))
 
-    def remove(self, name: str | Path) -> None:
+    def remove(self, name: str | PurePath) -> None:
         """Delete a file if it exists, and its directory if that becomes empty."""
 
         def remove(fs: Any, root: str, _: _Progress) -> None:
@@ -188,8 +220,14 @@ class RemoteFS:
     def _attempt(self, operation: Callable[[Any, str, _Progress], T]) -> T:
         fs, root = self._open()
         progress = _Progress()
+
+        def run() -> T:
+            if s3_transfer.is_s3fs(fs):
+                s3_transfer.limit_checksums(fs, fs.s3)
+            return operation(fs, root, progress)
+
         try:
-            return run_cancellable(lambda: operation(fs, root, progress), progress.check, self.address)
+            return run_cancellable(run, progress.check, self.address)
         except Exception as error:
             if not isinstance(error, FileNotFoundError):
                 fs.clear_instance_cache()  # a cached client keeps the credentials that it was created with
@@ -205,30 +243,21 @@ def _read(fs: Any, path: str, max_bytes: int | None) -> bytes:
         raise
 
 
-def _upload(fs: Any, file: Path, path: str, callback: Any) -> None:
-    """Upload a file in pieces small enough that a slow link still shows progress."""
-    from fsspec import AbstractFileSystem
+def _transfer_with_driver(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any) -> Iterator[str]:
+    """Transfer files one by one, in pieces small enough that a slow link shows progress. See `s3_transfer.transfer`."""
+    from fsspec.implementations.local import LocalFileSystem
 
-    num_bytes = file.stat().st_size
-    if _is_local(fs) and num_bytes > CHUNK_BYTES:  # the local driver's own copy reports no progress
-        AbstractFileSystem.put_file(fs, str(file), path, callback=callback)
-    elif "s3" in fs.protocol:
-        chunk_bytes = max(CHUNK_BYTES, math.ceil(num_bytes / S3_MAX_PARTS))
-        fs.put_file(str(file), path, callback=callback, chunksize=chunk_bytes)
-    else:
-        fs.put_file(str(file), path, callback=callback)
-
-
-def _download(fs: Any, path: str, file: Path, callback: Any) -> None:
-    """Download a file in pieces small enough that a slow link still shows progress."""
-    from fsspec import AbstractFileSystem
-
-    if _is_local(fs):
-        AbstractFileSystem.get_file(fs, path, str(file), callback=callback)
-    elif "s3" in fs.protocol:
-        fs.get_file(path, str(file), callback=callback, chunksize=CHUNK_BYTES)
-    else:
-        fs.get_file(path, str(file), callback=callback)
+    for path, file in files.items():
+        num_bytes, driver, options = file.stat().st_size if is_upload else 0, fs, {}
+        if _is_local(fs) and (not is_upload or num_bytes > CHUNK_BYTES):  # its own copy reports no progress
+            driver = super(LocalFileSystem, fs)
+        elif "s3" in fs.protocol:
+            options["chunksize"] = max(CHUNK_BYTES, math.ceil(num_bytes / S3_MAX_PARTS))
+        if is_upload:
+            driver.put_file(str(file), path, callback=callback, **options)
+        else:
+            driver.get_file(path, str(file), callback=callback, **options)
+        yield path
 
 
 def _is_local(fs: Any) -> bool:

@@ -163,14 +163,14 @@ def test_two_groups_can_upload_one_step_concurrently(address: str, tmp_path: Pat
     runs = tmp_path / "first", tmp_path / "second"
     for run_dir, seed in zip(runs, (1, 2), strict=True):
         write_checkpoint(run_dir, 4, seed)
-    put, between = RemoteFS.put, [runs[1]]
+    put, between = RemoteFS.put_files, [runs[1]]
 
-    def interrupted(self: RemoteFS, file: Path, name: str | Path) -> None:
-        put(self, file, name)
-        if between and "tensors" in str(name):
+    def interrupted(self: RemoteFS, files: dict[str, Path]) -> None:
+        put(self, files)
+        if between and any("tensors" in name for name in files):
             CheckpointStore(address).send(checkpoint_files.checkpoint_path(between.pop(), 4), 4)
 
-    monkeypatch.setattr(RemoteFS, "put", interrupted)
+    monkeypatch.setattr(RemoteFS, "put_files", interrupted)
     CheckpointStore(address).send(checkpoint_files.checkpoint_path(runs[0], 4), 4)
     assert not between and download_newest(address, tmp_path / "third") == 4
 

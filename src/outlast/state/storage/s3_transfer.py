@@ -1,0 +1,91 @@
+"""Transfers of files to and from S3 through s3transfer, the library behind `aws s3 cp`.
+
+It keeps one window of requests over the parts of all files, streams each part, and retries only a part that fails.
+Its client has the settings of an s3fs instance, but not its connections, so small requests never wait for a transfer.
+"""
+
+import functools
+import mimetypes
+import os
+from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from outlast.utils.background import DaemonThreadPool
+
+CONNECTIONS = 16
+
+SILENCE_S = 10.0
+"""Seconds without traffic after which a connection is replaced."""
+
+
+def is_s3fs(fs: Any) -> bool:
+    """Return whether an fsspec driver is s3fs itself, without importing it. A subclass may connect differently."""
+    return type(fs).__module__ == "s3fs.core"
+
+
+def is_usable(fs: Any) -> bool:
+    """Return whether s3transfer is installed, and the driver is s3fs with settings that another client can share."""
+    return is_s3fs(fs) and "session" not in fs.storage_options and find_spec("s3transfer") is not None
+
+
+def limit_checksums(fs: Any, client: Any) -> None:
+    """Make a client send only required checksums to servers other than Amazon's, many of which reject the rest."""
+    key = "request_checksum_calculation"
+    is_chosen = key in fs.config_kwargs | fs.session.get_scoped_config() or f"AWS_{key.upper()}" in os.environ
+    if not is_chosen and ".amazonaws.com" not in client.meta.endpoint_url:
+        setattr(client.meta.config, key, "when_required")
+
+
+def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any) -> Iterator[str]:
+    """Upload or download files, given by their paths in `fs`, and yield each path once its file is complete.
+
+    The first failure cancels the rest, and is raised as s3fs would raise it. `callback` is fsspec's, for progress.
+    """
+    from botocore.exceptions import ClientError
+    from s3fs.errors import translate_boto_error
+    from s3transfer.exceptions import RetriesExceededError
+    from s3transfer.manager import TransferConfig, TransferManager
+
+    config = TransferConfig(max_request_concurrency=CONNECTIONS, max_submission_concurrency=CONNECTIONS)
+    executor: Any = functools.partial(DaemonThreadPool, "s3 transfer")  # the default one would delay an exit
+    subscriber = SimpleNamespace(on_progress=lambda bytes_transferred, **_: callback.relative_update(bytes_transferred))
+    allowed = TransferManager.ALLOWED_UPLOAD_ARGS if is_upload else TransferManager.ALLOWED_DOWNLOAD_ARGS
+    args = {key: value for key, value in (fs.s3_additional_kwargs | fs.req_kw).items() if key in allowed}
+
+    def start(path: str, file: Path) -> Any:
+        bucket, key, _ = fs.split_path(path)
+        if not is_upload:
+            return manager.download(bucket, key, str(file), args, [subscriber])
+        content_type = mimetypes.guess_type(file)[0] or "binary/octet-stream"
+        return manager.upload(str(file), bucket, key, {"ContentType": content_type} | args, [subscriber])
+
+    try:
+        with TransferManager(_client(fs, fs.s3), config, executor_cls=executor) as manager:
+            for path, future in [(path, start(path, file)) for path, file in files.items()]:
+                future.result()
+                yield path
+    except ClientError as e:
+        raise translate_boto_error(e) from e
+    except RetriesExceededError as e:
+        raise e.last_exception from None
+
+
+@functools.lru_cache(1)
+def _client(fs: Any, _driver_client: Any) -> Any:
+    """Return a client with the driver's settings. It is replaced with the driver's own, as after an error."""
+    import botocore.session
+    from botocore.config import Config
+
+    options: dict[str, Any] = {"connect_timeout": SILENCE_S, "read_timeout": SILENCE_S}  # both limit an upload
+    options |= {key: value for key, value in fs.config_kwargs.items() if key in Config.OPTION_DEFAULTS}
+    options["max_pool_connections"] = 2 * CONNECTIONS  # for parts, and for the requests that precede a download
+    if fs.anon:
+        options["signature_version"] = botocore.UNSIGNED
+    settings = {"aws_access_key_id": fs.key, "aws_secret_access_key": fs.secret, "aws_session_token": fs.token}
+    settings |= {"endpoint_url": fs.endpoint_url, "use_ssl": fs.use_ssl, **fs.client_kwargs}
+    client = botocore.session.Session(**fs.kwargs).create_client("s3", config=Config(**options), **settings)
+    limit_checksums(fs, client)
+    return client
