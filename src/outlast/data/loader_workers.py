@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from outlast.data.batch_loading import CPU, BatchRequest, pin_batch
 from outlast.errors import DataError
+from outlast.utils.background import run_into_future
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals, shield_loader_workers
 
@@ -179,19 +180,13 @@ class _Reader:
 
         This runs in a separate thread: in the main thread, torch would raise a worker's death anywhere in the script.
         """
-        try:
-            self._start_worker()
-        except BaseException as e:
-            started.set_exception(e)
+        run_into_future(started, self._start_worker)
+        if started.exception():
             return
-        started.set_result(None)
         while item := self._queue.get():
             batch, request, device = item
             if batch.set_running_or_notify_cancel():
-                try:
-                    batch.set_result(self._read(request, device))
-                except BaseException as e:
-                    batch.set_exception(e)
+                run_into_future(batch, partial(self._read, request, device))
             del item, batch  # don't keep the batch alive while waiting
         self._stop_worker()
 
