@@ -1,1 +1,1 @@
-"""Users' loaders and streams, and in `corpus/` the data of the built-in trainer, which doesn't import torch."""
+"""Users' loaders and streams."""
