@@ -4,6 +4,7 @@ Imports no third-party package.
 """
 
 import contextlib
+import errno
 import json
 import os
 import re
@@ -19,7 +20,7 @@ from outlast.utils.plain_text import escape_controls
 EXIT_OK = 0
 EXIT_FAILED = 1
 EXIT_REFUSED = 2
-"""Invalid input: a config, corpus, address or incompatible peer. Retrying won't help."""
+"""Invalid input: a config, corpus, address or incompatible peer. Waiting won't help, so schedulers don't retry."""
 EXIT_UNSAVED = 3
 """The run directory can't be written, or not in time. Steps since the last checkpoint are lost."""
 EXIT_FAILED_AFTER_TRAINING = 4
@@ -28,12 +29,21 @@ EXIT_CORRUPTION = 5
 """Silent data corruption was detected on this host."""
 EXIT_STOPPED = 143
 """Stopped by SIGTERM or Ctrl-C. The current step was finished, and nothing is lost."""
+_TEMPORARY_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EADDRINUSE, errno.EIO, errno.ESTALE)
 
 
 class UserError(Exception):
-    """An error that the user can fix. The message states what was found, what was expected and what to do."""
+    """An error that the user can fix. The message states what was found, what was expected and what to do.
+
+    If it is raised while handling a failure that may pass, such as a full disk or a timeout, it has `EXIT_FAILED`.
+    """
 
     exit_code = EXIT_REFUSED
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        if self.exit_code == EXIT_REFUSED and _is_temporary(sys.exception()):
+            self.exit_code = EXIT_FAILED
 
     def __str__(self) -> str:
         return " ".join(super().__str__().split("\n"))  # one line, even if it quotes the user's text
@@ -41,6 +51,12 @@ class UserError(Exception):
 
 class ConfigError(UserError):
     """The config is invalid."""
+
+
+class UnavailableError(ConfigError):
+    """A service that the config names doesn't answer, or a port or directory is in use. A later attempt may work."""
+
+    exit_code = EXIT_FAILED
 
 
 class DataError(UserError):
@@ -81,6 +97,13 @@ class HurriedError(UserError):
         super().__init__("interrupted again during shutdown" + "; steps since the last checkpoint are lost" * lost)
         if lost:
             self.exit_code = EXIT_UNSAVED
+
+
+def _is_temporary(error: BaseException | None) -> bool:
+    if isinstance(error, UserError):
+        return error.exit_code == EXIT_FAILED
+    is_unavailable = isinstance(error, ConnectionError | TimeoutError | BlockingIOError | MemoryError)
+    return is_unavailable or (isinstance(error, OSError) and error.errno in _TEMPORARY_ERRNOS)
 
 
 def os_error_message(error: OSError) -> str:

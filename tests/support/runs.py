@@ -176,12 +176,12 @@ class Process:
         except subprocess.TimeoutExpired:
             raise AssertionError(f"no exit within {timeout_s:g} s:\n{self.output()[-4000:]}") from None
 
-    def refusal(self) -> str:
-        """Wait for the process to exit with code 2 and a one-line error, and return that line."""
+    def refusal(self, expected: int = 2) -> str:
+        """Wait for the process to exit with that code and a one-line error, and return that line."""
         code = self.end()
         notices = ("run directory ", f"{STEPS} steps read the text ", NO_TRITON)
         lines = [line for line in self.output().splitlines() if not line.startswith(notices)]
-        assert (code, len(lines)) == (2, 1), self.output()
+        assert (code, len(lines)) == (expected, 1), self.output()
         assert lines[0].startswith("outlast: "), lines
         return lines[0]
 

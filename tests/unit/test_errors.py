@@ -1,12 +1,13 @@
 """How errors are printed."""
 
+import errno
 import json
 import subprocess
 import sys
 
 import pytest
 
-from outlast.errors import error_line
+from outlast.errors import ConfigError, UnavailableError, UnsavedError, error_line
 
 
 @pytest.mark.parametrize(
@@ -31,3 +32,23 @@ def test_a_rank_that_is_stopped_while_it_reports_leaves_no_partial_error_file(tm
     assert not file.exists()
     subprocess.run([sys.executable, "-c", report], check=True)
     assert json.loads(file.read_text())["message"]["message"] == "why"
+
+
+@pytest.mark.parametrize(
+    ("cause", "code"),
+    [
+        (OSError(errno.ENOSPC, "No space left on device"), 1),
+        (OSError(errno.EADDRINUSE, "Address already in use"), 1),
+        (ConnectionRefusedError(), 1),
+        (TimeoutError(), 1),
+        (UnavailableError("no lighthouse"), 1),
+        (PermissionError(errno.EACCES, "Permission denied"), 2),
+        (FileNotFoundError(errno.ENOENT, "No such file or directory"), 2),
+        (ConfigError("--groups 0"), 2),
+    ],
+)
+def test_exit_code_2_is_only_for_causes_that_waiting_does_not_fix(cause: Exception, code: int) -> None:
+    try:
+        raise cause
+    except Exception:
+        assert (ConfigError("explained").exit_code, UnsavedError("explained").exit_code) == (code, 3)

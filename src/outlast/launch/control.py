@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.errors import EXIT_OK, ConfigError
+from outlast.errors import EXIT_OK, ConfigError, UnavailableError
 from outlast.launch import ipc, restart_policy
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.options import MAX_GROUPS, read_join_options, read_kill_options, read_leave_options
@@ -254,7 +254,8 @@ def _request_any(
     hosts = sorted({each.host for each in sockets} & {user.host for user in lock_holders} - {socket.gethostname()})
     if hosts:
         raise ConfigError(f"the launcher in {run_dir} runs on another host; run this command on {' or '.join(hosts)}")
-    raise ConfigError(_explain_no_response(run_dir, lock_holders))
+    is_in_transition = lock_holders and all(user.kind == "launch" for user in lock_holders)
+    raise (UnavailableError if is_in_transition else ConfigError)(_explain_no_response(run_dir, lock_holders))
 
 
 def _request(run_dir: Path, path: Path, request: dict[str, Any], timeout_s: float | None) -> dict[str, Any] | None:
@@ -274,7 +275,7 @@ def _request(run_dir: Path, path: Path, request: dict[str, Any], timeout_s: floa
         if sock is None:
             return None
     if response is None:
-        raise ConfigError(f"the launcher in {run_dir} exited before it responded")
+        raise UnavailableError(f"the launcher in {run_dir} exited before it responded")
     return response
 
 

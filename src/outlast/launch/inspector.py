@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from outlast.errors import ConfigError
+from outlast.errors import EXIT_FAILED, ConfigError, UnavailableError
 from outlast.launch import ipc
 from outlast.launch.helper_process import start_helper
 from outlast.utils.parent_death import die_with_parent
@@ -48,7 +48,7 @@ class Inspector:
             assert self._child is not None
             raise ConfigError(f"{subject}: the process exited with code {self._child.wait()} while importing it")
         if "error" in response:
-            raise ConfigError(response["error"])
+            raise (UnavailableError if response["code"] == EXIT_FAILED else ConfigError)(response["error"])
         return response["result"]
 
     def close(self) -> None:
@@ -68,7 +68,7 @@ def _serve(fd: int, parent: int) -> None:
             try:
                 response = {"result": pkgutil.resolve_name(request["function"])(request["argument"])}
             except ConfigError as e:
-                response = {"error": str(e)}
+                response = {"error": str(e), "code": e.exit_code}
             ipc.send(sock, response)
 
 

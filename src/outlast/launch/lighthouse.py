@@ -12,7 +12,7 @@ from pathlib import Path
 
 from outlast.config import FaultToleranceSettings, host_and_port, host_port
 from outlast.config.timeouts import Timeouts
-from outlast.errors import ConfigError, UserError
+from outlast.errors import UnavailableError
 from outlast.launch.helper_process import start_helper
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.sockets import accepts_connections, listen
@@ -49,7 +49,7 @@ def choose_address(configured: str, external: str = "") -> LighthouseAddress:
         external: URL of a standalone lighthouse shared by several launchers. It takes precedence.
 
     Raises:
-        ConfigError: The address is malformed, or it is local and neither free nor served by a lighthouse.
+        UserError: The address is malformed, or it is local and neither free nor served by a lighthouse.
     """
     if external:
         return LighthouseAddress(external, *host_and_port(external), is_managed=False)
@@ -79,7 +79,7 @@ def choose_address(configured: str, external: str = "") -> LighthouseAddress:
                 else f"port {port} is in use, but no lighthouse responds there ({e}); stop the process that uses it, "
                 "or remove the setting to get a free port"
             )
-            raise ConfigError(f"fault_tolerance.lighthouse = {configured}: {reason}") from None
+            raise UnavailableError(f"fault_tolerance.lighthouse = {configured}: {reason}") from None
         is_managed = False
     return LighthouseAddress(configured, host, port, is_managed)
 
@@ -191,13 +191,13 @@ class LighthouseProcess:
                 self._standby = self._spawn_standby()
                 return
             if time.monotonic() > deadline:
-                raise UserError(
+                raise UnavailableError(
                     f"the lighthouse is not listening on {self.address.url} after {READY_TIMEOUT_S:g} s; see {self.log}"
                 )
             time.sleep(0.01)
         lines = self.log.read_text(errors="replace").strip().splitlines() if self.log.exists() else []
         cause, code = lines[-1] if lines else "no output", self.process.returncode
-        raise UserError(f"the lighthouse exited at startup (code {code}): {cause}; see {self.log}")
+        raise UnavailableError(f"the lighthouse exited at startup (code {code}): {cause}; see {self.log}")
 
     def reap(self) -> int:
         """Collect the exited lighthouse process and return its exit code (negative: a signal)."""

@@ -13,7 +13,7 @@ from pathlib import Path
 from outlast.config.parser import last_value, take_config_file
 from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, is_torchtitan_train
-from outlast.errors import EXIT_OK, EXIT_REFUSED, ConfigError
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UnavailableError
 from outlast.launch.helper_process import module_command
 from outlast.utils.log import logger
 from outlast.utils.user_program import Program
@@ -52,11 +52,11 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
         try:
             code = subprocess.run(command, stdin=subprocess.DEVNULL, timeout=RESOLVE_TIMEOUT_S, check=False).returncode
         except subprocess.TimeoutExpired:
-            raise ConfigError(
+            raise UnavailableError(
                 f"torchtitan's config didn't load within {RESOLVE_TIMEOUT_S:g} s: check what its module does on import"
             ) from None
         if code or not file.exists():  # the subprocess has printed why
-            raise SystemExit(EXIT_REFUSED if code else EXIT_OK)
+            raise SystemExit(code if code in (EXIT_OK, EXIT_REFUSED) else EXIT_FAILED)
         resolved = json.loads(file.read_text())
     settings = [f"--ranks-per-group={resolved['ranks']}"] * (resolved["ranks"] > 1) + resolved["settings"]
     if not any(last_value([*settings, *options], name) for name in ("run_dir", "job.run_dir")):

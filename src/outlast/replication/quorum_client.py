@@ -12,7 +12,7 @@ from typing import Any
 from outlast.config import host_and_port, job_token
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
-from outlast.errors import ConfigError, UserError
+from outlast.errors import UnavailableError, UserError
 from outlast.events import seconds_since
 from outlast.parallel import first_line
 from outlast.parallel.rendezvous import PATIENCE_S
@@ -49,7 +49,7 @@ class LighthouseConnection:
             logger.info(f"waiting for a lighthouse at {self.address} ({error})")
             error = wait_for_listener(endpoint, timeouts.quorum_request - PATIENCE_S, timeouts.heartbeat_interval)
         if error:
-            raise UserError(
+            raise UnavailableError(
                 f"no lighthouse at {self.address} after {timeouts.quorum_request:g} s ({error}); start one, or set "
                 "TORCHFT_LIGHTHOUSE or fault_tolerance.lighthouse"
             )
@@ -58,7 +58,7 @@ class LighthouseConnection:
                 return self.client.check(timeouts.quorum_request)
             except LighthouseError as e:
                 if is_last_try and SOCKET_CLOSED in str(e):
-                    raise ConfigError(f"no lighthouse answers at {self.address}: {e}") from None
+                    raise UnavailableError(f"no lighthouse answers at {self.address}: {e}") from None
             time.sleep(timeouts.heartbeat)
         return None  # it may be paused; the first quorum request waits for it, and logs that
 

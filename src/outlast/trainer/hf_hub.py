@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import TypeVar
 
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, UnavailableError
 from outlast.trainer.config import Config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.utils import bounded_json
@@ -23,6 +23,8 @@ _METADATA_FILES = ["*.json", "*.jinja", "*.model", "*.txt"]
 _REQUIRED_METADATA = ["config.json", "tokenizer.json"]
 """Files of which a cached download of a model's config and tokenizer must have at least one."""
 _INDEX, _SINGLE = "model.safetensors.index.json", "model.safetensors"
+_RETRIES = 3
+_TEMPORARY_STATUSES = (408, 429, *range(500, 600))
 
 
 def local_path(given: str | Path, weights: bool = True) -> Path:
@@ -33,7 +35,8 @@ def local_path(given: str | Path, weights: bool = True) -> Path:
         weights: Whether to download the model's weights too.
 
     Raises:
-        ConfigError: The model doesn't exist, can't be downloaded, or has only pickled weights.
+        ConfigError: The model doesn't exist, or has only pickled weights.
+        UnavailableError: The Hub stays down, or the download fails.
     """
     if not is_hub_id(given):
         return Path(given).expanduser()
@@ -78,7 +81,7 @@ def _weight_files(directory: Path) -> list[str]:
         ) from None
 
 
-def _fetch(name: str, revision: str, files: list[str]) -> Path:
+def _fetch(name: str, revision: str, files: list[str], retries: int = _RETRIES) -> Path:
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import LocalEntryNotFoundError
     from huggingface_hub.utils import disable_progress_bars, enable_progress_bars
@@ -90,9 +93,25 @@ def _fetch(name: str, revision: str, files: list[str]) -> Path:
         return Path(snapshot_download(name, revision=revision, allow_patterns=files, ignore_patterns=["*/*"]))
     except Exception as e:  # from huggingface_hub, its HTTP client or the OS
         snapshot = _find_cached(name, revision, files) if isinstance(e, LocalEntryNotFoundError) else None
-        if snapshot is None:
-            raise ConfigError(f"{name}: {_describe_error(e, revision)}") from None
-        return snapshot
+        if snapshot:
+            return snapshot
+        error = _explain_error(e, name, revision)
+    if retries and isinstance(error, UnavailableError) and _wait_for_hub(name):
+        return _fetch(name, revision, files, retries - 1)
+    raise error
+
+
+def _wait_for_hub(name: str) -> bool:
+    """Return whether the Hub answers within huggingface_hub's backoff, which its listing of a model's files lacks."""
+    from huggingface_hub import constants
+    from huggingface_hub.utils import build_hf_headers, http_backoff
+
+    url, headers = f"{constants.ENDPOINT}/api/models/{name}", build_hf_headers()
+    try:
+        http_backoff("GET", url, retry_on_status_codes=_TEMPORARY_STATUSES, headers=headers, timeout=10)
+    except Exception:  # the types depend on huggingface_hub's HTTP client
+        return False
+    return True
 
 
 def _find_cached(name: str, revision: str, files: list[str]) -> Path | None:
@@ -108,24 +127,31 @@ def _find_cached(name: str, revision: str, files: list[str]) -> Path | None:
     return snapshot[0] if len(snapshot) == len(found) or (snapshot and files is _METADATA_FILES) else None
 
 
-def _describe_error(error: Exception, revision: str) -> str:
+def _explain_error(error: Exception, name: str, revision: str) -> ConfigError:
+    """Return the error to report for a failed download: an `UnavailableError`, unless waiting can't help."""
     from huggingface_hub import constants
-    from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, LocalEntryNotFoundError
+    from huggingface_hub.errors import GatedRepoError, HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 
     http_error = next((e for e in (error, error.__cause__) if isinstance(e, HfHubHTTPError)), None)
+    status = getattr(http_error and http_error.response, "status_code", None)
     if isinstance(http_error, GatedRepoError):
-        return "the model is gated; request access on its Hugging Face Hub page, then run `hf auth login`"
-    if http_error is not None and getattr(http_error.response, "status_code", None) in (401, 404):
+        problem = "the model is gated; request access on its Hugging Face Hub page, then run `hf auth login`"
+    elif status in (401, 404):
         which = "" if revision == "main" else f" with revision {revision}"
-        return (
+        problem = (
             f"no such file or directory, and no such model{which} on the Hugging Face Hub; correct the name, or "
             "run `hf auth login` for a private model"
         )
-    if isinstance(error, LocalEntryNotFoundError):
-        if constants.HF_HUB_OFFLINE:
-            return (
-                "no such file or directory, and not in the cache of the Hugging Face Hub; HF_HUB_OFFLINE is set: "
-                "unset it, or pass a local path"
-            )
-        return "no such file or directory, and the Hugging Face Hub can't be reached; pass a local path"
-    return f"download failed: {' '.join(str(error).split())[:200] or type(error).__name__}"
+    elif not isinstance(error, LocalEntryNotFoundError):
+        problem = f"download failed: {' '.join(str(error).split())[:200] or type(error).__name__}"
+    elif constants.HF_HUB_OFFLINE:
+        problem = (
+            "no such file or directory, and not in the cache of the Hugging Face Hub; HF_HUB_OFFLINE is set: "
+            "unset it, or pass a local path"
+        )
+    else:
+        found = f"answers with HTTP {status}" if status else "can't be reached"
+        problem = f"no such file or directory, and the Hugging Face Hub {found}; try again later, or pass a local path"
+    is_permanent = constants.HF_HUB_OFFLINE or isinstance(error, HFValidationError | PermissionError)
+    is_temporary = status in _TEMPORARY_STATUSES if status else not is_permanent
+    return (UnavailableError if is_temporary else ConfigError)(f"{name}: {problem}")

@@ -271,11 +271,11 @@ def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         in_use = Launch(tmp_path / "in-use", 2, fault_tolerance__lighthouse=f"http://127.0.0.1:{port}")
-        assert f"port {port} is in use" in in_use.refusal()
+        assert f"port {port} is in use" in in_use.refusal(1)
     nowhere = {"lighthouse": f"http://127.0.0.1:{port}", "detection": 0.1, "join_timeout_ms": 200}
     args = settings(job__run_dir=tmp_path / "nowhere", **{f"fault_tolerance__{k}": v for k, v in nowhere.items()})
     alone = Process(tmp_path / "nowhere.out", "train", *args, "--fault_tolerance.enable", env={"OUTLAST_TOKEN": "t"})
-    assert f"no lighthouse at http://127.0.0.1:{port} after 1.2 s" in alone.refusal()
+    assert f"no lighthouse at http://127.0.0.1:{port} after 1.2 s" in alone.refusal(1)
     output = lost.end_in_order(2)
     step = lost.step()
     assert step >= 3 and f"steps 1-{step} were committed, but the weights are lost" in output
@@ -313,4 +313,4 @@ def test_a_full_disk_is_detected_at_startup(tmp_path: Path) -> None:
     with tiny_disk(tmp_path / "disk", "256k") as disk:
         args = [*settings(), f"--job.run_dir={disk}/run"]
         for run in [Process(tmp_path / command, command, *args) for command in ("launch", "train")]:
-            assert f"run directory {disk}/run can't be written: No space left on device" in run.refusal()
+            assert f"run directory {disk}/run can't be written: No space left on device" in run.refusal(1)

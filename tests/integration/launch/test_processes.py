@@ -495,7 +495,7 @@ def test_join_adds_groups_even_with_a_long_run_directory_path(
     with pytest.raises(ConfigError, match="expected 1 to 1000"):
         join_command([str(run_dir), "--groups", "5000"])
     code, out = launch(run_dir=run_dir).end()
-    assert code == 2 and f"in use by another launch (process {run.process.pid})" in out
+    assert code == 1 and f"in use by another launch (process {run.process.pid})" in out
     run.process.terminate()
     assert run.end()[0] == 143
     with pytest.raises(ConfigError, match="no launcher is running in"):
@@ -612,7 +612,7 @@ def test_lighthouse_port_in_use_is_one_clear_line(launch: Callable[..., Launch])
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         code, out = launch(f"--fault_tolerance.lighthouse=http://127.0.0.1:{port}").end()
-    assert code == 2 and f"port {port} is in use" in out and len(out.splitlines()) == 1
+    assert code == 1 and f"port {port} is in use" in out and len(out.splitlines()) == 1
 
 
 # Unusual hosts -------------------------------------------------------------------------------------

@@ -266,7 +266,7 @@ def test_mistakes_on_a_cluster_end_the_launch_with_their_exit_codes(site):
     site.launch(f"--checkpoint.store {STORE} --ray-resources GPU=1.5")
     assert "--ray-resources" in site.end(EXIT_REFUSED) and "Traceback" not in site.output()
     site.launch(f"--checkpoint.store {STORE} --ray {site.ray.hosts[0]}:1")
-    assert len(site.end(EXIT_REFUSED).splitlines()) == 1
+    assert len(site.end(EXIT_FAILED).splitlines()) == 1
     site.launch()
     assert "all groups failed with the same error before the first step: KeyError" in site.end(EXIT_FAILED)
     site.wait_until_nodes_are_clean()

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outlast.config import job_token
-from outlast.errors import ConfigError, UserError
+from outlast.errors import ConfigError, UnavailableError
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.log import logger
@@ -49,7 +49,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
 
     Raises:
         ConfigError: The lighthouse rejects this launcher, or doesn't support registration.
-        UserError: No lighthouse responded in time.
+        UnavailableError: No lighthouse responded in time.
     """
     from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 
@@ -69,7 +69,7 @@ def register(url: str, run_dir: Path, timeout_s: float) -> Registration:
             ) from None
         except LighthouseError as e:
             if time.monotonic() > deadline:
-                raise UserError(
+                raise UnavailableError(
                     f"no lighthouse at {url} after {timeout_s:g} s ({e}): start one with `outlast lighthouse`"
                 ) from None
             if not logged:

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from outlast.errors import ConfigError
+from outlast.errors import ConfigError, UnavailableError
 from outlast.utils.atomic_fs import claim
 
 FORGET_S = 30 * 86400.0
@@ -59,7 +59,9 @@ class StateStore:
             with contextlib.suppress(OSError):  # `_load` reports a read-only or full directory
                 exclusive = stack.enter_context(claim(path))  # SQLite's locks may not reach other hosts
             if not exclusive:
-                raise ConfigError(f"a lighthouse on another host uses {path}: stop it, or pass a different --state")
+                raise UnavailableError(
+                    f"a lighthouse on another host uses {path}: stop it, or pass a different --state"
+                )
             self._db, self.jobs = self._load()
             self._claim = stack.pop_all()
 
@@ -72,7 +74,7 @@ class StateStore:
             if "locked" in str(e):
                 if problem := _lock_problem(path):
                     return self._in_memory(problem)
-                raise ConfigError(
+                raise UnavailableError(
                     f"another lighthouse is using {path}: stop it, or pass a different --bind or --state"
                 ) from None
             problem = e

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Literal
 
 from outlast.config import Settings, host_and_port, lighthouse_address
-from outlast.errors import ConfigError, StorageError
+from outlast.errors import StorageError, UnavailableError
 from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix
 from outlast.utils.log import STDERR, logger
@@ -118,7 +118,7 @@ class RunLock:
         me: The record of this process.
 
     Raises:
-        ConfigError: Another run uses the directory.
+        UnavailableError: Another run uses the directory.
         StorageError: The directory can't be written.
     """
 
@@ -193,7 +193,7 @@ class RunLock:
                     _remove_file(file)  # its process died before writing it
 
     def _check_conflicts(self, run_dir: Path, me: LockHolder) -> dict[Path, LockHolder]:
-        """Raise `ConfigError` if a live process of another run uses the run directory.
+        """Raise `UnavailableError` if a live process of another run uses the run directory.
 
         Return the conflicting processes whose liveness only a heartbeat can show, by lock file.
         """
@@ -205,19 +205,19 @@ class RunLock:
                 _remove_file(file)
             elif (message := conflict(me, other, run_dir)) and not is_sibling_task:
                 if alive:
-                    raise ConfigError(message)
+                    raise UnavailableError(message)
                 unconfirmed[file] = other
         return unconfirmed
 
     def _check_heartbeats(self, run_dir: Path, unconfirmed: dict[Path, LockHolder]) -> None:
-        """Raise `ConfigError` if a conflicting process still sends heartbeats; otherwise remove their lock files."""
+        """Raise `UnavailableError` if a conflicting process still sends heartbeats, or remove their lock files."""
 
         def announce(left_s: float) -> None:
             names = ", ".join(map(str, unconfirmed.values()))
             logger.info(f"waiting up to {left_s:.0f} s to see whether {run_dir} is still in use by {names}")
 
         if alive := file_heartbeat.find_alive(unconfirmed, GONE_S, announce):
-            raise ConfigError(conflict(self._me, unconfirmed[min(alive)], run_dir))
+            raise UnavailableError(conflict(self._me, unconfirmed[min(alive)], run_dir))
         for file in unconfirmed:
             _remove_file(file)
 
@@ -272,7 +272,7 @@ def _registration_lock(run_dir: Path, me: LockHolder) -> Iterator[None]:
             except BlockingIOError:
                 holder = os.pread(fd, 20, 0).decode(errors="replace").strip()
                 if holder.isdigit():
-                    raise ConfigError(conflict(me, LockHolder("launch", pid=int(holder)), run_dir)) from None
+                    raise UnavailableError(conflict(me, LockHolder("launch", pid=int(holder)), run_dir)) from None
                 if time.monotonic() > deadline:  # the holder is stuck, but its own file still reveals it
                     break
                 time.sleep(0.05)

@@ -519,7 +519,7 @@ def test_each_launcher_gets_its_own_replica_ids(tmp_path: Path, job: Make) -> No
 
 
 def test_two_lighthouses_cannot_share_a_state_file(server: Server, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["lighthouse", "--bind=127.0.0.1:0", f"--state={server.state}"]) == 2
+    assert main(["lighthouse", "--bind=127.0.0.1:0", f"--state={server.state}"]) == 1
     assert "state.db: stop it, or pass a different --bind or --state" in capsys.readouterr().err
 
 

@@ -33,6 +33,8 @@ class FakeHub(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), HubHandler)
         self.main = NEW
+        self.errors: list[int] = []
+        """The statuses of the next responses."""
         self.fetched: list[str] = []
         self.url = f"http://127.0.0.1:{self.server_port}"
 
@@ -53,7 +55,11 @@ class HubHandler(BaseHTTPRequestHandler):
 
     def answer(self) -> None:
         path = self.path.partition("?")[0]
-        if path in [f"/api/models/owner/tiny{end}" for end in ("", "/revision/main", f"/revision/{self.server.main}")]:
+        if self.server.errors and path.startswith("/api/models/"):
+            self.send(b"{}", {"Retry-After": "0"}, self.server.errors.pop(0))
+        elif path in [
+            f"/api/models/owner/tiny{end}" for end in ("", "/revision/main", f"/revision/{self.server.main}")
+        ]:
             siblings = [{"rfilename": name} for name in FILES]
             self.send(json.dumps({"id": "owner/tiny", "sha": self.server.main, "siblings": siblings}).encode())
         elif path.startswith("/api/models/owner/tiny/tree/"):
@@ -128,6 +134,17 @@ def test_missing_model_is_reported_in_one_line(hub: FakeHub, tmp_path: Path) -> 
     line = run_code("local_path('owner/tinny')", hub, tmp_path)
     assert "owner/tinny: no such file or directory, and no such model" in line
     assert "HF_HUB_OFFLINE is set" in run_code("local_path('owner/tiny')", hub, tmp_path, HF_HUB_OFFLINE="1")
+
+
+@pytest.mark.full
+def test_an_outage_is_waited_out_or_gives_an_exit_code_that_is_retried(hub: FakeHub, tmp_path: Path) -> None:
+    code = "try: print(local_path('owner/tiny').name)\nexcept ConfigError as e: print(e.exit_code, e)"
+    hub.errors = [403, 403]
+    assert run_code(code, hub, tmp_path).startswith("2 ") and hub.errors == [403]
+    hub.errors = [503] * 100
+    assert run_code(code, hub, tmp_path).startswith("1 owner/tiny: ") and 90 < len(hub.errors) < 98
+    hub.errors = [429, 503, 502]
+    assert run_code(code, hub, tmp_path) == NEW
 
 
 @pytest.mark.full
