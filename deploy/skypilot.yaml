@@ -11,8 +11,11 @@ resources:
   use_spot: true
   job_recovery:
     max_restarts_on_errors: 3 # Preemptions don't count.
+    recover_on_exit_codes: [143] # After a notice, the launcher exits before the instance is gone.
 envs:
   STORE: null
+  # The provider in `infra`, whose preemption notice the launcher polls: aws, gcp or azure.
+  PROVIDER: aws
   # The patch version is pinned because the example corpus is the source of this Python's standard library.
   PYTHON_VERSION: 3.12.16
   # Package index for torch only. If empty, pip's default index provides the CUDA build.
@@ -32,4 +35,4 @@ setup: |
   ~/outlast-env/bin/outlast prepare --out ~/corpus
 run: |
   exec ~/outlast-env/bin/outlast launch --config laptop --data.path ~/corpus --groups 1 \
-    --checkpoint.store "$STORE" --with-others
+    --checkpoint.store "$STORE" --with-others --preemption-notice "$PROVIDER"

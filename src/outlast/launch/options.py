@@ -21,6 +21,7 @@ from outlast.launch.multinode.liveness import answers
 from outlast.launch.multinode.roster import Layout
 from outlast.launch.multinode.roster_file import RosterFile
 from outlast.launch.multinode.shared_files import DirectoryFiles
+from outlast.launch.preemption_notice import NoticeSource
 from outlast.launch.ray.settings import RaySettings, parse_settings
 from outlast.state.storage.checkpoint_files import CONFIG, trained_config_file
 from outlast.state.storage.shared_settings import SCRIPT
@@ -76,6 +77,9 @@ class LaunchConfig:
     ray_resources: str = ""
     """Ray resources of each group, such as CPU=8,GPU=2,accelerator_type:A100=0.01. Default, for each rank:
     training.threads CPUs, and a GPU if the cluster has any or training.device is "cuda"."""
+    preemption_notice: str = ""
+    """Poll this host's cloud provider, and stop as on SIGTERM when it announces a preemption. PROVIDER=URL replaces the
+    address of its metadata service. A plain URL gives notice by answering with any text but "false". Default: off."""
     page: str = DEFAULT_ADDRESS
     """Address of the web dashboard: HOST:PORT, or "off". If the port is in use, a free one is chosen. The dashboard
     starts when it is first opened, and requires an access token on any address other than loopback."""
@@ -112,6 +116,7 @@ class LaunchOptions:
         has_host: Whether the command line sets `fault_tolerance.host`, even to its default.
         is_open: Whether other hosts add an unknown number of groups, so that `group_size` is only a lower bound.
         ray: The Ray cluster on which the groups run, if any.
+        notice: The service to poll for a preemption notice, if any.
     """
 
     front_end: LauncherFrontEnd
@@ -130,6 +135,7 @@ class LaunchOptions:
     has_host: bool = False
     is_open: bool = False
     ray: RaySettings | None = None
+    notice: NoticeSource | None = None
 
     @property
     def is_script(self) -> bool:
@@ -317,6 +323,7 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         has_host=last_value(args, "fault_tolerance.host") is not None,
         is_open=not (counts_all_groups or size_is_fixed),
         ray=ray,
+        notice=NoticeSource(parsed.preemption_notice) if parsed.preemption_notice else None,
     )
 
 

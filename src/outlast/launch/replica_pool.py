@@ -336,7 +336,7 @@ class ReplicaPool:
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None
         if not group.killed:
             self._count_failure(group, code)
-        decision = restart_policy.after_exit(code, group.failures, chaos=group.killed)
+        decision = self._decide(group, code)
         reason = f"{decision.reason}; {detail}" if detail else decision.reason
         extra_fields: dict[str, Any] = {}
         if len(group.members) > 1:
@@ -349,6 +349,9 @@ class ReplicaPool:
             "died", group=group.number, pid=group.pid, code=code, restart_in=wait_s, reason=reason, **extra_fields
         )
         self._apply_decision(group, decision, reason)
+
+    def _decide(self, group: ReplicaGroup, code: int) -> RestartDecision:
+        return restart_policy.after_exit(code, group.failures, chaos=group.killed)
 
     def _finish_events(self, group: ReplicaGroup) -> None:
         self._loop.read_events()  # everything that the group logged before it exited

@@ -25,6 +25,7 @@ import kubernetes_validate
 import psutil
 import pytest
 import yaml
+from metadata_server import AWS_NOTICE, MetadataServer
 from paths import ROOT
 from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Process, Shell, end_all, eventually
@@ -199,16 +200,19 @@ def test_job_survives_a_rejected_pod_and_resumes_after_eviction(cluster: Cluster
 
 
 def run_task(home: Path, workdir: Path, store: str) -> None:
-    """Run the task's `run` script until it commits a step, stop it, and check its checkpoint in the bucket."""
+    """Run the task's `run` script until it commits a step, announce a preemption, and check the bucket."""
     import fsspec
 
+    metadata = MetadataServer()
     try:
         env = {"HOME": str(home), "STORE": store, "OUTLAST_TOKEN": "secret"} | OVERSUBSCRIBED
+        env["PROVIDER"] = f"aws={metadata.url}"  # never the real service
         task = Shell(home / "run.out", f"bash -c {shlex.quote(TASK['run'])}", workdir, env, anew=True)
         wait_for_commit(workdir, [task])
-        os.kill(task.pid, signal.SIGTERM)
-        assert task.end() == EXIT_STOPPED, task.output()
+        metadata.notice = AWS_NOTICE
+        assert task.end() == EXIT_STOPPED and "(preemption notice)" in task.output(), task.output()
     finally:
+        metadata.server_close()
         end_all()
     files = fsspec.filesystem("s3").find(store)
     assert any(re.search(rf"step-0*{commits(workdir)[-1]['step']}\b", file) for file in files), files
@@ -217,6 +221,8 @@ def run_task(home: Path, workdir: Path, store: str) -> None:
 def test_task_declares_its_variables_and_one_instance_type() -> None:
     assert {*re.findall(r"\$\{?([A-Z_]+)", TASK["setup"] + TASK["run"])} == TASK["envs"].keys()
     assert "instance_type" in TASK["resources"]
+    assert TASK["resources"]["infra"].startswith(TASK["envs"]["PROVIDER"])
+    assert TASK["resources"]["job_recovery"]["recover_on_exit_codes"] == [EXIT_STOPPED]
 
 
 @pytest.mark.full

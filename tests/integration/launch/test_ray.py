@@ -233,6 +233,32 @@ def test_the_same_command_resumes_after_ctrl_c_a_lost_driver_and_the_loss_of_all
 
 @pytest.mark.full
 @pytest.mark.timing
+def test_a_group_on_a_draining_node_checkpoints_and_moves(site):
+    site.start(nodes=[1])
+    site.launch(f"--checkpoint.store {STORE} --groups 1 --checkpoint.interval 1000")
+    site.wait_for_commit(groups=1)
+    drain = f"""
+import ray, ray.scripts.scripts
+ray.init("{site.ray.address}")
+(node,) = [node["NodeID"] for node in ray.nodes() if node["NodeManagerAddress"] == "{site.ray.hosts[1]}"]
+ray.scripts.scripts.drain_node.callback("{site.ray.address}", node, "DRAIN_NODE_REASON_PREEMPTION", "a test", 600)
+"""
+    assert site.ray.run(out := site.directory / "drain", [sys.executable, "-c", drain], site.directory).wait() == 0, (
+        out.read_text()
+    )
+    (death,) = site.wait_for(lambda: site.events("died"), "the group stops")
+    stopped_at = site.events("commit")[-1]["step"]
+    site.ray.add_node(2)
+    site.wait_for_commit(groups=1)
+    assert death["code"] == EXIT_STOPPED and site.events("start")[-1]["step"] == stopped_at
+    site.slow.unlink()
+    assert f"g0: starting on {site.ray.hosts[2]}" in site.end(EXIT_OK)
+    assert not audit(read_events(site.run_dir())).incidents
+    site.check_final_model()
+
+
+@pytest.mark.full
+@pytest.mark.timing
 def test_work_that_is_lost_with_a_node_fails_the_launch(site):
     site.start(nodes=[1])
     site.launch(f"--checkpoint.store {STORE} --checkpoint.stop_grace_s 3")

@@ -14,12 +14,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import ray
+from ray._private.state import state as cluster_state
+
 from outlast.config import Settings, host_and_port, with_run_dir
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
+from outlast.launch.preemption_notice import poll_for_notice
 from outlast.launch.ray.outputs import OutputCopier
 from outlast.utils.atomic_fs import refresh
+from outlast.utils.log import logger
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
 from outlast.utils.sockets import address_of, address_towards, listen
@@ -63,6 +68,7 @@ class GroupActor:
     These are the fork server's messages, and:
 
         {"is": "unshared", "host"}          this node doesn't see the driver's file system
+        {"is": "draining"}                  Ray is about to remove this node
         {"is": "output", "rank", "data"}    a rank's output. The fork server's counts as rank 0's
         {"is": "events", "name", "data"}    new lines of an event file in the temporary run directory
     """
@@ -92,6 +98,9 @@ class GroupActor:
         self._config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
         self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
         self._pipes = {self._fork_server.start(): 0}
+        self._notices, node = list[str](), ray.get_runtime_context().get_node_id()
+        # Ray has no public call for this.
+        poll_for_notice(lambda: node * (node in cluster_state.get_draining_nodes()), self._notices.append, logger.info)
         return []
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
@@ -119,6 +128,9 @@ class GroupActor:
         Raises:
             ChildProcessError: The fork server has exited.
         """
+        if self._notices:
+            self._notices.clear()
+            return [{"is": "draining"}]
         messages, deadline = list[Message](), time.monotonic() + POLL_S
         sock = self._fork_server.sock
         assert sock

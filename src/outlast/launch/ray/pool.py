@@ -18,7 +18,7 @@ from outlast.launch.ray.actor import GroupActor, Message
 from outlast.launch.ray.driver import actor_spec
 from outlast.launch.replica_pool import JobSpec, ReplicaPool
 from outlast.launch.replica_process import MAX_CAUSE_CHARS, ReplicaGroup
-from outlast.launch.restart_policy import FailureStreak, LaunchResult
+from outlast.launch.restart_policy import FailureStreak, LaunchResult, RestartDecision
 from outlast.utils.process_handle import ProcessHandle
 
 PENDING_NOTICE_S = 20.0
@@ -30,7 +30,7 @@ class _Actor:
     """The driver's record of a group's actor, with the results that it awaits, in order."""
 
     def __init__(self, handle: Any) -> None:
-        self.handle, self.results, self.is_ready = handle, deque[Any](), False
+        self.handle, self.results, self.is_ready, self.is_draining = handle, deque[Any](), False, False
         self.notice_at_s: float | None = time.monotonic() + PENDING_NOTICE_S
 
     def call(self, method: str, *args: object) -> None:
@@ -83,7 +83,11 @@ class RayPool(ReplicaPool):
                         self._on_message(group, actor, message)
             except RayError as e:
                 self._on_actor_lost(group, e)
-            if group.state == "out":
+            if actor.is_draining and group.state == "running" and not (group.kill_at_s or self.ending):
+                self._loop.log(f"{group.name}: Ray is draining its node, so it stops, and restarts on another")
+                group.signal(signal.SIGTERM)
+                group.kill_by(now_s + self.options.stop_s)
+            if group.state == "out" or (actor.is_draining and group.state == "waiting"):
                 self._release_actor(number)
             elif not actor.results:
                 actor.call("poll")
@@ -138,6 +142,8 @@ class RayPool(ReplicaPool):
                 "checkpoints would be lost with it: give --checkpoint.store URL and no --run-dir, or a directory that "
                 "all nodes share",
             )
+        elif kind == "draining":
+            actor.is_draining = True
         elif kind == "ready":
             actor.is_ready = True
             self._loop.log(f"{group.name}: starting on {message['host']}")
@@ -145,8 +151,14 @@ class RayPool(ReplicaPool):
             self._on_forked(group, member, _RemoteProcess(message["pid"], partial(actor.call, "signal", member.rank)))
         else:
             code = message.get("code", EXIT_FAILED)
-            is_preempted = code == EXIT_STOPPED and not group.terminate  # a node signals all processes as it shuts down
+            # A node signals all processes as it shuts down.
+            is_preempted = code == EXIT_STOPPED and not (group.terminate or actor.is_draining)
             self._on_exit(group, member, -signal.SIGTERM if is_preempted else code, message["why"])
+
+    def _decide(self, group: ReplicaGroup, code: int) -> RestartDecision:
+        if code == EXIT_STOPPED and not group.terminate:
+            return RestartDecision("restart", "left its draining node", 0.0)
+        return super()._decide(group, code)
 
     def _on_actor_lost(self, group: ReplicaGroup, error: RayError) -> None:
         self._release_actor(group.number)

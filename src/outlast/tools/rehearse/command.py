@@ -31,7 +31,7 @@ _MULTI_HOST = ("with-others", "lighthouse", "bucket", "nodes-per-group", "ray", 
 _OVERRIDES = (
     *(f"--fault_tolerance.{each}" for each in ("lighthouse=", "bucket=", "interface=", "host=127.0.0.1")),
     *("--fault_tolerance.min_replica_size=1", "--checkpoint.store=", "--alerts.to=", "--page=off", "--chaos="),
-    "--checkpoint.enable",
+    *("--checkpoint.enable", "--preemption-notice="),
 )
 _TRAINER_OVERRIDES = ("--job.callbacks=", "--metrics.backends=", "--metrics.enable_wandb=false")
 _USAGE = "outlast rehearse [SCRIPT.py | -m MODULE] [OPTIONS] [LAUNCH OPTIONS] [-- ARGS]"
