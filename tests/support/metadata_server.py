@@ -15,7 +15,7 @@ class MetadataServer(HTTPServer):
         self.notice: str | None = None
         self.token: str | None = "first"
         """The valid IMDSv2 token, or None to offer only IMDSv1."""
-        self.num_tokens = 0
+        self.num_tokens = self.num_replies = 0
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def server_close(self) -> None:
@@ -45,6 +45,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.reply(notice if self.path == "/notice?host=a" else None, 200)
 
     def reply(self, text: str | None, status: int) -> None:
+        self.server.num_replies += 1
         self.send_response(404 if text is None and status == 200 else status)
         self.end_headers()
         self.wfile.write(("<html>Not Found</html>" if text is None else text).encode())

@@ -17,6 +17,7 @@ from outlast.errors import ConfigError
 from outlast.events import last_commit
 from outlast.launch.front_end import LauncherFrontEnd
 from outlast.state.storage.event_sync import upload_events
+from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.shared_settings import (
     NAME,
     SCRIPT,
@@ -29,7 +30,7 @@ from outlast.utils.log import logger
 from outlast.utils.sockets import is_loopback
 
 _MAX_NAME = 200
-_LAST_UPLOAD_S = 5.0
+_LAST_UPLOAD_S = 10.0
 
 
 def default_run_dir(file: str | None, args: Sequence[str]) -> str:
@@ -179,13 +180,20 @@ def shared_event_store(config: Settings, uses_store: bool = False) -> str:
     return str(Path(bucket).expanduser().absolute()) if is_folder(bucket) else bucket
 
 
-def upload_last_events(config: Settings, run_dir: Path, uses_store: bool = False) -> None:
-    """Try briefly to upload the events that tell other sites how this site's groups and launcher have ended."""
+def upload_last_events(store: str, log: Path, has_trained: bool) -> None:
+    """Try briefly to upload the events that tell how this host's groups and launcher have ended.
+
+    Args:
+        store: The checkpoint store.
+        log: This launcher's event log.
+        has_trained: Whether the launch is known to be part of the store's run. If not, its groups must have uploaded
+            the beginning of the log, because a rejected launch must add nothing to a run.
+    """
 
     def upload() -> None:
         with suppress(Exception):  # each driver has its own types; the next launch uploads what is missing
-            upload_events(run_dir, store)
+            if has_trained or any(log.stem in name for name in RemoteFS(store).files("events")):
+                upload_events(log.parent.parent, store)
 
-    if store := shared_event_store(config, uses_store):
-        (thread := threading.Thread(target=upload, daemon=True)).start()
-        thread.join(_LAST_UPLOAD_S)
+    (thread := threading.Thread(target=upload, daemon=True)).start()
+    thread.join(_LAST_UPLOAD_S)

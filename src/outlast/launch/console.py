@@ -54,6 +54,8 @@ class Progress:
         """The highest step that was committed before the launch, and not rolled back since."""
         self.stored_step = 0
         """The newest checkpoint that was uploaded to the remote store during this launch, or 0."""
+        self.store = ""
+        """The store that received it, which a script may have chosen itself."""
         self.steps = 0
         self.loss: float | None = None
         self._counts_tokens = True
@@ -114,7 +116,7 @@ class Progress:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}
         elif kind == "checkpoint" and event["action"] == "store":
-            self.stored_step = event["step"]
+            self.stored_step, self.store = event["step"], event["path"].rpartition("/checkpoints/")[0]
         elif kind == "undo":
             self.step = min(self.step, event["step"])
             self.previous_launch_step = min(self.previous_launch_step, event["step"])
@@ -190,11 +192,11 @@ class Progress:
         else:
             throughput = f"{steps_s:,.2f} steps/s" if steps_s else ""
         parts = [
-            f"step {self.step}/{self.steps or '?'}",
+            f"step {self.step}/{self.steps or '?'}" if self.reached else "starting: loading code, model and data",
             self.rounds(now),
             f"loss {self.loss:.4f}" if self.loss is not None else "",
             throughput,
-            self._format_groups(),
+            self._format_groups() if self.reached else "",
             f"ETA {format_duration(remaining_s)}" if remaining_s is not None else "",
             f"last: {self.incident}" if self.incident and now < self.incident_t + INCIDENT_S else "",
         ]

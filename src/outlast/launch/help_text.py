@@ -29,7 +29,6 @@ _SUMMARY = """\
   --run-dir DIR            run directory; a run that it holds is resumed
   --checkpoint.store URL   bucket to upload checkpoints to, and to resume from
   --checkpoint.interval N  steps between checkpoints
-  --preemption-notice aws  stop on the provider's notice; also gcp or azure
   --with-others            join other hosts with the same store or --run-dir
   --allow-change NAME      resume although this has changed, such as steps
   --alerts.to URL          where to send alerts when the run needs attention

@@ -157,12 +157,8 @@ class LaunchOptions:
         """The time that ranks have to exit after they were asked to stop."""
         return self.config.checkpoint.stop_grace_s + AFTER_GRACE_S
 
-    def audit_target(self, run_dir: Path) -> str:
-        """Return where `outlast audit` finds the events of all hosts, as far as one place has them."""
-        return (self.has_own_run_dir and self.config.checkpoint.store) or str(run_dir)
-
-    def resume_command(self, run_dir: Path) -> str:
-        """Return the command that resumes the run with the same groups.
+    def resume_command(self, run_dir: Path, store: str = "") -> str:
+        """Return the command that resumes the run with the same groups, from `store` if that has the newest state.
 
         In a multi-host run the stored config doesn't record this host's share, so the command includes it.
         """
@@ -170,6 +166,8 @@ class LaunchOptions:
             return "the same command"
         if self.uses_store:
             return "the same command, on any host"
+        if store and not (self.with_others or self.config.fault_tolerance.bucket):  # this disk may be about to vanish
+            return f"the command that started the run, on any host, with the store {store}"
         command = ["outlast", "launch", "--run-dir", str(run_dir)]
         if self.nodes > 1:
             return shlex.join([*command, "--nodes-per-group", str(self.nodes)])

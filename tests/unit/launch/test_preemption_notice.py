@@ -84,7 +84,7 @@ def test_other_values_are_rejected(option: str) -> None:
 def test_errors_are_no_notice_and_are_reported_once(service: MetadataServer) -> None:
     lines, service.notice = queue.SimpleQueue[str](), "<html>a captive portal</html>"
     poll_for_notice(NoticeSource(f"aws={service.url}").ask, lines.put, lines.put)
-    eventually(lambda: service.num_tokens > 10, "many attempts")
+    eventually(lambda: service.num_replies > 10, "many attempts")
     service.notice = AWS_NOTICE
     assert lines.get(timeout=30).startswith("warning: can't ask") and lines.get(timeout=30).startswith("terminate")
 

@@ -99,8 +99,8 @@ class GroupActor:
         self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
         self._pipes = {self._fork_server.start(): 0}
         self._notices, node = list[str](), ray.get_runtime_context().get_node_id()
-        # Ray has no public call for this.
-        poll_for_notice(lambda: node * (node in cluster_state.get_draining_nodes()), self._notices.append, logger.info)
+        draining_nodes = cluster_state.get_draining_nodes  # Ray has no public call for this
+        poll_for_notice(lambda: "draining" if node in draining_nodes() else "", self._notices.append, logger.info)
         return []
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
@@ -129,8 +129,7 @@ class GroupActor:
             ChildProcessError: The fork server has exited.
         """
         if self._notices:
-            self._notices.clear()
-            return [{"is": "draining"}]
+            return [{"is": self._notices.pop()}]
         messages, deadline = list[Message](), time.monotonic() + POLL_S
         sock = self._fork_server.sock
         assert sock

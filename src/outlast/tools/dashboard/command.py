@@ -6,30 +6,41 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from outlast.config.store_urls import absolute_location, check_store, is_folder
 from outlast.errors import EXIT_OK, ConfigError, DataError
+from outlast.events import event_files
 from outlast.launch.console import Screen
 from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at
+from outlast.state.checkpoint.download import cached_run_dir
+from outlast.state.storage.event_sync import source_of
+from outlast.tools.dashboard.other_sites import remove_stale_copies
 from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
 from outlast.tools.dashboard.server import DashboardApp, serve
 from outlast.tools.dashboard.status import run_status
 from outlast.utils.cli_args import Parser
-from outlast.utils.formatting import format_duration
+from outlast.utils.formatting import format_duration, pluralize
 
 
 class StatusLine:
     """A run's status as one line for the terminal."""
 
     def __init__(self, run: RunFollower) -> None:
-        self._run = run
+        self._run, self._condition = run, ""
 
     def line(self, now: float) -> str:
         """Return the status line as of the Unix time `now`."""
         with self._run.lock:
             status = run_status(self._run.state, now, self._run.run_dir)
         alive = sum(state not in ("gone", "paused") for state in status["groups"].values())
+        self._condition = status["state"] + status["damaged"]
+        age_s, save, at_risk = status["step_age_s"], status["save"], status["at_risk"]
         parts = [
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
-            f"step {status['step']}/{status['steps'] or '?'}",
+            f"step {status['step']}/{status['steps'] or '?'}" if status["step"] or status["steps"] else "",
+            f"({format_duration(age_s)} ago)" if age_s is not None else "",
+            f"checkpoint {save['step']}" if save and save["step"] else "no checkpoint" * bool(status["step"]),
+            f"at risk: {pluralize(at_risk['steps'], 'step')} ({format_duration(at_risk['seconds'])})"
+            * bool(at_risk["steps"]),
             f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
             f"{status['tokens_s']:,.0f} {status['target_name']}s/s" if status["tokens_s"] else "",
             f"groups {alive}/{len(status['groups'])}" if status["groups"] else "",
@@ -41,8 +52,22 @@ class StatusLine:
         return "  ".join(p for p in parts if p)
 
     def mark(self) -> str:
-        """Return a value that changes whenever new events have been read, so that the status is printed again."""
-        return f"{self._run.version}"
+        """Return a value that changes with new events and with the state, so that the status is printed again."""
+        return f"{self._run.version} {self._condition}"
+
+
+def _locate(run: str) -> tuple[Path, str]:
+    """Return the directory from which a run's events are read, and the store from which they are copied, or ""."""
+    check_store("RUN", run)
+    if is_folder(run):
+        if not Path(run, "events").is_dir():
+            raise DataError(f"{run}: no events found; pass the run directory that `train` or `launch` printed")
+        if {source_of(file) == file.stem for file in event_files(run)} != {False}:  # a store has only chunks
+            return Path(run).absolute(), ""
+    store = absolute_location(run).rstrip("/")
+    run_dir = cached_run_dir(store) / "watch" / Path(store).name  # the dashboard shows this name
+    remove_stale_copies(run_dir, store)
+    return run_dir, store
 
 
 def watch_command(args: Sequence[str]) -> int:
@@ -56,7 +81,7 @@ def watch_command(args: Sequence[str]) -> int:
         description="Show a live or finished run in the terminal and on a web dashboard.",
         allow_abbrev=False,
     )
-    parser.add_argument("run", metavar="RUN", type=Path, help="run directory")
+    parser.add_argument("run", metavar="RUN", help="run directory, or the URL or directory of its checkpoint store")
     parser.add_argument(
         "--at",
         metavar="HOST:PORT",
@@ -65,14 +90,12 @@ def watch_command(args: Sequence[str]) -> int:
         "a non-loopback address requires an access token",
     )
     options = parser.parse_args(args)
-    run_dir = options.run.absolute()
-    if not (run_dir / "events").is_dir():
-        raise DataError(f"{options.run}: no events found; pass the run directory that `train` or `launch` printed")
+    run_dir, store = _locate(options.run)
     try:
         listener, token, address = listen_at(options.at)
     except OSError as e:
         raise ConfigError(f"--at {options.at}: {e.strerror or e}; expected an address of this host") from None
-    app = DashboardApp(run_dir, token)
+    app = DashboardApp(run_dir, token, store)
     server = serve(app, listener)
     threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
     with contextlib.closing(Screen()) as screen, contextlib.suppress(KeyboardInterrupt):

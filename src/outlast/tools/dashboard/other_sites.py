@@ -1,4 +1,7 @@
-"""Copies the events of a run's other sites from its store to `RUN/other_sites/`, where the dashboard reads them."""
+"""Copies the events of a run's other hosts from its store to `RUN/other_sites/`, where the dashboard reads them.
+
+To watch a store alone, RUN is a directory in the cache, and all hosts are other hosts.
+"""
 
 import os
 import re
@@ -6,26 +9,38 @@ from pathlib import Path
 
 from outlast.config.store_urls import check_store
 from outlast.events import event_files, newest_event
-from outlast.state.storage.remote_fs import RemoteFS, describe_error
+from outlast.state.storage.event_sync import source_of
+from outlast.state.storage.remote_fs import RemoteFS, describe_error, explain_read_errors
 
 DIRECTORY = "other_sites"
-INTERVAL_S = 15.0
+INTERVAL_S = 5.0
+DELAY_S = 60.0
+"""How late a live host's events may arrive through the store."""
 _CHUNK = re.compile(r"events/(\w+\.\w+)\.([0-9]{8,})\.jsonl")
 
 
-def download_new_events(run_dir: Path) -> str:
-    """Update the copies, if this site's latest launch shares its events. Return a notice if that fails, else ""."""
+def download_new_events(run_dir: Path, store: str = "") -> str:
+    """Update the copies from a store, by default one that the latest launch shares. Return a notice if that fails."""
     try:
-        if store := newest_event(event_files(run_dir, "launch"), "launch").get("store"):
+        if store := store or newest_event(event_files(run_dir, "launch"), "launch").get("store"):
             check_store("checkpoint.store", store)
             _extend_copies(RemoteFS(store), run_dir)
     except Exception as e:  # each driver has its own types
-        return f"can't copy the other sites' events: {describe_error(e)}"
+        return f"can't read the events in {store}, and keeps trying: {describe_error(e)}"
     return ""
 
 
+def remove_stale_copies(run_dir: Path, store: str) -> None:
+    """Delete the copies from a run that a store no longer has. Raise `StorageError` if the store can't be read."""
+    with explain_read_errors(store):
+        sources = {source_of(Path(name)) for name in RemoteFS(store).files("events")}
+    for file in event_files(run_dir, directory=DIRECTORY):
+        if file.stem not in sources:
+            file.unlink(missing_ok=True)
+
+
 def _extend_copies(store: RemoteFS, run_dir: Path) -> None:
-    (run_dir / DIRECTORY).mkdir(exist_ok=True)
+    (run_dir / DIRECTORY).mkdir(parents=True, exist_ok=True)
     sizes = store.files("events")
     for source, start, name in sorted((m[1], int(m[2]), m[0]) for m in map(_CHUNK.fullmatch, sizes) if m):
         file = run_dir / DIRECTORY / f"{source}.jsonl"

@@ -34,9 +34,13 @@ class RunState:
     """Everything that the dashboard shows about a run.
 
     Files may be added in any order, but each file's lines must be added in order.
+
+    Args:
+        store: The checkpoint store from which all events come, if the run is watched without its directory.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, store: str = "") -> None:
+        self.store = store
         self.steps = StepSeries()
         self.timeline = GroupTimeline()
         self.total_steps = 0
@@ -65,6 +69,10 @@ class RunState:
         self.first_damage = ""
         self.download_error = ""
         """Why the events of other sites are out of date, if they are."""
+        self.downloaded_at = time.time()
+        """The Unix time at which they were last up to date."""
+        self.store_used_at = -math.inf
+        """The Unix time of the latest event that shows that the run has a checkpoint store."""
         self._last_round: dict[str, Event] = {}
         self._checker = EventChecker()
 
@@ -156,10 +164,14 @@ class RunState:
                 action = "store_fail" if is_store_failure(event) else event["action"]
                 if event["t"] >= self.checkpoint_events.get(action, {"t": 0.0})["t"]:
                     self.checkpoint_events[action] = event
+                if action in ("store", "store_fail", "fetch"):
+                    self.store_used_at = max(self.store_used_at, event["t"])
             case "suspect" | "undo":
                 self.suspect_steps.add(event)
             case "launch":
                 self.launches[source] = event["t"], None
+                if event.get("has_store"):
+                    self.store_used_at = max(self.store_used_at, event["t"])
             case "end" if source in self.launches:
                 self.launches[source] = self.launches[source][0], event
             case "lost":
@@ -194,7 +206,20 @@ class RunState:
     def end(self) -> Event | None:
         """The event with which the run's last launcher exited, or None if one is still running or there was none."""
         ends = [end for source, (_, end) in self.launches.items() if end or source not in self.lost_launches]
-        return None if not ends or None in ends else max(filter(None, ends), key=lambda e: e["t"])
+        began, last = max(self.launches.values(), key=lambda launch: launch[0], default=(0.0, None))
+        # A host that vanished writes no end, but neither has it written anything since its successor began.
+        is_running = None in ends and (not last or self.timeline.has_survivor_after(began))
+        return None if is_running else max(filter(None, ends), key=lambda e: e["t"], default=None)
+
+    @property
+    def last_launch_at(self) -> float:
+        """The Unix time at which the latest launcher started, or 0."""
+        return max((t for t, _ in self.launches.values()), default=0.0)
+
+    @property
+    def has_store(self) -> bool:
+        """Whether the latest launch uploads its checkpoints, so that those on its disk don't count as safe."""
+        return bool(self.store) or self.store_used_at >= self.last_launch_at
 
 
 def _group_of(name: str, commit: Event) -> int:
@@ -203,11 +228,11 @@ def _group_of(name: str, commit: Event) -> int:
 
 
 class RunFollower:
-    """Follows a run's event files in background threads for the lifetime of the process."""
+    """Follows a run's event files in background threads for the lifetime of the process. See `RunState` for `store`."""
 
-    def __init__(self, run_dir: Path) -> None:
+    def __init__(self, run_dir: Path, store: str = "") -> None:
         self.run_dir = run_dir
-        self.state = RunState()
+        self.state = RunState(store)
         self.lock = threading.Lock()
         """Held while `state` is read or updated."""
         self.version = 0
@@ -218,8 +243,10 @@ class RunFollower:
             threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
 
     def _download(self) -> None:
+        state = self.state
         while True:
-            self.state.download_error = other_sites.download_new_events(self.run_dir)
+            state.download_error = other_sites.download_new_events(self.run_dir, state.store)
+            state.downloaded_at = state.downloaded_at if state.download_error else time.time()
             time.sleep(other_sites.INTERVAL_S)
 
     def _follow(self) -> None:

@@ -56,11 +56,12 @@ class DashboardApp:
     Args:
         run_dir: The run directory.
         token: The required access token. If empty, only requests for loopback host names are accepted.
+        store: The checkpoint store whose events are copied into `run_dir`, if that is only a cache.
     """
 
-    def __init__(self, run_dir: Path, token: str = "") -> None:
+    def __init__(self, run_dir: Path, token: str = "", store: str = "") -> None:
         self.run_dir, self._token = run_dir, token
-        self.run = RunFollower(run_dir)
+        self.run = RunFollower(run_dir, store)
         self._views = {run_dir.name: RunView(self.run)}
         self._lock = threading.Lock()
         self._files = {"/": STATIC / "page.html", "/plotly.js": chart_library()}

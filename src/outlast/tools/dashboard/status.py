@@ -11,6 +11,7 @@ from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events import describe_outage
 from outlast.launch.console import round_status
 from outlast.state.storage.store_outage import SILENT_S
+from outlast.tools.dashboard.other_sites import DELAY_S
 from outlast.tools.dashboard.run_model import Event, RunState
 from outlast.tools.dashboard.step_series import Column
 from outlast.tools.dashboard.timeline import STATES, GroupTimeline
@@ -38,8 +39,18 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     """Return a run's status at a Unix time, as JSON-compatible data. `run_dir` appears in suggested commands."""
     steps = run.steps.between(max(1, run.steps.last - 10_000), run.steps.last)
     times = run.steps.times(steps)
-    step_s = _step_s(times, steps)
-    state, reason = _state(run, now, step_s)
+    if len(steps):  # after a resume from an older checkpoint, the later steps are lost until they are redone
+        count = np.flatnonzero(run.steps.column("t", steps) == times[-1])[-1] + 1
+        steps, times = steps[:count], times[:count]
+    step, step_at = (int(steps[-1]), float(times[-1])) if len(steps) else (0, 0.0)
+    step_s, real_now = _step_s(times, steps), now
+    if run.store:  # its events arrive late, so judge the run as of the last one
+        now = min(now, max(run.last_event_at, now - DELAY_S))
+    state, reason = _state(run, now, step, step_at, step_s)
+    if run.store and state in (*RUNNING_STATES, "silent") and real_now > run.downloaded_at + DELAY_S:
+        state, reason = "unknown", f"waiting for an answer from {run.store}"
+    save = _checkpoint_status(run)
+    unsaved = 0 if state == "finished" else max(0, step - (save["step"] if save else 0))
     running = state in RUNNING_STATES
     since = now - WINDOW_S if running else (float(times[-1]) - WINDOW_S if len(times) else 0.0)
     recent = steps[times >= since]
@@ -48,27 +59,29 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         until = now if running else float(times[-1])
         seconds = max(until - float(run.steps.times(recent)[0]), 1e-3)
     rate = (recent[-1] - recent[0]) / seconds if len(recent) > 1 else 1 / step_s if step_s else math.nan
-    left_s = (run.total_steps - run.steps.last) / rate if running and run.total_steps and rate > 0 else math.nan
+    left_s = (run.total_steps - step) / rate if running and run.total_steps and rate > 0 else math.nan
     losses = run.steps.column("loss", steps)
     finite_losses = losses[np.isfinite(losses)]
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
     return {
         "state": state,
         "why": reason,
-        "step": run.steps.last,
+        "step": step,
+        "step_age_s": max(0.0, real_now - step_at) if step else None,
         "steps": run.total_steps,
         "loss": _number(finite_losses[-1]) if len(finite_losses) else None,
         **run.labels._asdict(),
         "tokens_s": _number(float(np.nansum(tokens)) / seconds) if len(recent) > 1 else None,
         "left_s": _number(left_s),
         "groups": group_states(run.timeline, now) if running else {},
-        "save": _checkpoint_status(run.checkpoint_events),
+        "save": save,
+        "at_risk": {"steps": unsaved, "seconds": unsaved * step_s},
         "rounds": round_status(rounds) if rounds else None,
         "damaged": run.download_error
         or run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
-        "suspect": [suspect.describe(run_dir) for suspect in run.suspect_steps.suspects()],
+        "suspect": [suspect.describe("RUN" if run.store else run_dir) for suspect in run.suspect_steps.suspects()],
         "heard": run.last_event_at,
-        "now": now,
+        "now": real_now,
     }
 
 
@@ -93,12 +106,14 @@ def group_states(lanes: GroupTimeline, now: float) -> dict[str, str]:
     return out
 
 
-def _state(run: RunState, now: float, step_s: float) -> tuple[str, str]:
-    """Return the run's state as one word, such as "training" or "waiting", and an explanation."""
+def _state(run: RunState, now: float, step: int, step_at: float, step_s: float) -> tuple[str, str]:
+    """Return the run's state as one word, such as "training", and an explanation, given its latest step and time."""
+    if run.store and not run.last_event_at:
+        return "starting", f"no events in {run.store} yet"
     if end := run.end:
         state = {EXIT_OK: "finished", EXIT_STOPPED: "stopped"}.get(end["code"], "failed")
         return state, end["reason"]
-    if run.total_steps and run.steps.last >= run.total_steps:
+    if run.total_steps and step >= run.total_steps:
         return "finished", ""
     silent = now - run.last_event_at
     incarnations = run.timeline.incarnations.values()
@@ -109,13 +124,11 @@ def _state(run: RunState, now: float, step_s: float) -> tuple[str, str]:
         return "waiting", describe_outage(outage)
     if silent > max(DEAD_S, 10 * step_s):
         return "silent", "no recent events: the run was killed, or all of its processes hang"
-    if not run.steps.last:
+    if not step or step_at < run.last_launch_at:
         return "starting", "the groups are starting up"
-    last = run.steps.between(run.steps.last, run.steps.last)
-    since = float(run.steps.times(last)[0])
-    if now - since < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):
+    if now - step_at < max(MIN_WAITING_S, MIN_WAITING_STEPS * step_s):
         return "training", ""
-    return "waiting", _waiting_reason(run, now, since)
+    return "waiting", _waiting_reason(run, now, step_at)
 
 
 def _waiting_reason(run: RunState, now: float, since: float) -> str:
@@ -130,15 +143,16 @@ def _waiting_reason(run: RunState, now: float, since: float) -> str:
     return ", ".join([*missing, *healing]) or "the groups are computing or waiting for communication"
 
 
-def _checkpoint_status(events: Mapping[str, Event]) -> dict[str, Any] | None:
-    """Return the newest checkpoint's step and path, and any later failures."""
-    done = [event for action, event in events.items() if action in ("save", "store")]
-    if not done:
+def _checkpoint_status(run: RunState) -> dict[str, Any] | None:
+    """Return the step and path of the newest checkpoint, in the store if there is one, and any later failures."""
+    events = run.checkpoint_events
+    if not events.keys() & {"save", "store", "fetch"}:
         return None
-    newest = max(done, key=lambda e: (e["step"], e["t"]))
+    done = [events[action] for action in events.keys() & ({"store", "fetch"} if run.has_store else {"save"})]
+    newest = max(done, key=lambda e: e["t"], default={"step": 0, "t": 0.0})
     return {
         "step": newest["step"],
-        "path": newest["path"],
+        "path": newest.get("path", ""),
         "t": newest["t"],
         "failed": _failure(events, "fail", ("save",)),
         "store_failed": _failure(events, "store_fail", ("store", "store_recovered")),

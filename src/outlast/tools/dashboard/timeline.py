@@ -53,6 +53,10 @@ class GroupTimeline:
         ended = {name for name, x in self.incarnations.items() if x.exited_at < math.inf or (x.group, x.pid) in pids}
         return {key: t for key, t in self.absences.items() if key[0].replace(":", ".") not in ended}
 
+    def has_survivor_after(self, t: float) -> bool:
+        """Return whether a process wrote an event after a Unix time, and isn't known to have ended."""
+        return any(x.last_event_at > t and self._end(x, math.inf) == math.inf for x in self.incarnations.values())
+
     def groups(self) -> list[int]:
         """Return the numbers of all groups that ever took part."""
         return sorted({incarnation.group for incarnation in self.incarnations.values()} | self.spawns.keys())

@@ -88,7 +88,7 @@ def launch_command(args: Sequence[str], preload: Sequence[str] = PRELOAD, entry:
     address = choose_address(config.fault_tolerance.lighthouse, options.lighthouse)
     has_checkpoints, reuse_dir = config.checkpoint.enable, bool(options.lighthouse or options.ray)
     run_dir = make_run_dir(options.run_dir, options.config_file, has_checkpoints, reuse_dir)
-    if not (options.run_dir or reuse_dir):
+    if not (options.run_dir or reuse_dir or config.checkpoint.store):
         point_to_unfinished_run(run_dir, json.dumps(args))
     with contextlib.closing(RunDirectory(run_dir, address.port, options.with_others)) as directory:
         check_stored_config(config, directory.path)

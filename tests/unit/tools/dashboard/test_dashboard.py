@@ -15,7 +15,7 @@ from werkzeug.test import Client
 
 from outlast.audit import audit
 from outlast.errors import ConfigError
-from outlast.events import read_events
+from outlast.events import read_events, to_line
 from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
 from outlast.state.storage import event_sync
 from outlast.tools.dashboard.chart_data import RunView, StepRange, build_charts
@@ -350,3 +350,52 @@ def test_the_listen_address_is_parsed_and_a_busy_port_is_replaced() -> None:
         assert listener.getsockname()[1] != taken.getsockname()[1], "a port in use isn't an error"
         assert not token and address == f"http://127.0.0.1:{listener.getsockname()[1]}"
         listener.close()
+
+
+# Watching a store ----------------------------------------------------------------------------------
+
+
+def test_only_checkpoints_in_the_store_count_and_a_resume_goes_back_to_them(tmp_path: Path) -> None:
+    run = FakeRun(steps=30)
+    run.start(0)
+    run.run(10).emit("checkpoint", 0, action="store", step=10, path="s3://bucket/run/checkpoints/step-00000010")
+    run.run(20).emit("checkpoint", 0, action="save", step=20, path="checkpoints/step-00000020")
+    write_run(tmp_path, run.run(25).events)
+    status = run_status(load_state(tmp_path), run.t + 2)
+    assert (status["step"], status["save"]["step"], status["at_risk"]["steps"]) == (25, 10, 15)
+    assert status["step_age_s"] == pytest.approx(2, abs=1)
+
+    redone = pick(run.events, "commit", step=11) | {"t": run.t + 600, "life": "b", "key": "again"}
+    write_run(tmp_path, [redone])
+    status = run_status(load_state(tmp_path), run.t + 601)
+    assert (status["state"], status["step"], status["at_risk"]["steps"]) == ("training", 11, 1)
+
+
+def test_a_store_is_late_and_its_outage_is_no_dead_run(tmp_path: Path) -> None:
+    run, state = run_with_kill(), RunState("s3://bucket/run")
+    assert run_status(state, run.t)["why"] == "no events in s3://bucket/run yet"
+    write_run(tmp_path, run.events)
+    for source, lines, _ in EventChunkReader(tmp_path).read():
+        state.add_lines(source, lines)
+    for age_s, unreachable_s, expected in (
+        (40, 0, "training"),
+        (90, 0, "waiting"),
+        (600, 0, "silent"),
+        (600, 590, "unknown"),
+    ):
+        state.downloaded_at = run.t + age_s - unreachable_s
+        assert run_status(state, run.t + age_s)["state"] == expected
+
+
+def test_a_host_that_vanished_does_not_hide_how_its_successor_ended() -> None:
+    def add(source: str, t: float, kind: str, **fields: Any) -> None:
+        state.add_lines(source, [to_line({"v": 1, "t": t, "kind": kind, **fields}).encode()])
+
+    state = RunState()
+    add("launch.a", 1, "launch")
+    add("g0.a", 2, "unit", group=0, life="g0:a")
+    add("launch.b", 10, "launch")
+    add("launch.b", 20, "end", code=143, reason="stopped as asked")
+    assert run_status(state, 21)["state"] == "stopped"
+    add("g0.a", 15, "unit", group=0, life="g0:a")
+    assert state.end is None, "the first host is alive after all"

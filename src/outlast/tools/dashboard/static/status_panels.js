@@ -65,7 +65,7 @@ export function now(view) {
   $("progress").value = n.step;
   $("step").textContent = `step ${n.step.toLocaleString("en")} of ${n.steps ? n.steps.toLocaleString("en") : "?"}`;
   $("left").textContent = view.read < 1 ? `loading events: ${Math.floor(100 * view.read)} %` : n.left_s != null && n.step < n.steps ? `${seconds(n.left_s)} left` : "";
-  const trouble = ["waiting", "failed", "silent"].includes(n.state);
+  const trouble = ["waiting", "failed", "silent", "unknown"].includes(n.state);
   $("why").hidden = !n.why || n.state === "training" || n.state === "finished";
   $("why").textContent = (trouble && n.state === "waiting" ? "Training is stalled: " : "") + n.why;
   // Replacing unchanged text would clear the selection of someone who is copying the command.
@@ -89,8 +89,10 @@ export function now(view) {
     tiles.push(tile(`Round ${n.rounds.round}`, `${Math.round(100 * n.rounds.computing)} % of time computing`,
       `${(n.rounds.sent_bytes / 1e6).toFixed(2)} MB sent per group; fragment ${n.rounds.fragment}`));
   }
-  tiles.push(n.save ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `a later checkpoint failed: ${n.save.failed}` : n.save.path)
+  if (n.step_age_s != null) tiles.push(tile("Last step", `${seconds(n.step_age_s)} ago`));
+  tiles.push(n.save?.step ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `a later checkpoint failed: ${n.save.failed}` : n.save.path)
     : tile("Latest checkpoint", "none yet"));
+  if (n.state !== "finished") tiles.push(tile("Work at risk", seconds(n.at_risk.seconds), `steps without a checkpoint: ${n.at_risk.steps.toLocaleString("en")}`));
   if (n.save?.store_failed) tiles.push(tile("Checkpoint store", "uploads failing", n.save.store_failed));
   $("now").replaceChildren(...tiles);
 }
