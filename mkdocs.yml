@@ -27,6 +27,7 @@ nav:
       - streaming.md
       - launch.md
       - checkpoints.md
+      - outputs.md
       - watching.md
       - replay.md
       - costs.md

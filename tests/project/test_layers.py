@@ -23,7 +23,7 @@ LAYERS = (
     ("__init__",),
     ("config",),
     ("events.checks", "state.storage", "parallel"),
-    ("gradients.numerics",),
+    ("gradients.numerics", "state.outputs"),
     ("data",),
     ("state.checkpoint",),
     ("gradients", "state"),

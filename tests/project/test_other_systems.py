@@ -77,13 +77,14 @@ def test_a_custom_loop_is_rejected_on_windows(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("system", ["Darwin", "Windows"])
 def test_supported_commands_work(system: str, tmp_path: Path) -> None:
-    trained(tiny_config(tmp_path / "run"))
+    trained(tiny_config(tmp_path / "run", checkpoint={"store": str(tmp_path / "store")}))
     (tmp_path / "text.txt").write_text("one two three " * 500)
     commands = [
         ["docs", "launch"],
         ["config", "laptop"],
         ["audit", "run"],
         ["plot", "run"],
+        ["download", "store", "weights", "--weights"],
         ["prepare", "--vocab-size", "300", "--out", "corpus", "text.txt"],
         ["sample", "run", "--prompt", "the"],
         ["export", "run", "--to", "exported"],

@@ -10,13 +10,16 @@ from hosts import Cluster
 from runs import Shell, eventually
 
 MOTO = f"{shlex.quote(sys.executable)} -m moto.server -H {{host}} -p 9000"
+SEAWEEDFS = (
+    "weed server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -s3 -s3.ip.bind={host} -s3.port=9000"
+)
 STORE = "s3://bucket/run"
 
 
 class S3Hosts:
     """Runs an S3 server on the last host of a cluster. `S3_SERVER` replaces its command, as in `MOTO`."""
 
-    def __init__(self, cluster: Cluster, directory: Path) -> None:
+    def __init__(self, cluster: Cluster, directory: Path, server: str = MOTO) -> None:
         self.cluster, self.directory, self.server = cluster, directory, len(cluster.hosts) - 1
         host = cluster.hosts[self.server]
         self.env = {
@@ -31,7 +34,7 @@ class S3Hosts:
             "no_proxy": host,
             "OUTLAST_TOKEN": "secret",
         }
-        command = os.environ.get("S3_SERVER", MOTO).format(host=host)
+        command = os.environ.get("S3_SERVER", server).format(host=host)
         Shell(directory / "s3.out", command, directory, self.env, cluster.names[self.server], anew=True)
         eventually(lambda: ":9000" in str(cluster.listeners(self.server)), "the S3 server listens")
         self.run(sys.executable, "-c", "import s3fs; s3fs.S3FileSystem().mkdir('bucket')")

@@ -49,6 +49,7 @@ from outlast.utils.log import logger
 from outlast.utils.startup_notices import MIXED_HARDWARE_NOTICE, NOT_REPRODUCIBLE
 from outlast.utils.stop_token import StopToken
 from outlast.utils.tested_versions import warn_if_untested
+from outlast.utils.user_program import JOURNAL
 
 
 class Engine:
@@ -143,6 +144,10 @@ class Engine:
             self.note_nondeterminism("its groups may have different hardware")
             self.log(MIXED_HARDWARE_NOTICE)
         self.shares.on_start()
+        if self.ranks.rank == 0 and JOURNAL in os.environ:
+            from outlast.state.outputs.transfer import on_start  # only a run with a store loads its code
+
+            on_start(self.config, self.step)
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
         self.events.emit(
@@ -385,6 +390,7 @@ class Engine:
         if (is_last or self.reached_multiple(self.workload.spec.digest_every)) and not self._must_heal:
             self.digests = {self.step: self.digest()}
             self.events.emit("digest", step=self.step, sha256=self.digests[self.step], **digest_fields)
+        self._note_leader()
         with self.workload.around_checkpoint(is_last):
             if self.config.checkpoint.enable:
                 self.checkpoints.maybe_save(self.step, self.is_leader(), self.checkpoint_state)
@@ -397,6 +403,14 @@ class Engine:
     def is_leader(self) -> bool:
         """Return whether this group writes the run's checkpoints and metrics."""
         return self.coordinator.is_leader
+
+    def _note_leader(self) -> None:
+        """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
+        if JOURNAL in os.environ:
+            from outlast.state.outputs.journal import note
+
+            group, rank = self.config.fault_tolerance.replica_id, self.ranks.rank
+            note("leads", f"g{group}.{rank}", self.is_leader() and rank == 0)
 
     # End -------------------------------------------------------------------------------------------
 
@@ -414,6 +428,8 @@ class Engine:
     def finish(self, *, mark_done: bool = True, **marker_fields: Any) -> bool:
         """Wait for the final checkpoint. Return whether this group then marked the run as finished."""
         writes = self.is_leader() or self.coordinator.is_directory_leader
+        if self.is_leader():  # it wasn't at its commit, if that was its first
+            self._note_leader()
         if self.config.checkpoint.enable:
             self.checkpoints.finish(self.step, writes, self.stop.is_expired, self.checkpoint_state)
         if self.step < self.total_steps or not writes or not mark_done:

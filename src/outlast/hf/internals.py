@@ -188,6 +188,8 @@ class TrainerOverrides(Trainer):
     def _new_tracker_ids(self) -> dict[str, str]:
         """Generate a TensorBoard directory name and a Weights & Biases run id for a new run."""
         run_name = f"{time.strftime('%b%d_%H-%M-%S')}_{socket.gethostname()}"  # the default format of transformers
+        if store := launch_context.config.checkpoint.store:  # a new host must continue the log
+            run_name = f"{Path(store).name}-{uuid.uuid5(uuid.NAMESPACE_URL, store).hex[:6]}"
         directory = getattr(self.args, "logging_dir", None) or f"{self.args.output_dir}/runs/{run_name}"
         return {"tensorboard": directory, "wandb": uuid.uuid4().hex[:12]}
 

@@ -46,7 +46,7 @@ from outlast.utils.rank_env import STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, tor
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import SignalRelay
 from outlast.utils.sockets import listen, serve_store
-from outlast.utils.user_program import PROGRAM, Program
+from outlast.utils.user_program import JOURNAL, PROGRAM, Program
 
 _stores: list[object] = []
 """The rendezvous store, which serves for as long as it is referenced."""
@@ -56,6 +56,10 @@ def run_script(values: dict[str, Any], incarnation: str) -> int:
     """Run the launcher's program, given its settings as JSON, and return the exit code. `SystemExit` propagates."""
     config = config_from_dict(Settings, values)
     launch_context.holds_run_lock = True
+    if JOURNAL in os.environ:
+        from outlast.launch.unmodified.output_watch import watch_outputs  # only a run with a store loads its code
+
+        watch_outputs()
     try:
         return run_rank(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
     except SystemExit as e:

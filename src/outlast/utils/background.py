@@ -2,8 +2,10 @@
 
 import math
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -32,6 +34,14 @@ def run_cancellable(
             raise error
         thread.join(POLL_INTERVAL_S)
     return future.result()
+
+
+def run_briefly(call: Callable[[], T], timeout_s: float = 20.0) -> T | None:
+    """Return the result of a call that the caller can do without, or None if it fails or takes too long."""
+    deadline_s = time.monotonic() + timeout_s
+    with suppress(Exception):
+        return run_cancellable(call, lambda: TimeoutError() if time.monotonic() > deadline_s else None)
+    return None
 
 
 class DaemonThreadPool:

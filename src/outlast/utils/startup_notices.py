@@ -17,6 +17,7 @@ NO_SHARES = "notice: faults can change the rounding of this run's float accumula
 OTHER_SHARES = "notice: from now on, gradients are added as by"
 LARGE_SUMS = "notice: exact accumulation takes"
 NO_TRITON = "outlast: Triton can't run here"
+OTHER_ARGUMENTS = "warning: the script's arguments differ from the run's in"
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
 
@@ -24,6 +25,6 @@ SEE_STATE = "; see `outlast docs state`"
 def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
     starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
-    warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON
+    warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON, OTHER_ARGUMENTS
     accumulation = NO_SHARES, OTHER_SHARES, LARGE_SUMS
     return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *accumulation))

@@ -22,6 +22,8 @@ PROGRAM = "OUTLAST_SCRIPT"
 """Environment variable in which the launcher passes `Program.to_dict()` to its ranks, as JSON."""
 LAUNCHED_AT = "OUTLAST_LAUNCHED_AT"
 """Environment variable with the Unix time at which the launcher started, if it runs all groups of the job."""
+JOURNAL = "OUTLAST_OUTPUTS"
+"""Environment variable in which the launcher describes its `Journal`, if it copies outputs."""
 MODULE_FLAGS = ("-m", "--module")
 _started: dict[str, Any] = {}
 

@@ -6,6 +6,7 @@ import json
 import os
 import select
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
@@ -21,8 +22,9 @@ from outlast.config import Settings, host_and_port, with_run_dir
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
+from outlast.launch.outputs import OutputCopier
 from outlast.launch.preemption_notice import poll_for_notice
-from outlast.launch.ray.outputs import OutputCopier
+from outlast.state.outputs.journal import Journal
 from outlast.utils.atomic_fs import refresh
 from outlast.utils.log import logger
 from outlast.utils.process_handle import ProcessHandle
@@ -32,8 +34,6 @@ from outlast.utils.user_program import PROGRAM, Program
 
 POLL_S = 0.1
 """Maximum duration of `GroupActor.poll`, which delays the calls behind it."""
-_RUN_OUTPUTS = ("tensorboard/**/*", "profile/**/*", "wandb/offline-*/**/*", "samples.md")
-"""What the built-in trainer writes into its run directory, besides checkpoints and events."""
 _CLEANUP = 'exec 3<&0; (while read -r line; do ids=$line; done <&3; kill -s KILL -- $ids; rm -rf -- "$0") &'
 """Once its input ends, kills the process groups in the last line and removes a directory. Ray kills an actor and its
 children without notice, so this runs in a grandchild."""
@@ -49,15 +49,15 @@ class ActorSpec:
         fork_server: A fork server that hasn't been started.
         env: The launcher's variables for its ranks.
         directory: The driver's working directory if Ray has copied it to the nodes, else None.
-        outputs: The URL or directory that receives the files that the ranks write.
-        marker: A file that the driver has written beside `outputs`, and its text. None if `outputs` is a URL.
+        store: The URL or directory whose `outputs/` receives the files that the ranks write.
+        marker: A file that the driver has written there, and its text. None if `store` is a URL.
         shares_run_dir: Whether the ranks use the driver's run directory, rather than a temporary one.
     """
 
     fork_server: ForkServerClient
     env: Mapping[str, str]
     directory: Path | None
-    outputs: str
+    store: str
     marker: tuple[Path, str] | None
     shares_run_dir: bool
 
@@ -83,7 +83,8 @@ class GroupActor:
         quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "start_new_session": True}
         self._cleanup = subprocess.Popen(["sh", "-c", _CLEANUP, root], stdin=subprocess.PIPE, bufsize=0, **quiet)
         work, self._run_dir = root / "work", root / "run"
-        (self._run_dir / "start").mkdir(parents=True)
+        for name in ("start", "logs"):
+            (self._run_dir / name).mkdir(parents=True)
         os.environ.update(spec.env)
         if spec.directory:  # Ray's copy serves other groups and later jobs too
             shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] * (folder == "."))
@@ -93,7 +94,8 @@ class GroupActor:
         work.mkdir(exist_ok=True)
         os.chdir(work)
         self._prefix = os.fsencode(f"{Path.cwd()}/")
-        self._outputs = OutputCopier([(work, "**/*"), *((self._run_dir, each) for each in _RUN_OUTPUTS)], spec.outputs)
+        self._outputs = OutputCopier(Journal(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True))
+        os.environ.update(self._outputs.journal.to_env())
         config = dataclasses.replace(config, fault_tolerance=dataclasses.replace(ft, host=self._host))
         self._config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
         self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
@@ -105,7 +107,7 @@ class GroupActor:
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
         """Request the group's processes."""
-        number = self._config.fault_tolerance.replica_id or 0
+        number, self._outputs.is_paused = self._config.fault_tolerance.replica_id or 0, False
         with listen(self._host) as store:
             for rank in range(size):
                 read_end, write_end = os.pipe()
@@ -120,6 +122,7 @@ class GroupActor:
         """Send a signal to a rank, unless it has exited."""
         if rank in self._ranks:
             self._ranks[rank].send_signal(number)
+            self._outputs.is_paused |= number == signal.SIGTERM
         return []
 
     def poll(self) -> list[Message]:
@@ -154,8 +157,10 @@ class GroupActor:
         assert self._cleanup.stdin
         self._cleanup.stdin.write(f"{' '.join(f'-{each.pid}' for each in self._ranks.values())}\n".encode())
         code = None if self._ranks else message.get("code")
-        if code in (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING) and (error := self._outputs.finish()):
-            message |= {"code": code or EXIT_FAILED_AFTER_TRAINING, "why": error}
+        if code in (EXIT_OK, EXIT_STOPPED, EXIT_FAILED_AFTER_TRAINING):
+            is_copied, line = self._outputs.finish(code != EXIT_STOPPED, code == EXIT_OK, lambda: False)
+            code = code if is_copied else code or EXIT_FAILED_AFTER_TRAINING
+            message |= {"code": code, "why": "; ".join(filter(None, (message["why"], line)))}
         return message | {"host": self._host}
 
     def _read_output(self) -> list[Message]:
@@ -164,6 +169,9 @@ class GroupActor:
             if data := os.read(fd, 1 << 20):
                 data = data.replace(self._prefix, b"")  # so that all groups print the same tracebacks
                 messages.append({"is": "output", "rank": self._pipes[fd], "data": data})
+                name = f"g{self._config.fault_tolerance.replica_id or 0}.{self._pipes[fd]}".removesuffix(".0")
+                with contextlib.suppress(OSError), (self._run_dir / "logs" / f"{name}.log").open("ab") as log:
+                    log.write(data)  # for the store, which doesn't get the driver's files
             else:
                 del self._pipes[fd]
                 os.close(fd)

@@ -91,4 +91,4 @@ def actor_spec(options: LaunchOptions, run_dir: Path, fork_server: ForkServerCli
             raise StorageError(f"cannot write {marker[0]}: {e.strerror}") from None
     env = {name: value for name, value in os.environ.items() if name.startswith("OUTLAST_")}
     env |= {} if options.ray.resources["GPU"] else {"CUDA_VISIBLE_DEVICES": ""}
-    return ActorSpec(fork_server, env, directory, f"{root}/outputs", marker, not options.uses_store)
+    return ActorSpec(fork_server, env, directory, root, marker, not options.uses_store)

@@ -67,8 +67,8 @@ class RayPool(ReplicaPool):
     def start(self) -> None:
         """Add the groups that the launch starts with, and say where their files go."""
         self._loop.log(
-            f"each group requests {self._needs} from Ray; files that it writes in its working directory are copied to "
-            f"{self._spec.outputs}, and any others stay on its node"
+            f"each group requests {self._needs} from Ray; the files that it writes are copied to "
+            f"{self._spec.store}/outputs"
         )
         super().start()
 
@@ -138,7 +138,7 @@ class RayPool(ReplicaPool):
             group.state, group.outcome = "out", "refused"
             self.fatal_error = LaunchResult(
                 EXIT_REFUSED,
-                f"the Ray node {message['host']} doesn't share {self._spec.outputs.removesuffix('/outputs')}, so its "
+                f"the Ray node {message['host']} doesn't share {self._spec.store}, so its "
                 "checkpoints would be lost with it: give --checkpoint.store URL and no --run-dir, or a directory that "
                 "all nodes share",
             )

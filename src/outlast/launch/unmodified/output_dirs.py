@@ -56,6 +56,7 @@ class OutputDirs:
         pairs = {Path.cwd() / mine: cwd / shared for mine, shared in zip(own, _directories(trainer), strict=True)}
         for mine, shared in sorted(pairs.items()):
             self._link(mine, shared)
+            sys.audit("outlast.output_dir", shared)  # for `output_watch`
         if RESTARTS in Path.cwd().parts:  # the script had entered its output directory, as Hydra can
             os.chdir(cwd)
 

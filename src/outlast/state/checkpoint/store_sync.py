@@ -14,6 +14,7 @@ from typing import Any, Literal
 from outlast.config import Settings
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.events import rollback_log, seconds_since
+from outlast.state.outputs.transfer import before_checkpoint_upload
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.state.storage.event_sync import upload_events
@@ -170,6 +171,7 @@ class StoreSync:
             return False
         directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
         self.in_use.add(step)
+        before_checkpoint_upload()
         try:
             self._uploaded.append((step, self.store.send(directory, step), seconds_since(started)))
         except FileNotFoundError:

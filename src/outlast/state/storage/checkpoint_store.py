@@ -178,29 +178,25 @@ class CheckpointStore:
         """
         final = checkpoint_files.checkpoint_path(run_dir, step)
         with staging_dir(final) as directory:
-
-            def get(name: str, stored_name: str) -> None:
-                self._remote.get(_prefix(step) / stored_name, directory / name)
-
-            try:
-                get(MANIFEST, MANIFEST)
-                files = checkpoint_files.read_manifest(directory)["files"]
-                get("state.json", _stored_name("state.json", files["state.json"]))
-                check_metadata(checkpoint_files.read_metadata_in(directory))
-            except (ValueError, KeyError, TypeError) as e:
-                problems = [f"{self.checkpoint_url(step)}: {type(e).__name__}: {e}"]
-            else:
-                self._download(step, {name: files[name] for name in files if name != "state.json"}, directory)
-                problems = [
-                    problem.replace(str(directory), self.checkpoint_url(step))
-                    for problem in checkpoint_files.find_corruption_in(directory, step)
-                ]
-            if problems:
+            if problems := self.fetch_into(directory, step, check_metadata):
                 self.damaged.add(step)
                 return problems
             checkpoint_files.sync_files(directory)
             install_dir(directory, final, MANIFEST)
         return []
+
+    def fetch_into(self, directory: Path, step: int, check_metadata: Callable[[dict[str, Any]], object]) -> list[str]:
+        """Download a checkpoint's files into an existing directory, on any system. See `fetch`."""
+        try:
+            self._remote.get(_prefix(step) / MANIFEST, directory / MANIFEST)
+            files = checkpoint_files.read_manifest(directory)["files"]
+            self._remote.get(_prefix(step) / _stored_name("state.json", files["state.json"]), directory / "state.json")
+            check_metadata(checkpoint_files.read_metadata_in(directory))
+        except (ValueError, KeyError, TypeError) as e:
+            return [f"{self.checkpoint_url(step)}: {type(e).__name__}: {e}"]
+        self._download(step, {name: files[name] for name in files if name != "state.json"}, directory)
+        problems = checkpoint_files.find_corruption_in(directory, step)
+        return [problem.replace(str(directory), self.checkpoint_url(step)) for problem in problems]
 
     def _download(self, step: int, files: Mapping[str, Any], directory: Path) -> None:
         """Download the files of some manifest entries into a directory, except those that a failed attempt has left."""

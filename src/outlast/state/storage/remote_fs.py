@@ -39,8 +39,8 @@ T = TypeVar("T")
 class _Progress:
     """A watchdog that detects a stalled remote file operation, and cancels the operation if it later resumes."""
 
-    def __init__(self) -> None:
-        self._moved_at = time.monotonic()
+    def __init__(self, is_cancelled: Callable[[], bool]) -> None:
+        self._moved_at, self._is_cancelled = time.monotonic(), is_cancelled
         self._error: TimeoutError | None = None
 
     def check(self) -> TimeoutError | None:
@@ -56,7 +56,7 @@ class _Progress:
         return Callback(hooks={"moved": self._record})
 
     def _record(self, *_: Any, **__: Any) -> None:
-        if self._error:  # otherwise an abandoned transfer competes with its retry for the link
+        if self._error or self._is_cancelled():  # otherwise an abandoned transfer competes with its retry for the link
             raise CancelledError
         self._moved_at = time.monotonic()
 
@@ -68,10 +68,11 @@ class RemoteFS:
 
     Args:
         address: An fsspec URL (`s3://bucket/mine`) or a directory.
+        is_cancelled: Returns whether a running upload or download should fail, to free the link.
     """
 
-    def __init__(self, address: str) -> None:
-        self.address = address.rstrip("/")
+    def __init__(self, address: str, is_cancelled: Callable[[], bool] = bool) -> None:
+        self.address, self._is_cancelled = address.rstrip("/"), is_cancelled
 
     def files(self, directory: str | PurePath = "") -> dict[str, int]:
         """Return the size in bytes of every file below a directory, by path relative to the root.
@@ -116,7 +117,11 @@ class RemoteFS:
                 return
             staged = Path(path).with_name(f".{unique_suffix()}")
             fs.pipe_file(str(staged), data)
-            staged.replace(path)
+            try:
+                staged.replace(path)
+            except OSError:  # a mounted bucket that can't rename, and publishes a file when it is closed
+                staged.unlink()
+                fs.pipe_file(path, data)
 
         self._call(publish)
 
@@ -219,7 +224,7 @@ class RemoteFS:
 
     def _attempt(self, operation: Callable[[Any, str, _Progress], T]) -> T:
         fs, root = self._open()
-        progress = _Progress()
+        progress = _Progress(self._is_cancelled)
 
         def run() -> T:
             if s3_transfer.is_s3fs(fs):

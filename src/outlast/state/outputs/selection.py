@@ -1,0 +1,79 @@
+"""The rules by which a journal's records and the files on disk determine a run's outputs, and their names."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from outlast.state.outputs.journal import Journal, Records
+
+OUTSIDE, LOGS = "_root", "_logs"
+"""The directories in the store for files outside the working directory, and for the logs of the ranks."""
+APPENDED, FINISHED, PARTIAL = "_appended/", "_finished/", "_partial/"
+"""The directories in the store that hold no outputs; see `transfer`."""
+_RUN_LOGS = ("logs/g*.log", "tensorboard/**/*")
+_RUN_FILES = (*_RUN_LOGS, "profile/**/*", "wandb/offline-*/**/*", "samples.md")
+"""What the launcher and the built-in trainer write into the run directory, besides checkpoints and events."""
+
+
+def name_of(journal: Journal, path: Path) -> str:
+    """Return the name that a program's file has among the outputs."""
+    inside = (each for each in (path.resolve(), path) if each.is_relative_to(journal.cwd))
+    return next((str(each.relative_to(journal.cwd)) for each in inside), f"{OUTSIDE}{path}")
+
+
+def path_of(journal: Journal, name: str) -> Path:
+    """Return the local path that corresponds to an output's name. It may be anywhere."""
+    first, _, rest = name.partition("/")
+    return {OUTSIDE: Path("/", rest), LOGS: Path(journal.run_dir, "logs", rest)}.get(first, Path(journal.cwd, name))
+
+
+def find_outputs(journal: Journal, records: Records, is_finished: bool = False) -> dict[str, tuple[Path, bool]]:
+    """Return each output's name -> its path, and whether it is a log.
+
+    A trainer's resumable checkpoints are none, except the newest of a finished run that has saved no other weights.
+    """
+    launched_ns, logs, cwd = min(records["launch"], default=0), {*map(Path, records["log"])}, Path(journal.cwd)
+    written = logs | {Path(path) for kind in ("file", "weights") for path in records[kind]}
+    written |= {path for directory in records["directory"] for path in Path(directory).glob("[!.]*")}
+    written = {path for path in written if _is_new_file(path, launched_ns)}
+    # What a program writes before it trains, such as a dataset, it writes again on another host.
+    started_ns = min(records["start"], default=0)
+    beside = {path.parent for path in written if _changed_since(path, started_ns)}
+    above = beside - {cwd, *cwd.parents}
+    found = {path for path in written if path in logs or path.parent in beside or not above.isdisjoint(path.parents)}
+    if journal.is_private:
+        found |= {path for path in cwd.rglob("*") if _is_new_file(path, launched_ns) and path.suffix != ".pyc"}
+    resumable = [path for path in map(Path, records["resumable"]) if path.exists()]
+    skipped = set(resumable)
+    results = {path for path in found if skipped.isdisjoint((path, *path.parents))}
+    if is_finished and resumable and results.isdisjoint(map(Path, records["weights"])):
+        results |= {path for path in (resumable[-1], *resumable[-1].rglob("*")) if path.is_file()}
+    names = {path: (name_of(journal, path), path in logs) for path in results}
+    for pattern in _RUN_FILES:
+        for path in (path for path in Path(journal.run_dir).glob(pattern) if _is_new_file(path, launched_ns)):
+            name = f"{LOGS}/{path.name}" if pattern.startswith("logs/") else str(path.relative_to(journal.run_dir))
+            names[path] = name, pattern in _RUN_LOGS
+    return {name: (path, is_log) for path, (name, is_log) in sorted(names.items()) if name.isprintable()}
+
+
+def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list[str]:
+    """Return what has changed beside the program's outputs and in its working directory, but isn't copied."""
+    known = {path.resolve() for path in (*copied, Path(journal.run_dir), Path(journal.store))}
+    known |= {parent for path in known for parent in path.parents}
+    directories = {path.parent for path in (*copied, *map(Path, records["resumable"]))}
+    directories |= {*map(Path, records["place"])}
+    directories = {each for each in directories if not each.is_relative_to(journal.run_dir)} | {Path(journal.cwd)}
+    launched_ns, console = min(records["launch"], default=0), Path("/proc/self/fd/1").resolve()
+    found = {path.resolve() for d in directories for path in d.glob("[!._]*") if _changed_since(path, launched_ns)}
+    found -= known | {console}
+    return sorted(str(path).removeprefix(f"{journal.cwd}/") for path in found if found.isdisjoint(path.parents))
+
+
+def _is_new_file(path: Path, time_ns: int) -> bool:
+    return _changed_since(path, time_ns) and not path.is_symlink() and path.is_file()
+
+
+def _changed_since(path: Path, time_ns: int) -> bool:
+    with suppress(OSError):
+        return os.lstat(path).st_ctime_ns >= time_ns  # a copy or a rename keeps the modification time
+    return False

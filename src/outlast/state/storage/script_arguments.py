@@ -1,0 +1,67 @@
+"""Comparison of a script's arguments with those that began its run. Imports no torch.
+
+    STORE/arguments.json    or in the run directory, without a store: a salt, and each option's name -> a hash
+
+Arguments may hold secrets, so the hashes are salted, slow and short, and only names of the form `--name` are stored.
+"""
+
+import hashlib
+import json
+import re
+import secrets
+from collections.abc import Mapping, Sequence
+
+from outlast.state.storage.remote_fs import RemoteFS
+from outlast.utils import bounded_json
+from outlast.utils.background import run_briefly
+from outlast.utils.log import logger
+from outlast.utils.startup_notices import OTHER_ARGUMENTS
+
+NAME = "arguments.json"
+_POSITIONAL = "the positional arguments"
+_OPTION = re.compile(r"(--[a-z][\w.-]*|-[a-zA-Z])(?:=|$)")
+
+
+def hash_arguments(args: Sequence[str], salt: str) -> dict[str, str]:
+    """Return each option's name -> a hash of the words up to the next option. `--name=value` ends at its value."""
+    words, name = dict[str, list[str]](), _POSITIONAL
+    for arg in args:
+        if option := _OPTION.match(arg):
+            has_value = option[0].endswith("=")
+            words.setdefault(option[1], []).extend([option[1], *[arg[option.end() :]] * has_value])
+            name = _POSITIONAL if has_value else option[1]
+        else:
+            words.setdefault(name, []).append(arg)
+    return {n: hashlib.pbkdf2_hmac("sha256", ascii(w).encode(), salt.encode(), 5000, 4).hex() for n, w in words.items()}
+
+
+def warn_of_other_arguments(address: str, args: Sequence[str], step: int, is_meant: bool) -> None:
+    """Warn if a job resumes a run at a step with other arguments. If they are meant, they become the run's."""
+    if changed := run_briefly(lambda: changed_arguments(address, args, not step, is_meant)):
+        logger.warning(
+            f"{OTHER_ARGUMENTS} {', '.join(changed)}, but this job continues the run in {address} with the weights of "
+            f"its step {step}; to train another model, give it another store or run directory"
+        )
+
+
+def changed_arguments(address: str, args: Sequence[str], is_new: bool, replaces: bool) -> list[str]:
+    """Return the options that differ from the stored ones, and store these if there are none. Driver errors propagate.
+
+    Args:
+        address: The store or run directory.
+        args: The script's arguments.
+        is_new: Whether nothing has been trained, so that the stored options don't count.
+        replaces: Whether to store these options in any case.
+    """
+    remote, changed = RemoteFS(address), list[str]()
+    try:
+        stored = bounded_json.loads(remote.read(NAME, bounded_json.MAX_BYTES))
+        old: Mapping[str, str] = dict(stored["hashes"])
+        new = hash_arguments(args, str(stored["salt"]))
+        changed = sorted(name[:60] for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        is_new = True
+    if is_new or replaces:
+        salt = secrets.token_hex(16)
+        remote.publish(NAME, json.dumps({"salt": salt, "hashes": hash_arguments(args, salt)}).encode())
+    return [] if is_new else changed

@@ -1,0 +1,91 @@
+"""`outlast download`, which fetches a run's outputs or a checkpoint's weights from its store, on any system."""
+
+import re
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from outlast.config.store_urls import check_store
+from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
+from outlast.state.outputs.selection import APPENDED, FINISHED, PARTIAL
+from outlast.state.storage import checkpoint_files
+from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
+from outlast.utils.cli_args import Parser
+from outlast.utils.formatting import pluralize
+from outlast.utils.log import logger
+
+
+def download_command(args: Sequence[str]) -> int:
+    """Run `outlast download`, and return the exit code."""
+    parser = Parser("outlast download", description="Fetch the files that a run has written, from its store.")
+    parser.add_argument("store", metavar="STORE", help="the run's checkpoint.store")
+    parser.add_argument("directory", metavar="DIR", type=Path, help="a new or empty directory")
+    parser.add_argument("--weights", action="store_true", help="fetch a checkpoint's weights as model.safetensors")
+    parser.add_argument("--step", type=int, help="the checkpoint's step, which implies --weights (default: the newest)")
+    parsed = parser.parse_args(args)
+    wants_weights = parsed.weights or parsed.step is not None
+    check_store("STORE", parsed.store)
+    store, remote, directory = CheckpointStore(parsed.store), RemoteFS(parsed.store), parsed.directory
+    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        raise UserError(f"{directory} already exists: expected a new or empty directory")
+    with explain_read_errors(store.address):
+        steps, stored = store.valid_steps(), {name.removeprefix("outputs/") for name in remote.files("outputs")}
+    if not (steps or stored):
+        raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
+    newest = max(steps, default=0)
+    is_finished = f"{FINISHED}{newest}" in stored
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        staging = tempfile.TemporaryDirectory(dir=directory)  # so that an interruption leaves no truncated file
+    except OSError as e:
+        raise UserError(f"cannot write to {directory}: {e.strerror}; choose another directory") from None
+    with staging as staged, explain_read_errors(store.address):
+        if wants_weights:
+            what = _fetch_weights(store, steps, newest if parsed.step is None else parsed.step, Path(staged))
+        else:
+            what = _fetch_outputs(remote, stored, Path(staged))
+        for path in [*Path(staged).iterdir()]:
+            path.rename(directory / path.name)
+    logger.info(f"downloaded {what} to {directory}")
+    if not is_finished:
+        report_exit(
+            "the run hasn't finished, or hasn't copied its last outputs"
+            + f"; its newest checkpoint is of step {newest}" * bool(steps)
+            + ", whose weights --weights fetches" * bool(steps and not wants_weights)
+        )
+    return EXIT_OK if is_finished or wants_weights else EXIT_FAILED
+
+
+def _fetch_outputs(remote: RemoteFS, stored: set[str], directory: Path) -> str:
+    files = dict[str, Path]()
+    for name in sorted(name for name in stored if not name.startswith((APPENDED, FINISHED, PARTIAL))):
+        if directory.resolve() in (directory / name).resolve().parents:
+            files[f"outputs/{name}"] = directory / name
+        else:
+            logger.warning(f"warning: skipping {name!r}, which would be outside the directory")
+    remote.get_files(files)
+    return pluralize(len(files), "file")
+
+
+def _fetch_weights(store: CheckpointStore, steps: list[int], step: int, directory: Path) -> str:
+    if step not in steps:
+        available = ", ".join(map(str, reversed(steps))) or "none"
+        raise UserError(f"{store.address} has no checkpoint of step {step}; available steps: {available}")
+    import torch
+    from safetensors.torch import save_file
+
+    from outlast.state.checkpoint.state_dict import SavedCheckpoint
+
+    with tempfile.TemporaryDirectory(dir=directory) as run_dir:
+        (path := checkpoint_files.checkpoint_path(run_dir, step)).mkdir(parents=True)
+        if problems := store.fetch_into(path, step, lambda _: None):
+            raise UserError(f"the checkpoint is damaged: {problems[0]}; choose another with --step")
+        saved = SavedCheckpoint.read(run_dir, step)
+        # With a mesh, rank 0 stands for replicas that differ.
+        layout = {name: each for name, each in saved.layout().items() if re.match(r"(rank0/|stage\d+/)?model\.", name)}
+        weights = {name: torch.empty(shape, dtype=dtype, device="cpu") for name, (shape, dtype) in layout.items()}
+        saved.read_into(weights)
+    weights = {re.sub(r"^(rank0/)?model\.", "", name): tensor for name, tensor in weights.items()}
+    save_file(weights, directory / "model.safetensors", {"format": "pt"})
+    return f"the model of step {step} ({pluralize(len(weights), 'tensor')}; a checkpoint may omit frozen ones)"

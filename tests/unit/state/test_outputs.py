@@ -1,0 +1,185 @@
+"""The copies of a run's outputs, driven through journals as the ranks and the launcher write them."""
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from remote_stores import address, bucket, server, write_checkpoint  # noqa: F401
+
+from outlast.cli import main
+from outlast.launch import outputs
+from outlast.launch.outputs import OutputCopier
+from outlast.state.outputs.journal import Journal
+from outlast.state.outputs.transfer import copy_files, copy_logs, join_logs, restore_logs
+from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.state.storage.remote_fs import RemoteFS
+from outlast.state.storage.script_arguments import changed_arguments
+
+
+class Host:
+    """A working directory, whose program has begun to train."""
+
+    def __init__(self, directory: Path, store: str | Path, is_leader: bool = True) -> None:
+        (directory / "run").mkdir(parents=True)
+        self.cwd, self.journal = directory, Journal(str(store), str(directory / "run"), str(directory))
+        self.remote = RemoteFS(f"{store}/outputs")
+        for kind in ("launch", "start"):
+            self.journal.note(kind, 1)
+        self.journal.note("leads", 0, is_leader)
+
+    def write(self, name: str, text: str, kind: str = "file") -> Path:
+        (path := self.cwd / name).parent.mkdir(parents=True, exist_ok=True)
+        self.journal.note(kind, str(path))
+        with path.open("a" if kind == "log" else "w") as file:
+            file.write(text)
+        return path
+
+    def copy(self, is_last: bool = True, is_finished: bool = False) -> dict[str, str]:
+        """Copy the outputs, and return what the store then has."""
+        copy_logs(self.journal)
+        copy_files(self.journal, self.remote, is_last=is_last, is_finished=is_finished)
+        return {name: self.remote.read(name).decode() for name in self.remote.files() if "_appended" not in name}
+
+
+def test_a_log_continues_on_a_new_host_without_a_second_header(tmp_path: Path, address: str) -> None:  # noqa: F811
+    first, second = Host(tmp_path / "a", address), Host(tmp_path / "b", address)
+    first.write("out/loss.csv", "step\n1\n2\n", "log")
+    first.write("out/model", "old")
+    first.copy()
+    second.write("out/loss.csv", "step\n", "log")
+    restore_logs(second.journal)
+    assert second.write("out/loss.csv", "3\n", "log").read_text() == "step\n1\n2\n3\n"
+    assert not (second.cwd / "out/model").exists()
+    assert second.copy() == {"out/loss.csv": "step\n1\n2\n3\n", "out/model": "old"}
+
+
+def test_joined_logs_keep_whole_lines() -> None:
+    assert join_logs(b"a\nstep 1\n", b"a\nstep 2\n") == b"a\nstep 1\nstep 2\n"
+
+
+def test_a_stores_names_neither_escape_nor_replace_nor_add_code(tmp_path: Path) -> None:
+    host, elsewhere = Host(tmp_path / "a", tmp_path / "store"), tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    (host.cwd / "link").symlink_to(elsewhere)
+    (host.cwd / "mine.txt").write_text("mine")
+    for name in ("mine.txt", "torch.py", ".env", ".git/config", "link/a.log", f"_root{elsewhere}/b.log", "good.log"):
+        for prefix in ("", "_appended/"):
+            host.remote.write(prefix + name, b"theirs")
+    restore_logs(host.journal)
+    assert sorted(path.name for path in host.cwd.iterdir()) == ["good.log", "link", "mine.txt", "run"]
+    assert (host.cwd / "mine.txt").read_text() == "mine" and not [*elsewhere.iterdir()]
+
+
+def test_a_file_that_is_being_written_replaces_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    host.write("model", "complete")
+    host.copy()
+    path = host.write("model", "ne")
+    os.utime(path, (time.time() + 1,) * 2)
+    assert host.copy(is_last=False) == {"model": "complete"}
+
+    def put_while_it_grows(files: Any, on_done: Any) -> None:
+        RemoteFS.put_files(host.remote, files, lambda name: (path.write_text("newer"), on_done(name)))
+
+    os.utime(path, (1, 1))
+    with monkeypatch.context() as patch:
+        patch.setattr(host.remote, "put_files", put_while_it_grows)
+        assert host.copy(is_last=False) == {"model": "complete"}
+    os.utime(path, (2, 2))
+    assert host.copy(is_last=False) == {"model": "newer"}
+
+
+def test_only_what_the_run_deletes_leaves_the_store(tmp_path: Path) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    paths = [host.write(name, "x") for name in ("epoch-1/model", "removed-by-the-user", "rewritten")]
+    host.copy()
+    for path in paths[:2]:
+        path.unlink()
+    for name in ("epoch-1", "rewritten"):
+        host.journal.note("deleted", str(host.cwd / name))
+    assert host.copy().keys() == {"removed-by-the-user", "rewritten"}
+
+
+def test_a_follower_replaces_nothing_with_less_and_a_new_leader_keeps_the_old_log(tmp_path: Path) -> None:
+    leader, follower = Host(tmp_path / "a", tmp_path / "store"), Host(tmp_path / "b", tmp_path / "store", False)
+    leader.write("train.log", "1\n", "log")
+    leader.write("results", "0.9")
+    expected = leader.copy()
+    follower.write("train.log", "only following\n", "log")
+    follower.write("results", "")
+    assert follower.copy() == expected
+    follower.journal.note("leads", 0, True)
+    assert {text for name, text in follower.copy().items() if "log" in name} == {"1\n", "only following\n"}
+
+
+@pytest.mark.parametrize("saves_weights", [True, False])
+def test_the_newest_resumable_checkpoint_is_copied_only_as_the_only_model(tmp_path: Path, saves_weights: bool) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    for name in ("checkpoint-9", "checkpoint-10"):
+        host.journal.note("resumable", str(host.write(f"{name}/model", "x", "weights").parent))
+    assert not host.copy()
+    if saves_weights:
+        host.write("model", "x", "weights")
+    assert [*host.copy(is_finished=True)] == ["model" if saves_weights else "checkpoint-10/model"]
+
+
+def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    copier = OutputCopier(host.journal)
+    host.write("model", "x")
+    (tmp_path / "store").write_text("not a directory")
+    assert copier.finish(False, False, lambda: False) == (True, "")  # no step was committed in this launch
+    monkeypatch.setattr(outputs, "RETRY_DELAYS_S", ())
+    is_copied, line = copier.finish(True, True, lambda: False)
+    assert not is_copied and "can't all be copied" in line
+    monkeypatch.setattr(outputs, "RETRY_DELAYS_S", (1000,))
+    assert copier.finish(True, True, lambda: True)[1].endswith("time ran out")
+
+
+def test_download_says_whether_the_run_has_finished(tmp_path: Path, address: str, capsys: Any) -> None:  # noqa: F811
+    assert main(["download", address, str(tmp_path / "none")]) == 2
+    host = Host(tmp_path / "a", address)
+    host.write("out/train.log", "1\n", "log")
+    host.copy()
+    assert main(["download", address, str(tmp_path / "early")]) == 1
+    assert "hasn't finished" in capsys.readouterr().err
+    assert OutputCopier(host.journal).finish(True, True, lambda: False)[0]
+    assert main(["download", address, str(tmp_path / "early")]) == 2
+    assert main(["download", address, str(result := tmp_path / "result")]) == 0
+    assert [str(path.relative_to(result)) for path in result.rglob("*")] == ["out", "out/train.log"]
+    write_checkpoint(host.cwd / "run", 5)  # the run is extended
+    CheckpointStore(address).send(host.cwd / "run/checkpoints/step-00000005", 5)
+    assert main(["download", address, str(tmp_path / "extended")]) == 1
+    assert main(["download", address, str(tmp_path / "other"), "--step=4"]) == 2
+    assert "available steps: 5" in capsys.readouterr().err
+
+
+def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:
+    remote = RemoteFS(store := f"memory://{tmp_path}")
+    for name in ("good", "../../escaped"):
+        remote.write(f"outputs/{name}", b"x")
+    main(["download", store, str(tmp_path / "result")])
+    assert [path.name for path in tmp_path.rglob("*")] == ["result", "good"]
+
+
+@pytest.mark.parametrize(
+    ("args", "changed"),
+    [
+        ("secret-1 --lr=0.1 --token -secret-2 --fast", []),
+        ("secret-1 --fast --token -secret-2 --lr 0.1", []),
+        ("secret-1 --lr 0.2 --token -secret-2 -n 1", ["--fast", "--lr", "-n"]),
+        ("secret-3 --lr 0.1 --token -secret-4 --fast", ["--token", "the positional arguments"]),
+    ],
+)
+def test_changed_arguments_are_named_and_no_value_is_stored(tmp_path: Path, args: str, changed: list[str]) -> None:
+    first = ["secret-1", "--lr", "0.1", "--token", "-secret-2", "--fast"]
+    assert not changed_arguments(str(tmp_path), first, False, False)
+    text = (tmp_path / "arguments.json").read_text()
+    assert "secret" not in text and "0.1" not in text
+    for replaces in (False, True):
+        assert changed_arguments(str(tmp_path), args.split(), False, replaces) == changed
+    assert not changed_arguments(str(tmp_path), args.split(), False, False)
+    assert json.loads((tmp_path / "arguments.json").read_text())["salt"] != json.loads(text)["salt"]
