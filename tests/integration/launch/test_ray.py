@@ -235,7 +235,7 @@ def test_the_same_command_resumes_after_ctrl_c_a_lost_driver_and_the_loss_of_all
 @pytest.mark.timing
 def test_a_group_on_a_draining_node_checkpoints_and_moves(site):
     site.start(nodes=[1])
-    site.launch(f"--checkpoint.store {STORE} --groups 1 --checkpoint.interval 1000")
+    site.launch(f"--checkpoint.store {STORE} --groups 1")
     site.wait_for_commit(groups=1)
     drain = f"""
 import ray, ray.scripts.scripts

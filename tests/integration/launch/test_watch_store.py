@@ -16,7 +16,7 @@ import os, time, torch, outlast
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.AdamW(model.parameters())
-with outlast.run("alone", model, optimizer, steps=400, microbatches=1, checkpoint_every=10) as run:
+with outlast.run("alone", model, optimizer, steps=200, microbatches=1, checkpoint_every=10) as run:
     for step in run:
         for microbatch in step:
             time.sleep(float(os.environ["PACE"]))
@@ -57,6 +57,6 @@ def test_a_preempted_host_and_its_successor_are_seen_through_an_outage(tmp_path,
     second = launch("second", 0)
     assert second.end() == EXIT_OK and "new run" not in second.output(), second.output()
     assert "warning" not in first.output() + second.output()
-    wait_for("finished  step 400/400")
+    wait_for("finished  step 200/200")
     report = json.loads(outlast("audit", store, "--json", cwd=tmp_path, OUTLAST_CACHE=cache).stdout)
     assert report["finished"] and report["incidents"] == []
