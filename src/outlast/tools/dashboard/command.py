@@ -25,14 +25,14 @@ class StatusLine:
     """A run's status as one line for the terminal."""
 
     def __init__(self, run: RunFollower) -> None:
-        self._run, self._condition = run, ""
+        self._run, self._condition = run, ()
 
     def line(self, now: float) -> str:
         """Return the status line as of the Unix time `now`."""
         with self._run.lock:
             status = run_status(self._run.state, now, self._run.run_dir)
         alive = sum(state not in ("gone", "paused") for state in status["groups"].values())
-        self._condition = status["state"] + status["damaged"]
+        self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
         age_s, save, at_risk = status["step_age_s"], status["save"], status["at_risk"]
         parts = [
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],

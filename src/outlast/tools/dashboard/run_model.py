@@ -1,5 +1,6 @@
 """The dashboard's model of a run, updated incrementally as events are written."""
 
+import contextlib
 import math
 import threading
 import time
@@ -12,6 +13,7 @@ from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.events import parse_event
 from outlast.events.checks import EventChecker, count_microbatches, describe_damage, group_number
 from outlast.events.suspect_steps import SuspectTracker
+from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.store_outage import is_store_failure
 from outlast.tools.dashboard import other_sites
 from outlast.tools.dashboard.event_reader import EventChunkReader, peek_int, peek_kind, peek_string, peek_time
@@ -41,6 +43,8 @@ class RunState:
 
     def __init__(self, store: str = "") -> None:
         self.store = store
+        self.stored_checkpoint: Event | None = None
+        """The newest checkpoint that a listing of that store shows. The event about its upload arrives later."""
         self.steps = StepSeries()
         self.timeline = GroupTimeline()
         self.total_steps = 0
@@ -243,10 +247,14 @@ class RunFollower:
             threading.Thread(target=target, name=f"follow {run_dir.name}", daemon=True).start()
 
     def _download(self) -> None:
-        state = self.state
+        state, store = self.state, CheckpointStore(self.state.store) if self.state.store else None
         while True:
             state.download_error = other_sites.download_new_events(self.run_dir, state.store)
             state.downloaded_at = state.downloaded_at if state.download_error else time.time()
+            if store and not state.download_error:
+                with contextlib.suppress(Exception):  # each driver has its own types; the next download reports it
+                    step = max(store.valid_steps(), default=0)
+                    state.stored_checkpoint = {"step": step, "path": store.checkpoint_url(step)}
             time.sleep(other_sites.INTERVAL_S)
 
     def _follow(self) -> None:

@@ -146,14 +146,13 @@ def _waiting_reason(run: RunState, now: float, since: float) -> str:
 def _checkpoint_status(run: RunState) -> dict[str, Any] | None:
     """Return the step and path of the newest checkpoint, in the store if there is one, and any later failures."""
     events = run.checkpoint_events
-    if not events.keys() & {"save", "store", "fetch"}:
+    if not (run.stored_checkpoint or events.keys() & {"save", "store", "fetch"}):
         return None
     done = [events[action] for action in events.keys() & ({"store", "fetch"} if run.has_store else {"save"})]
-    newest = max(done, key=lambda e: e["t"], default={"step": 0, "t": 0.0})
+    newest = run.stored_checkpoint or max(done, key=lambda e: e["t"], default={"step": 0})
     return {
         "step": newest["step"],
         "path": newest.get("path", ""),
-        "t": newest["t"],
         "failed": _failure(events, "fail", ("save",)),
         "store_failed": _failure(events, "store_fail", ("store", "store_recovered")),
     }

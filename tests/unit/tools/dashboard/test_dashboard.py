@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fake_run import FakeRounds, FakeRun, killed_rounds, pick, with_trainer, write_run
+from remote_stores import write_checkpoint
 from runs import eventually
 from werkzeug.test import Client
 
@@ -18,6 +19,7 @@ from outlast.errors import ConfigError
 from outlast.events import read_events, to_line
 from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
 from outlast.state.storage import event_sync
+from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.tools.dashboard.chart_data import RunView, StepRange, build_charts
 from outlast.tools.dashboard.command import StatusLine
 from outlast.tools.dashboard.event_reader import EventChunkReader
@@ -369,6 +371,16 @@ def test_only_checkpoints_in_the_store_count_and_a_resume_goes_back_to_them(tmp_
     write_run(tmp_path, [redone])
     status = run_status(load_state(tmp_path), run.t + 601)
     assert (status["state"], status["step"], status["at_risk"]["steps"]) == ("training", 11, 1)
+
+
+def test_a_stored_checkpoint_counts_before_its_event_arrives(tmp_path: Path) -> None:
+    host, store = tmp_path / "host", str(tmp_path / "store")
+    write_run(host, run_with_kill().events)
+    write_checkpoint(host, 15)
+    event_sync.upload_events(host, store)
+    CheckpointStore(store).send(host / "checkpoints/step-00000015", 15)
+    status = StatusLine(RunFollower(tmp_path / "cache", store))
+    eventually(lambda: "checkpoint 15  at risk: 5 steps" in status.line(time.time()), "the store is read")
 
 
 def test_a_store_is_late_and_its_outage_is_no_dead_run(tmp_path: Path) -> None:
