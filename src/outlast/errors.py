@@ -28,7 +28,7 @@ EXIT_FAILED_AFTER_TRAINING = 4
 EXIT_CORRUPTION = 5
 """Silent data corruption was detected on this host."""
 EXIT_STOPPED = 143
-"""Stopped by SIGTERM or Ctrl-C. The current step was finished, and nothing is lost."""
+"""Stopped by SIGTERM or Ctrl-C. No committed step is lost."""
 _TEMPORARY_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EADDRINUSE, errno.EIO, errno.ESTALE)
 
 

@@ -1,5 +1,6 @@
 """Validation of the arguments of `outlast.run`."""
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -84,6 +85,15 @@ def recheck_rate(argument: float | None, ft: FaultToleranceSettings) -> float:
         return ft.recheck or 0.0
     if not 0 <= argument <= 1:
         raise ConfigError(f"outlast.run(recheck={argument!r}): expected a fraction from 0 to 1")
+    return float(argument)
+
+
+def checkpoint_interval_s(argument: object, setting: float) -> float:
+    """Return the seconds between interim checkpoints, given the argument and `--checkpoint.interval_s`."""
+    if argument is None:
+        return setting
+    if not (isinstance(argument, int | float) and 0 <= argument < math.inf):
+        raise ConfigError(f"outlast.run(checkpoint_every_s={argument!r}): expected seconds, or 0 to disable it")
     return float(argument)
 
 

@@ -191,6 +191,10 @@ class CustomLoopState:
         """Return the tensors of the last commit, without frozen parameters and non-persistent buffers."""
         return dict(sorted(self._captured.tensors.items()))
 
+    def versions(self) -> dict[str, int]:
+        """Return a number for each of those tensors, which changes when the tensor is written."""
+        return {name: t._version for name, t in self._captured.tensors.items() if not t.is_inference()}
+
     def replicated_tensors(self) -> dict[str, Tensor]:
         return self._captured.shared
 

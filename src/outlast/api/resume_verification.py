@@ -19,7 +19,7 @@ from outlast.engine.core import Engine
 from outlast.errors import UserError
 from outlast.gradients.numerics.host_description import describe_platform
 from outlast.state.checkpoint.numerics_version import SCRIPT_NUMERICS
-from outlast.state.storage.checkpoint_files import NEXT_LOSSES
+from outlast.state.storage.checkpoint_files import NEXT_LOSSES, checkpoint_steps
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
 
@@ -125,9 +125,11 @@ class ResumeVerifier:
         elif self._is_resumed:
             engine.log(f"notice: this resume can't be verified, because no loss of step {engine.step + 1} was recorded")
         if self._has_checkpoint and engine.ranks.rank == 0:
-            records = [*(self._read() | {self._state_id: found}).items()][-_MAX_RECORDS:]
+            kept = {str(step) for step in checkpoint_steps(engine.run_dir)}  # most interim checkpoints are gone
+            records = sorted(self._read().items(), key=lambda pair: pair[0].partition(":")[0] in kept)
             with suppress(OSError):  # the next checkpoint reports a full disk
-                write_atomic(self._file, json.dumps(dict(records)) + "\n")
+                write_atomic(self._file, json.dumps(dict(records[1 - _MAX_RECORDS :]) | {self._state_id: found}) + "\n")
+            engine.checkpoints.upload_losses()
 
     def _verify(self, recorded: Record, found: Record) -> None:
         engine = self._engine

@@ -29,6 +29,7 @@ from outlast.api.arguments import (
     check_names,
     check_sizes,
     checkpoint_interval,
+    checkpoint_interval_s,
     either,
     recheck_rate,
 )
@@ -73,6 +74,7 @@ def run(
     microbatches: int | None = None,
     seed: int | None = None,
     checkpoint_every: int | None = None,
+    checkpoint_every_s: float | None = None,
     digest_every: int = 10,
     exact: bool | None = None,
     allow_change: Sequence[str] = (),
@@ -106,6 +108,8 @@ def run(
         microbatches: The number of microbatches per step, which the groups share. Default: 1.
         seed: The seed for shuffling and each microbatch's RNG state, which ignore `torch.manual_seed`. Default: 0.
         checkpoint_every: Steps between checkpoints. Default: `--checkpoint.interval`, or 100.
+        checkpoint_every_s: Seconds after which a checkpoint is written between those, of which only the newest is kept.
+            0: never. Default: `--checkpoint.interval_s`, or 120.
         digest_every: Steps between the state digests that `outlast audit` compares. 0: only at the end.
         exact: Whether to sum gradients as integers, which gives the same bits for any number of groups and ranks.
             False sums floats in a fixed order, with the memory and speed of plain PyTorch. Default: exact, unless the
@@ -183,6 +187,7 @@ def run(
             training=replace(config.training, steps=steps, **training),
             checkpoint=replace(
                 config.checkpoint,
+                interval_s=checkpoint_interval_s(checkpoint_every_s, config.checkpoint.interval_s),
                 store=store or config.checkpoint.store,
                 allow_change=tuple(allow_change),
                 load_step=config.checkpoint.load_step if load_step is None else load_step,

@@ -52,6 +52,8 @@ class StepDriver:
         self._last_values: Sequence[dict[str, Any]] = ()
         self._until_update_ends = ExitStack()
         self._batch_hash: int | None = None
+        self.first_result: tuple[list[float], int | None] | None = None
+        """The loss and the batch's hash of the current step's first microbatch, once this rank has computed it."""
         self._numbers: dict[int, int] = {}
         """The microbatch numbers that this rank has computed in the current step, by slot."""
         self._overflowed_scale: float | None = None
@@ -81,7 +83,7 @@ class StepDriver:
                 if step == 1 and not self._engine.checkpoints.is_read_only:
                     raise UserError(message)
                 self._engine.log(f"warning: {message}, in a new run")
-        self.runner.phase, self.runner.is_skipping, self._numbers = 0, False, {}
+        self.runner.phase, self.runner.is_skipping, self._numbers, self.first_result = 0, False, {}, None
         self.assign_loaded(in_step=True)
         self._loop.seed(step, TOP)
         with self._scheduling(step), self._until_update_ends:
@@ -178,6 +180,8 @@ class StepDriver:
             loop.accumulator.start_hash()
         microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         runner.is_hashed = False
+        if not (slot or task.is_padding):
+            self.first_result = [microbatch.loss / max(microbatch.weight, 1)], microbatch.records.get(BATCH)
         if needs_hash:
             result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             plan.gradient_hashes[task.index] = combine_hashes(result)

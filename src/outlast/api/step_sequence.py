@@ -1,5 +1,6 @@
 """The steps of a custom loop, in order: each is opened, yielded to the script, and committed when the next is due."""
 
+import time
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import NoReturn
@@ -13,6 +14,9 @@ from outlast.api.workload import CustomLoop
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
+
+SLOW_STEP_S = 0.1
+"""After a faster step, a process without peers doesn't prepare to abandon the next, which would cost too much."""
 
 
 class Ended(SystemExit):
@@ -48,7 +52,7 @@ class StepSequence:
         self._feed, self._epochs = feed, epochs
         self.current: Step | None = None
         self.is_checking_data = self.is_repeating = self.is_stopping = False
-        self._steps = self._generate()
+        self._steps, self._opened_at = self._generate(), time.monotonic()
 
     def advance(self) -> Step | None:
         """Commit the open step, if any, and open the next. Return None once the run is finished."""
@@ -113,7 +117,9 @@ class StepSequence:
                 feed.enter(epoch)
                 tracker.restore()
         follow_leader(self._engine, self._engine.is_leader())
-        tracker.open_step(has_peers=not isinstance(self._engine.coordinator, LocalCoordinator))
+        opened_at, self._opened_at = self._opened_at, time.monotonic()
+        is_slow = self._opened_at - opened_at > SLOW_STEP_S
+        self._loop.open_step(may_export=is_slow or not isinstance(self._engine.coordinator, LocalCoordinator))
 
     def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
         if self._loop.tracker.commit(is_due=is_checkpoint or step.bit_count() == 1):
@@ -138,6 +144,15 @@ class StepSequence:
         with suppress(UserError):  # the script has left the step
             yield from self._driver.body(step, microbatches())
 
+    def _record_abandoned_step(self) -> None:
+        """Write a stopped run's checkpoint, and record the loss of the open step's first microbatch, if it is known."""
+        engine, verifier, first = self._engine, self._loop.verifier, self._driver.first_result
+        if engine.ranks.first(verifier.is_enabled and first is not None):
+            engine.discard()
+            engine.finish(mark_done=False)
+            if verifier.needs_record:
+                verifier.on_losses(*first or ([], None))
+
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
         self._loop.seed(self._engine.step, END, *self._loop.state.end_salt)
@@ -146,6 +161,7 @@ class StepSequence:
         """Yield this rank's microbatches of a step, then assign its gradient."""
         yield from self._driver.microbatches(step, plan)
         if not plan.totals and not plan.skipped:
+            self._record_abandoned_step()
             self.abandon()
         self._loop.tracker.begin_update()
         follow_leader(self._engine, self._engine.is_leader())

@@ -1,9 +1,11 @@
 """The object that `outlast.run` returns: its loops, and what happens when it is entered and left."""
 
+import inspect
 import os
+import signal
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -48,7 +50,7 @@ from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
 from outlast.utils.rank_env import SchedulerTask
-from outlast.utils.signals import install_graceful_stop
+from outlast.utils.signals import install_graceful_stop, program_handlers
 from outlast.utils.user_program import LAUNCHED_AT
 
 MAX_EVALUATION_MICROBATCHES = 10_000_000
@@ -242,6 +244,7 @@ class Run:
                 lock.start_heartbeat()
             until_exit.enter_context(warning_if_concurrent(engine.log))
             until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
+            self._displaced_handlers = program_handlers()
             until_exit.callback(install_graceful_stop(engine.stop))
             until_exit.callback(self._unapplied.watch())
             if self._changes:
@@ -323,6 +326,8 @@ class Run:
                     f"stopped after step {engine.step} of {engine.total_steps}{', with a checkpoint' * is_saved}: "
                     "run the same command to resume"
                 )
+            if code:
+                self._call_displaced_handlers()
         elif error:
             code, reason = EXIT_FAILED, f"{type(error).__name__}: {error}"
         self._close(code, reason)
@@ -332,6 +337,18 @@ class Run:
             follow_leader(engine, self.is_leader_group)
         if kind is None and isinstance(error, Ended):
             raise error
+
+    def _call_displaced_handlers(self) -> None:
+        """Pass the stop signals on to the handlers that the run has displaced, such as one that requeues the job."""
+        if not self._engine.is_leader():
+            return
+        received = {number for each in self._ranks.all(sorted(self._engine.stop.signals)) for number in each}
+        for number in sorted(received & self._displaced_handlers.keys()):
+            try:
+                with suppress(SystemExit, KeyboardInterrupt):  # the exit code must say that the run has stopped
+                    self._displaced_handlers[number](number, inspect.currentframe())
+            except Exception as e:
+                self._engine.log(f"warning: the handler of {signal.Signals(number).name} has raised {e!r}")
 
     def _leader_of_finished_run(self) -> int | None:
         """Return the group that leads the rest of the script: the one that has finished the run in this job, or 0."""

@@ -18,6 +18,7 @@ from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.numerics.rng import seed_all
 from outlast.parallel import Ranks
 from outlast.parallel.mesh import SAMPLE_DIMS
+from outlast.state.forward_buffers import running_statistics
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.side_effects import SideEffects
 
@@ -83,6 +84,7 @@ class CustomLoop(Workload):
         """Whether a replay examines the current step; see `Microbatch.report_own_mean`."""
         self.has_unreproducible_items = False
         """Whether the script has called `step.map` with `reproducible=False`."""
+        self._versions: dict[str, int] | None = None
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
@@ -128,6 +130,17 @@ class CustomLoop(Workload):
         self.tracker.summary = None
         if not self.engine.config.fault_tolerance.mixed_hardware:  # there, a `best_loss` differs by rounding
             self._compared.compare(summaries)
+
+    def open_step(self, may_export: bool) -> None:
+        """Note that a step begins. `may_export` says whether the last commit's state may be needed during it."""
+        self.tracker.open_step(may_export)
+        self._versions = self.state.versions() if may_export else None
+
+    def has_committed_state(self) -> bool:
+        if self._versions is None or self.tracker.lacks_committed_arrays():
+            return False
+        changed = {name for name, version in self.state.versions().items() if version != self._versions[name]}
+        return changed <= running_statistics(self.objects.named_modules).keys()  # each microbatch restores those
 
     def on_early_end(self) -> None:
         self.state.is_ending = True

@@ -76,6 +76,11 @@ class CheckpointSettings:
     """Steps between checkpoints. The last step is always checkpointed. A script's default is its trainer's own
     interval, such as `save_steps`, or else 100.
     """
+    interval_s: float = 120.0
+    """Seconds after which a checkpoint is written between those of `interval`. Only the newest such checkpoint is kept.
+    The time is stretched so that they pause training for under 1% of it, and uploads take under a third. One is also
+    written whenever a script's trainer saves its own. 0: only checkpoint by `interval`.
+    """
     async_mode: Literal["async", "disabled"] = "async"
     """How checkpoints are written. "async": copy the state at a step boundary and write the copy in the background.
     "disabled": block training until the write finishes.
@@ -95,8 +100,8 @@ class CheckpointSettings:
     training continues. 0: ten times `interval`.
     """
     stop_grace_s: float = 25.0
-    """Seconds allowed after SIGTERM or Ctrl-C to finish the current step and write a checkpoint. After half of this
-    time, a replica group stops waiting for the other groups to finish the step.
+    """Seconds allowed after SIGTERM or Ctrl-C to finish the current step and write a checkpoint. A step that would
+    take more than half of this time, or leave too little for the checkpoint, is abandoned.
     """
     allow_change: tuple[str, ...] = ()
     """Settings that may differ from those of the checkpoint being resumed, such as optimizer.lr; "corpus" for

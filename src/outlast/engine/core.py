@@ -30,7 +30,7 @@ from outlast.config import Settings
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.share_setup import ShareSetup
-from outlast.engine.step_plan import MicrobatchResult, StepPlan
+from outlast.engine.step_plan import MicrobatchResult, StepAbandoned, StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
@@ -217,6 +217,25 @@ class Engine:
         """Return this rank's tasks, given the microbatches that its group has to compute."""
         tasks = self.workload.accumulator.rank_tasks(indices)
         return [Task(task.index, TaskKind.VALIDATE) if self.is_validation(task.index) else task for task in tasks]
+
+    def while_in_time(self, tasks: Sequence[Task]) -> Iterator[Task]:
+        """Yield this rank's tasks, as long as the rest of them leave time to stop.
+
+        Ranks that compute their microbatches independently can't agree in between, so they finish the step.
+
+        Raises:
+            StepAbandoned: A stop was requested, and the last commit can still be checkpointed.
+        """
+        accumulator, ranks, began_at = self.workload.accumulator, self.ranks, time.monotonic()
+        can_agree = ranks.size == 1 or not accumulator.divides_microbatches or accumulator.scatters_in_backward
+        for num_done, task in enumerate(tasks):
+            if num_done and can_agree and self.sync.is_synchronous:
+                remaining_s = (time.monotonic() - began_at) / num_done * (len(tasks) - num_done)
+                is_late = self.stop.requested and self.stop.must_abandon_step(remaining_s, self.checkpoints.cost.save_s)
+                if ranks.any(is_late) and not ranks.any(not self.workload.has_committed_state()):
+                    self.log(f"abandoning step {self.step + 1}, which would leave too little time to stop")
+                    raise StepAbandoned
+            yield task
 
     def needs_gradient_hash(self, task: Task) -> bool:
         """Return whether the caller must store this task's gradient hash in `plan.gradient_hashes`.

@@ -10,6 +10,10 @@ from outlast.engine.tasks import Task
 from outlast.gradients.accumulator import Totals
 
 
+class StepAbandoned(Exception):
+    """Raised between a step's tasks, to end them without `totals`, because this group has to stop."""
+
+
 @dataclass
 class StepPlan:
     """One optimizer step. Iterating over it yields this rank's tasks, and ends when the gradient is all-reduced.

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import SyncStrategy
 from outlast.engine.rescaling import accumulate_locally
-from outlast.engine.step_plan import StepPlan
+from outlast.engine.step_plan import StepAbandoned, StepPlan
 from outlast.engine.tasks import Task
 from outlast.gradients.accumulator import Exchange, Totals
 
@@ -29,7 +29,12 @@ class Synchronous(SyncStrategy):
         engine = self._engine
         indices = engine.microbatch_order()
         engine.workload.prefetch(indices)
-        yield from accumulate_locally(engine, plan, lambda: engine.rank_tasks(indices), engine.reduce_gradients)
+        try:
+            yield from accumulate_locally(
+                engine, plan, lambda: engine.while_in_time(engine.rank_tasks(indices)), engine.reduce_gradients
+            )
+        except StepAbandoned:
+            engine.discard()
 
     def microbatch_number(self, step: int, index: int) -> int:
         return (step - 1) * self.step_shape[0] + index

@@ -145,6 +145,10 @@ class Workload:
     def before_reduce(self) -> None:
         """Handle the end of a step's forward and backward passes, just before the gradients are all-reduced."""
 
+    def has_committed_state(self) -> bool:
+        """Return whether a checkpoint would still hold the last commit, although the next step has begun."""
+        return False
+
     def around_checkpoint(self, is_last: bool) -> AbstractContextManager[Any]:
         """Return a context manager that the engine enters after each commit, around starting any checkpoint."""
         return nullcontext()

@@ -105,6 +105,11 @@ class EventLog:
             return e.strerror or str(e)
         return ""
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called, which ends the run in this process."""
+        return self._fd < 0
+
     def close(self) -> None:
         """Flush and close the file. Events that background threads emit afterwards are not written."""
         with self._lock:

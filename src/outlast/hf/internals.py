@@ -93,6 +93,8 @@ class TrainerOverrides(Trainer):
         if self._session and self._session.best and state.best_global_step == state.global_step:
             self._session.best.save()
             state.best_model_checkpoint = str(output_dir / f"checkpoint-{state.global_step}")
+        if self._session and self._session.run:
+            self._session.run.request_checkpoint()
         is_leader = self.is_world_process_zero()
         if not (is_leader or self._is_leader_group()):
             return

@@ -28,10 +28,10 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "callbacks.model_checkpoint": (
         *("_last_checkpoint_saved", "_last_global_step_saved", "file_exists", "_last_time_checked"),
     ),
-    "trainer.connectors.checkpoint_connector": ("_select_ckpt_path",),
+    "trainer.connectors.checkpoint_connector": ("_select_ckpt_path", "hpc_save_path"),
     "trainer.connectors.accelerator_connector": ("_set_devices_flag_if_auto_passed", "_devices_flag"),
     "trainer.connectors.data_connector": ("_prepare_dataloader",),
-    "trainer.connectors.signal_connector": ("_sigterm_notifier_fn",),
+    "trainer.connectors.signal_connector": ("_sigterm_notifier_fn", "_has_already_handler"),
     "strategies.ddp": ("_setup_model", "_launcher", "_layer_sync", "_ddp_comm_hook"),
     "strategies.single_device": ("_root_device",),
     "core.module": ("_current_fx_name",),

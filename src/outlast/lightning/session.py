@@ -83,6 +83,7 @@ class Session:
         options |= {"steps": self._num_steps, "microbatches": microbatches, "check_data": False}
         options.setdefault("resume", bool(trainer.ckpt_path) or callbacks.is_limit_raised)
         run_dir, record_program = choose_run_dir(trainer, objects, options)
+        cleanup.enter_context(replaced(trainer, "save_checkpoint", partial(self._save, trainer.save_checkpoint)))
         self._run_context = cleanup.enter_context(ExitStack())
         self._run = self._run_context.enter_context(
             IntegrationRun.open(
@@ -142,6 +143,15 @@ class Session:
         for state in self._states:
             state.loaded = None
         self._global_step = self._trainer.global_step
+
+    def _save(self, save: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any) -> None:
+        """Write a Lightning checkpoint, and have the run checkpoint the step too.
+
+        The one before a requeue on Slurm is skipped, since the next `fit` would start a new run from it.
+        """
+        if filepath != self._trainer._checkpoint_connector.hpc_save_path(self._trainer.default_root_dir):
+            self._run.request_checkpoint()
+            save(filepath, *args, **kwargs)
 
     def _next_step(self) -> None:
         self._window: Window | None = None

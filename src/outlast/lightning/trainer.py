@@ -26,6 +26,7 @@ from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimizati
 from outlast.lightning.multiplied_batches import multiplied_accumulation
 from outlast.lightning.progress_bar import make_metrics_printer
 from outlast.lightning.run_selection import select_checkpoint
+from outlast.utils.signals import NOTICE_SIGNALS, program_handlers
 
 T = TypeVar("T")
 
@@ -76,6 +77,10 @@ def _install(trainer: Any) -> None:
     mix_in(trainer.strategy, StrategyMixin)
     connector = trainer._checkpoint_connector
     connector._select_ckpt_path = functools.partial(select_checkpoint, trainer, connector._select_ckpt_path)
+    has_handler = trainer._signal_connector._has_already_handler  # outlast's own mustn't keep it from requeueing
+    trainer._signal_connector._has_already_handler = lambda n: (
+        n in program_handlers() if n in NOTICE_SIGNALS else has_handler(n)
+    )
     if launch_context.is_launched and trainer.progress_bar_callback:
         trainer.callbacks.insert(0, make_metrics_printer(trainer))
     leader_role, original_fit = LeaderRole(trainer), trainer.fit

@@ -23,7 +23,7 @@ from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator
 from outlast.engine.rescaling import reduce_in_range
-from outlast.engine.step_plan import StepPlan
+from outlast.engine.step_plan import StepAbandoned, StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import has_events, is_progress_lost, last_commit, rollback_log, seconds_since, to_ranges
 from outlast.gradients import side_values
@@ -279,12 +279,10 @@ class ReplicatedCoordinator(Coordinator):
             for index in effect.rechecks:
                 with self._timed(task := Task(index, TaskKind.RECHECK), []):
                     yield task
-            durations_us = yield from self._compute(effect.units, self._overlaps)
-            if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
-                accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
-                yield from plan.redo(self._compute(sorted({*self._protocol.held, *effect.units})))
-            hashes = self._gather_hashes(plan.gradient_hashes) if effect.hashed or effect.rechecks else {}
-            self._result = effects.Computed(effect.units, tuple(durations_us), hashes)
+            try:
+                self._result = yield from self._compute_assigned(effect, plan)
+            except StepAbandoned:
+                self._result = Failed("this group was asked to stop")
             if not (yield from self._advance_within_step(plan)):
                 return  # a stop was requested, and there is no time to finish the step
             if self._pending_state:
@@ -304,6 +302,16 @@ class ReplicatedCoordinator(Coordinator):
             plan.commit_fields = {"key": effect.key, "by": by, **hashes, **checked}
         self._step_recovery.before_update(self.totals, has_peers=self._had_peers_at >= engine.step - 1)
 
+    def _compute_assigned(self, effect: effects.Compute, plan: StepPlan) -> Generator[Task, None, effects.Computed]:
+        """Yield this rank's share of an attempt's microbatches, and return the result for the protocol."""
+        accumulator = self.engine.workload.accumulator
+        durations_us = yield from self._compute(effect.units, self._overlaps, may_abandon=True)
+        if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
+            accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
+            yield from plan.redo(self._compute(sorted({*self._protocol.held, *effect.units})))
+        hashes = self._gather_hashes(plan.gradient_hashes) if effect.hashed or effect.rechecks else {}
+        return effects.Computed(effect.units, tuple(durations_us), hashes)
+
     def _begin_attempt(self, effect: effects.Compute) -> None:
         """Tell the accumulator what its all-reduce needs to know of the current attempt."""
         p, reduction = self._protocol, self.engine.workload.accumulator.reduction
@@ -312,15 +320,18 @@ class ReplicatedCoordinator(Coordinator):
         if p.plan is None or len(p.plan.active) > 1:  # without a plan, this group has just healed
             self._had_peers_at = self.engine.step
 
-    def _compute(self, indices: Sequence[int], overlaps: bool = False) -> Generator[Task, None, list[float]]:
+    def _compute(
+        self, indices: Sequence[int], overlaps: bool = False, may_abandon: bool = False
+    ) -> Generator[Task, None, list[float]]:
         """Yield this rank's share of the microbatches in `indices`. Return the microseconds that each took.
 
-        If `overlaps` is set, the all-reduce may start during the last one that has a gradient.
+        If `overlaps` is set, the all-reduce may start during the last one that has a gradient. With `may_abandon`, a
+        stop may raise `StepAbandoned`.
         """
         accumulator = self.engine.workload.accumulator
         tasks, durations_us = self.engine.rank_tasks(indices), list[float]()
         last = next((task for task in reversed(tasks) if task.kind is not TaskKind.VALIDATE), None)
-        for task in tasks:
+        for task in self.engine.while_in_time(tasks) if may_abandon else tasks:
             accumulator.allow_overlap(self.collectives.background(self._plan) if overlaps and task is last else None)
             with self._timed(task, durations_us):
                 yield task
@@ -537,8 +548,9 @@ class ReplicatedCoordinator(Coordinator):
         return effects.AllReduced(seal, step_hash, tuple(compress(self._plan.active, reasons)), took_us)
 
     def _hash_state(self) -> str:
-        by_tensor: dict[str, str] = {}
+        by_tensor, began_at = dict[str, str](), time.perf_counter()
         state_hash = fast_digest(self.engine.replicated_tensors(), self.ranks, by_tensor)
+        self.engine.checkpoints.hash_s = 2 * seconds_since(began_at)  # to announce a checkpoint, and to verify it
         self._publish_tensor_hashes(by_tensor)
         return state_hash
 

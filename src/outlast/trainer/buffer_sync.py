@@ -31,6 +31,11 @@ class BufferSync:
         self._recorder = BufferRecorder(roots, engine.ranks.size, engine.log)
         self._recorder.records_writes = engine.sync.shares_steps
 
+    @property
+    def defers_writes(self) -> bool:
+        """Whether the buffers keep their values until the update."""
+        return not self._is_active or self._recorder.records_writes
+
     @contextmanager
     def recording(self, is_discarded: bool = False) -> Iterator[dict[str, Any]]:
         """Context manager for a forward and backward pass on all ranks, which leaves the recorded buffers unchanged.

@@ -148,6 +148,9 @@ class TrainerWorkload(Workload):
                 self.trainer.evaluator.run_due(is_last)
             yield
 
+    def has_committed_state(self) -> bool:
+        return self.trainer._outlast_engine.buffers.defers_writes
+
     def on_checkpoint_saved(self) -> None:
         with suppress(OSError):  # the checkpoint has its own copy
             refresh_config(self.trainer.config)

@@ -29,6 +29,8 @@ STOP_SIGNALS = (
     signal.SIGXCPU,  # the soft CPU time limit, repeated every second
 )
 """The signals that make a run write a checkpoint and exit."""
+NOTICE_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+"""Those of them that only announce the end of a job, so that a program can requeue it."""
 
 AFTER_GRACE_S = 5.0
 """Extra time after `checkpoint.stop_grace_s` before ranks that were asked to stop are killed."""
@@ -218,6 +220,7 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
             token.is_hurried = True
             raise KeyboardInterrupt
         token.request()
+        token.signals.add(number)
         if not announced:
             announced = True
             with contextlib.suppress(OSError):  # print isn't safe inside a signal handler
@@ -227,6 +230,12 @@ def install_graceful_stop(token: StopToken) -> Callable[[], None]:
     if SignalRelay.installed and not in_main_thread():
         return SignalRelay.installed.subscribe(stop)
     return handle_stop_signals(stop)
+
+
+def program_handlers() -> dict[int, Handler]:
+    """Return the handlers that the program or its framework has installed for the `NOTICE_SIGNALS`."""
+    found = {n: signal.getsignal(n) for n in NOTICE_SIGNALS}
+    return {n: each for n, each in found.items() if callable(each) and getattr(each, "__module__", "") != __name__}
 
 
 def shield_loader_workers(owner: object) -> None:

@@ -2,7 +2,7 @@
 
 import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass
@@ -14,24 +14,28 @@ class StopToken:
         requested: Whether a stop was requested.
         deadline: When the process must have exited, on the `time.monotonic` clock.
         is_hurried: Whether a second Ctrl-C has raised `KeyboardInterrupt`.
+        signals: The stop signals that this process has received.
     """
 
     grace_s: float
     requested: bool = False
     deadline: float = math.inf
     is_hurried: bool = False
+    signals: set[int] = field(default_factory=set)
 
     def request(self) -> None:
         """Request a stop. A repeated request doesn't extend the deadline."""
         self.requested = True
         self.deadline = min(self.deadline, time.monotonic() + self.grace_s)
 
-    def must_abandon_step(self) -> bool:
-        """Return whether to abandon the current step, because half of the grace period for stopping has passed.
+    def must_abandon_step(self, remaining_s: float = 0.0, save_s: float = 0.0) -> bool:
+        """Return whether to abandon the current step, because finishing it would leave too little time to stop.
 
-        The other half is reserved for the checkpoint.
+        Args:
+            remaining_s: Seconds that the step still needs.
+            save_s: Seconds that a checkpoint takes. At least half of the grace period is reserved for it.
         """
-        return time.monotonic() > self.deadline - self.grace_s / 2
+        return time.monotonic() + remaining_s > self.deadline - max(self.grace_s / 2, save_s)
 
     def is_expired(self) -> bool:
         """Return whether a stop was requested and the deadline for exiting has passed."""

@@ -124,6 +124,10 @@ class IntegrationRun(Run):
         """Return a context manager for slow work that isn't a hang. With a reason, peers wait only for a while."""
         return self._engine.coordinator.busy(reason)
 
+    def request_checkpoint(self) -> None:
+        """Have the open step checkpointed once it is committed. Call this when the framework saves its own state."""
+        self._engine.checkpoints.interim.requested_step = self.step + 1
+
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""
         self._sequence.seed_end()

@@ -270,6 +270,9 @@ class Replica:
         if not self.at_end:
             result: effects.Computed | Failed = yield action
             if isinstance(result, Failed):
+                if (yield effects.PollStatus()).stopping:
+                    yield effects.Disconnect()
+                    yield from self._leave()
                 p.on_gradients_dropped()
                 return p.on_failure(result.reason)
             p.held.update(result.units)

@@ -32,6 +32,8 @@ class HostBuffer:
         self._memory: NDArray[np.uint8] = np.empty(0, np.uint8)
         self._loan: Callable[[], object] = lambda: None
         self._lock = threading.Lock()
+        self.growth_s = 0.0
+        """The total seconds that growing has taken, which later loans don't pay again."""
 
     @property
     def is_small(self) -> bool:
@@ -68,8 +70,9 @@ class HostBuffer:
 
     def _grow(self, num_bytes: int) -> None:
         self._memory = np.empty(0, np.uint8)  # frees the old memory first
-        is_gpu = self._device.type == "cuda"
+        is_gpu, started = self._device.type == "cuda", time.perf_counter()
         self._memory = _allocate_pinned(num_bytes, self._device) if is_gpu else np.empty(num_bytes, np.uint8)
+        self.growth_s += time.perf_counter() - started
 
 
 def allocate_buffer(num_bytes: int) -> memoryview:

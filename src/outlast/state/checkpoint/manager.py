@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from outlast.events import EventLog, last_commit, rollback_log, seconds_since
 from outlast.parallel import Ranks
 from outlast.state.checkpoint.between_hosts import local_copy
 from outlast.state.checkpoint.host_buffer import HostBuffer
+from outlast.state.checkpoint.interim import CheckpointCost, InterimSchedule
 from outlast.state.checkpoint.resume import ResumeRequest
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.checkpoint.suspect_log import SuspectLog
@@ -77,9 +79,12 @@ class CheckpointManager:
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
         self.interval, self._uses_flags, self._on_saved = interval, uses_flags, on_saved
+        self.hash_s = 0.0
+        """Seconds that hashing the state for the other groups adds to a checkpoint's pause."""
         self.config, self.settings = config, config.checkpoint
         self.run_dir = Path(config.job.run_dir)
         self.events, self.ranks, self.log = events, ranks, log
+        self.interim = InterimSchedule(self.run_dir, self.settings, interval, log)
         self.durable = 0
         """Step of the newest checkpoint on disk that this group knows of. Accurate while the group is the leader."""
         self.rollbacks: dict[str, int] = {}
@@ -98,7 +103,9 @@ class CheckpointManager:
         self._damaged: set[int] = set()
         self._received = ExitStack()
         """Holds this host's copy of a checkpoint that it lacks, until that is loaded."""
-        self._next_due = 0
+        self._next_due = self._interim_due = 0
+        """The step of the next checkpoint by step, and the last step at which an interim one was due."""
+        self._cost = CheckpointCost()
         self._failures = 0
         """The number of consecutive failed writes."""
         self._is_leader = self._is_postponed = False
@@ -109,7 +116,7 @@ class CheckpointManager:
         if self.settings.store and ranks.rank == 0:
             from outlast.state.checkpoint.store_sync import StoreSync  # only a run with a store loads its code
 
-            self._store = StoreSync(config, self._damaged, self.emit_event, log)
+            self._store = StoreSync(config, self._damaged, self.emit_event, log, lambda: events.is_closed)
 
     def resume(
         self,
@@ -157,6 +164,7 @@ class CheckpointManager:
                 "reopening the run: it is marked as finished, but its final checkpoint, of step "
                 f"{marker.get('step')}, is missing or superseded"
             )
+        self.interim.begin(saved.step if saved else 0)
         return saved
 
     def _load_newest(self, request: ResumeRequest, load: Callable[[StoredState], None]) -> SavedCheckpoint | None:
@@ -202,6 +210,7 @@ class CheckpointManager:
             return
         free = free_bytes(self.run_dir)
         size = sum(t.numel() * t.itemsize for t in state.values())
+        self._cost = replace(self._cost, num_bytes=size)
         begun = self.config.fault_tolerance.enable and last_commit(self.run_dir) > 0
         if self.ranks.first(free < size and not begun):
             raise UnsavedError(
@@ -300,21 +309,31 @@ class CheckpointManager:
             and not checkpoint_files.is_rolled_back(self.run_dir, step)
         )
 
+    @property
+    def cost(self) -> CheckpointCost:
+        """What this group's last checkpoint took. Only rank 0 knows of the upload."""
+        return replace(self._cost, upload_s=self._store.upload_s if self._store else 0.0)
+
+    def upload_losses(self) -> None:
+        """Have the losses by which a resume is verified uploaded now, because they have changed."""
+        if self._store:
+            self._store.schedule_upload("events")
+
     def is_due(self, step: int) -> bool:
-        """Return whether a checkpoint is due at this step: by the interval, or because an earlier one was missed."""
-        overdue = self._is_leader and not self._write and step >= self._next_due and not self._is_postponed
-        return overdue or step % self.interval == 0
+        """Return whether a checkpoint is due at this step: by step, by time, or because an earlier one was missed.
+
+        Only the leader knows of the latter two. It hashes its state then, which tells its peers to do so too.
+        """
+        overdue = self._is_leader and not self._write and (step >= self._next_due or step == self._interim_due)
+        return (overdue and not self._is_postponed) or step % self.interval == 0
 
     def maybe_save(
         self, step: int, is_leader: bool, get_state: Callable[[], StateSnapshot], verified: bool = False
     ) -> None:
-        """Start writing a checkpoint if one is due, after collecting the previous write's result.
+        """Collect the previous write's result, and start a checkpoint if one is due. Call this at each step boundary.
 
-        Call this at each step boundary.
-
-        A checkpoint that falls due during another write is postponed, and training waits for neither. With
-        `checkpoint.keep_best` training does wait, because only the scheduled steps have a validation loss.
-        It is also postponed while a peer downloads the state; see `_waits_for_heal`.
+        A checkpoint that falls due during another write is postponed, and training waits for neither. It is also
+        postponed while a peer downloads the state; see `_waits_for_heal`.
 
         Args:
             step: The number of committed steps.
@@ -326,19 +345,45 @@ class CheckpointManager:
             UnsavedError: Writes have been failing for too many steps.
         """
         last = step == self.config.total_steps
-        if self._write and self.settings.keep_best and (last or step >= self._next_due):
-            self._write.join()
-        if self._write and not self.ranks.any(self._write.is_alive()):
-            self._finish_write(self._write)
+        self._collect_write(step)
         self._update_leadership(step, is_leader)
         if self._store:
             self._store.poll()
+        self._check_interim(step)
         if not is_leader:
             return
-        due = (last or step >= self._next_due) and not self._write and step != self.durable
+        is_scheduled = last or step >= self._next_due
+        due = (is_scheduled or step == self._interim_due) and not self._write and step != self.durable
         self._is_postponed = due and not last and self._waits_for_heal()
         if due and not self._is_postponed and (verified or not self.awaits_peers):
-            self._start_write(step, get_state)
+            self._start_write(step, get_state, is_interim=not is_scheduled)
+        self._check_unsaved(step)
+
+    def _collect_write(self, step: int) -> None:
+        """Finish a write that has ended. If a checkpoint by step is due, wait for one that must not postpone it.
+
+        That is an interim checkpoint, and any with `checkpoint.keep_best`, whose steps alone have a validation loss.
+        """
+        if not (write := self._write):
+            return
+        if self.settings.keep_best and (step == self.config.total_steps or step >= self._next_due):
+            write.join()
+        elif checkpoint_files.INTERIM in write.metadata and step in (self._next_due, self.config.total_steps):
+            write.join(STALLED_S)
+        if not self.ranks.any(write.is_alive()):
+            self._finish_write(write)
+
+    def _check_interim(self, step: int) -> None:
+        """Decide on the leader's rank 0, once per step, whether an interim checkpoint is due."""
+        if not self.interim.advance(step) or not self._is_leader or self._write or self._failures:
+            return
+        next_step, is_uploading = min(self._next_due, self.config.total_steps), bool(self._store and self._store.in_use)
+        if self.ranks.first(
+            not self.ranks.rank and self.interim.is_due(self.cost, self.durable, next_step, is_uploading)
+        ):
+            self._interim_due = step
+
+    def _check_unsaved(self, step: int) -> None:
         limit = self.settings.max_unsaved_steps or 10 * self.interval
         unsaved = step - self.durable
         if self._failures and unsaved >= limit:
@@ -488,29 +533,42 @@ class CheckpointManager:
     def _next_scheduled(self, step: int) -> int:
         return (step // self.interval + 1) * self.interval
 
-    def _start_write(self, step: int, get_state: Callable[[], StateSnapshot], last: bool = False) -> None:
+    def _start_write(
+        self, step: int, get_state: Callable[[], StateSnapshot], last: bool = False, is_interim: bool = False
+    ) -> None:
         """Start a checkpoint write: in the background from a CPU copy, or blocking, as `checkpoint.async_mode` says.
 
         The final state no longer changes, so it needs no copy. It is always written in the background, so that the
         caller can enforce its deadline.
         """
-        started = time.perf_counter()
+        started, self.interim.started_at, growth_s = time.perf_counter(), time.monotonic(), self.buffer.growth_s
         state, metadata = get_state()
         metadata = {**self.suspects.carried_metadata(step), **metadata}
+        if is_interim:
+            metadata[checkpoint_files.INTERIM] = True
         if self.rollbacks:
             metadata = {**metadata, "barred": {**self.rollbacks, **metadata.get("barred", {})}}
         in_background = last or self.settings.async_mode == "async"
         tensors = CheckpointTensors(state, self.buffer if in_background and not last else None)
         self._next_due, self._postponed_at = self._next_scheduled(step), None
         in_use = self._store.in_use if self._store else set()
-        self._write = WriterThread(self.config, self._writer_ranks, step, tensors, metadata, self._damaged, in_use)
-        self._write.blocked_s = seconds_since(started)
-        if in_background:
-            self._write.start()
-        else:
-            self._write.run()
-            self._write.blocked_s = seconds_since(started)
-            self._finish_write(self._write)
+        self._write = write = WriterThread(
+            self.config, self._writer_ranks, step, tensors, metadata, self._damaged, in_use, self._on_written
+        )
+        write.blocked_s = seconds_since(started)
+        (write.start if in_background else write.run)()
+        pause_s = time.perf_counter() - started - (self.buffer.growth_s - growth_s)
+        self._cost = replace(self._cost, pause_s=pause_s + self.hash_s)
+        if not in_background:
+            self._finish_write(write)
+
+    def _on_written(self, write: WriterThread) -> None:
+        """Log a complete checkpoint and wake the uploader. The thread that has written it calls this."""
+        self._damaged.discard(write.step)
+        held_s = write.blocked_s + (0.0 if write.is_alive() else write.duration_s)
+        self.emit_event("save", write.step, bytes=write.num_bytes, seconds=write.duration_s, held=round(held_s, 6))
+        if self._store:
+            self._store.schedule_upload()
 
     def _finish_write(self, write: WriterThread) -> None:
         """Share the outcome of a finished checkpoint write among all ranks, and schedule a retry if it failed."""
@@ -518,12 +576,9 @@ class CheckpointManager:
         step, why = write.step, self.ranks.error(write.error)
         if not why:
             self.durable, self._failures = step, 0
-            self._damaged.discard(step)
+            self._cost = replace(self._cost, num_bytes=write.num_bytes, write_s=write.duration_s)
             if self.ranks.rank == 0:
                 self._on_saved()
-            if self._store:
-                self._store.schedule_upload()
-            self.emit_event("save", step, bytes=write.num_bytes, seconds=write.duration_s, held=write.blocked_s)
             return
         self._failures += 1
         self._writer_ranks = self.ranks.apart()  # a collective that ended in an error leaves its process group broken

@@ -1,6 +1,7 @@
 """Synchronization of checkpoints with a remote store: background uploads, and download on resume.
 
-Checkpoints are written to disk first, so a store outage never stops training; missing uploads are retried later.
+A thread uploads whatever is scheduled at once, however long the running step takes. Checkpoints are written to disk
+first, so a store outage never stops training; missing uploads are retried later.
 """
 
 import fcntl
@@ -8,12 +9,12 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from threading import Thread
+from threading import Condition, Thread
 from typing import Any, Literal
 
 from outlast.config import Settings
 from outlast.errors import ConfigError, StorageError, UserError
-from outlast.events import rollback_log, seconds_since
+from outlast.events import event_files, rollback_log, seconds_since
 from outlast.state.outputs.transfer import before_checkpoint_upload
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
@@ -31,6 +32,7 @@ TRIES_S = (1, 2, 4, 8, 16, 32)
 ROLLBACK_S = 15.0
 """Seconds to wait for a rollback to be recorded in the remote store. After that, the next start records it."""
 
+Upload = Literal["checkpoints", "events"]
 Validator = Callable[[Metadata, str], object]
 """Takes a stored checkpoint's metadata and URL, and raises `UserError` if the run can't resume from it."""
 
@@ -43,10 +45,16 @@ class StoreSync:
         damaged: Steps whose local checkpoints are known to be damaged. The caller keeps adding to it.
         emit_event: Emits a `checkpoint` event.
         log: Prints a console line.
+        has_ended: Returns whether this process has left the run, which ends the uploads.
     """
 
     def __init__(
-        self, config: Settings, damaged: Collection[int], emit_event: Callable[..., None], log: Callable[[str], None]
+        self,
+        config: Settings,
+        damaged: Collection[int],
+        emit_event: Callable[..., None],
+        log: Callable[[str], None],
+        has_ended: Callable[[], bool] = lambda: False,
     ) -> None:
         self.run_dir, self.settings = Path(config.job.run_dir), config.checkpoint
         self.store = CheckpointStore(self.settings.store)
@@ -60,27 +68,32 @@ class StoreSync:
         """The error message of the last upload attempt, or "" if it succeeded."""
         self.is_foreign = False
         """Whether the last upload attempt failed because the remote store belongs to another run."""
+        self.upload_s = 0.0
+        """Seconds that the last upload of a checkpoint took, or 0 if there was none."""
         self._claim = StoreClaim(self.settings.store, self.run_dir)
         self._outage = self._reachable = False
-        self._damaged, self._emit_event, self._log = damaged, emit_event, log
-        self._pending: set[Literal["checkpoints", "events"]] = set()
-        self._uploading = self._pending.copy()
+        self._damaged, self._emit_event, self._log, self._has_ended = damaged, emit_event, log, has_ended
+        self._changed = Condition()
+        """Guards the schedule of uploads, and wakes the thread."""
+        self._pending, self._uploading = set[Upload](), set[Upload]()
         self._retry_at, self._failures = 0.0, 0
-        self._uploaded_losses = b""
+        self._uploaded_losses, self._event_bytes = b"", 0
         self._events_at, self._is_expedited = time.monotonic() + EVENTS_S, False
-        self._thread: Thread | None = None
-        self._uploaded: list[tuple[int, int, float]] = []
+        self._thread = Thread(target=self._run, name="store upload", daemon=True)
 
     # Upload ----------------------------------------------------------------------------------------
 
-    def schedule_upload(self) -> None:
-        """Schedule an upload of any new local checkpoint, along with the events that led to it."""
-        self._pending |= {"checkpoints", "events"}
+    def schedule_upload(self, what: Upload = "checkpoints") -> None:
+        """Have any new local checkpoint uploaded, along with the events that led to it. Any thread may call this."""
+        with self._changed:
+            self._pending |= {what, "events"}
+            self._changed.notify()
 
     def expedite(self) -> None:
         """Schedule an upload without delay and reset the retry count, because a caller is about to wait for it."""
-        self._pending.add("events")
-        self._is_expedited, self._retry_at, self._failures = True, 0.0, 0
+        with self._changed:
+            self._is_expedited, self._retry_at, self._failures = True, 0.0, 0
+            self.schedule_upload("events")
 
     @property
     def retries_exhausted(self) -> bool:
@@ -88,24 +101,36 @@ class StoreSync:
         return self.is_foreign or self._failures > len(TRIES_S)
 
     def poll(self) -> bool:
-        """Collect the result of a finished upload, and start the next one if due. Return whether any work remains."""
-        if self._thread and not self._thread.is_alive():
-            self._thread = None
-            self._report_result()
-        now = time.monotonic()
-        if now >= self._events_at:
-            self._pending.add("events")
-            self._events_at = now + EVENTS_S
-        if self._pending and not self._thread and now >= self._retry_at:
-            self._uploading, self._pending = self._pending, set()
-            self._thread = Thread(target=self._upload, name="store upload", daemon=True)
-            self._thread.start()
-        return bool(self._pending) or self._thread is not None
+        """Start uploading, unless that has begun. Return whether any work remains."""
+        with self._changed:
+            if self._thread.ident is None:
+                self._thread.start()
+            return bool(self._pending or self._uploading)
+
+    def _run(self) -> None:
+        while not self._has_ended():
+            with self._changed:
+                now = time.monotonic()
+                if now >= self._events_at:
+                    self._events_at = now + EVENTS_S
+                    if self._has_new_events() and not self._is_expedited:  # else a caller waits for the last upload
+                        self._pending.add("events")
+                if not self._pending or now < self._retry_at:
+                    self._changed.wait((self._retry_at if self._pending else self._events_at) - now)
+                    continue
+                self._uploading, self._pending = self._pending, set()
+            self._upload()
+            with self._changed:
+                self._report_result()
+                self._uploading = set()
+
+    def _has_new_events(self) -> bool:
+        before = self._event_bytes
+        with suppress(OSError):
+            self._event_bytes = sum(file.stat().st_size for file in event_files(self.run_dir))
+        return self._event_bytes != before
 
     def _report_result(self) -> None:
-        while self._uploaded:
-            step, size, seconds = self._uploaded.pop(0)
-            self._emit_event("store", step, path=self.store.checkpoint_url(step), bytes=size, seconds=seconds)
         if not self.error:
             if self._outage:
                 self._log(f"remote store {self.store.address} works again, and all pending uploads are complete")
@@ -126,7 +151,7 @@ class StoreSync:
         self._emit_event(action, step, path=self.store.address, **fields)
 
     def _upload(self) -> None:
-        """Upload the events and checkpoints that the remote store lacks, and prune old ones. Runs in a thread.
+        """Upload the events and checkpoints that the remote store lacks, and prune old ones.
 
         Events go first, so that a stored checkpoint always has the events that led to it. Checkpoints go newest first.
         """
@@ -136,7 +161,7 @@ class StoreSync:
                 now = self._is_expedited or "checkpoints" in self._uploading
                 upload_events(self.run_dir, self.store.address, 0.0 if now else EVENTS_S / 2)
                 while "checkpoints" in self._uploading and self._upload_one():
-                    pass
+                    upload_events(self.run_dir, self.store.address)  # so that a reader learns of the checkpoint
                 self._upload_losses()
             self.error, self.is_foreign = "", False
         except Exception as e:  # each storage backend has its own exception types
@@ -173,7 +198,8 @@ class StoreSync:
         self.in_use.add(step)
         before_checkpoint_upload()
         try:
-            self._uploaded.append((step, self.store.send(directory, step), seconds_since(started)))
+            size, self.upload_s = self.store.send(directory, step), seconds_since(started)
+            self._emit_event("store", step, path=self.store.checkpoint_url(step), bytes=size, seconds=self.upload_s)
         except FileNotFoundError:
             if directory.exists():  # otherwise it was pruned just before it was marked as in use
                 raise
@@ -192,7 +218,8 @@ class StoreSync:
         best = checkpoint_files.best_step(valid) if settings.keep_best else None
         trusted, retained = valid[newest].get("trusted"), valid[newest].get("retained", ())
         keep, every = settings.keep_latest_k, settings.keep_every
-        return set(checkpoint_files.superseded(steps, valid, newest, keep, every, best, trusted, retained))
+        interim = [step for step, metadata in valid.items() if metadata.get(checkpoint_files.INTERIM)]
+        return set(checkpoint_files.superseded(steps, valid, newest, keep, every, best, trusted, retained, interim))
 
     def _local(self) -> dict[int, Metadata]:
         """Return step -> metadata of the valid checkpoints on disk."""
@@ -362,4 +389,8 @@ def _file_lock(file: Path) -> Iterator[None]:
     with file.open("w") as lock:
         with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # closing isn't enough if a loader's worker was forked meanwhile
+                fcntl.flock(lock, fcntl.LOCK_UN)

@@ -4,7 +4,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from threading import Thread
@@ -25,7 +25,10 @@ from outlast.utils.atomic_fs import staging_dir
 
 
 class WriterThread(Thread):
-    """A daemon thread that writes this rank's part of one checkpoint. An interrupted write never becomes visible."""
+    """A daemon thread that writes this rank's part of one checkpoint. An interrupted write never becomes visible.
+
+    Once the checkpoint is complete, the thread calls `on_written`, so that nothing waits for the running step.
+    """
 
     def __init__(
         self,
@@ -36,9 +39,10 @@ class WriterThread(Thread):
         metadata: Mapping[str, Any],
         damaged: set[int],
         in_use: set[int],
+        on_written: Callable[["WriterThread"], None] = lambda _: None,
     ) -> None:
         super().__init__(name=f"checkpoint of step {step}", daemon=True)
-        self.config, self.ranks, self.step = config, ranks, step
+        self.config, self.ranks, self.step, self._on_written = config, ranks, step, on_written
         self.state, self.metadata, self.damaged, self.in_use = state, metadata, damaged, in_use
         self.blocked_s = self.duration_s = 0.0
         """Seconds for which the checkpoint write blocked training, and seconds that it took in total."""
@@ -65,6 +69,8 @@ class WriterThread(Thread):
                     self.error += "; older checkpoints were removed to free disk space"
         self.state.release()
         self.duration_s = seconds_since(started)
+        if not self.error:
+            self._on_written(self)
 
     def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:
         """Remove the checkpoints that the retention policy drops. See `checkpoint_files.superseded`."""

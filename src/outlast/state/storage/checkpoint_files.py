@@ -40,6 +40,8 @@ CONFIG = "config.toml"
 DONE = "done.json"
 NEXT_LOSSES = "next_losses.json"
 """The file, in a run directory and its store, with the losses of the step after each of a script's checkpoints."""
+INTERIM = "interim"
+"""The metadata key that marks a checkpoint between those by step, which any newer checkpoint replaces."""
 MAX_METADATA_DEPTH = 1000
 """Maximum nesting of `state.json`, which is more than Python can write. Its size is limited only by the manifest."""
 
@@ -268,6 +270,7 @@ def superseded(
     best: int | None = None,
     trusted: int | None = None,
     retained: Iterable[Sequence[int]] = (),
+    interim: Collection[int] = (),
 ) -> list[int]:
     """Return the steps of the checkpoints to delete after a new one was written.
 
@@ -281,15 +284,17 @@ def superseded(
         best: Also keep this step.
         trusted: Also keep the newest checkpoint up to this step, to which a rollback may have to return.
         retained: Also keep the newest checkpoint within each of these `(first, last)` ranges, for the same reason.
+        interim: The steps of the checkpoints that are marked as `INTERIM`. `keep` and `every` don't apply to them.
     """
     past = sorted((s for s in steps if s <= newest), reverse=True)
     verified = [s for s in past if s in verified_steps]
-    kept = {newest, best, *verified[:keep]}
+    by_step = [s for s in verified if s not in interim]
+    kept = {newest, best, *by_step[:keep]}
     for first, last in retained if trusted is None else [(0, trusted), *retained]:
         kept.add(next((s for s in verified if first <= s <= last), None))
     if every:
-        kept.update({s // every: s for s in verified if s >= every}.values())  # the lowest step comes last and wins
-    return [s for s in past if s not in kept] if keep else []
+        kept.update({s // every: s for s in by_step if s >= every}.values())  # the lowest step comes last and wins
+    return [s for s in past if s not in kept and (keep or s in interim)]
 
 
 def prune(
@@ -313,7 +318,8 @@ def prune(
     """
     steps = checkpoint_steps(run_dir)
     verified = [s for s in steps if s == newest or (s not in damaged and is_valid(run_dir, s, None))]
-    for step in superseded(steps, verified, newest, keep, every, best, trusted, retained):
+    interim = [s for s in verified if (read_metadata(run_dir, s) or {}).get(INTERIM)]
+    for step in superseded(steps, verified, newest, keep, every, best, trusted, retained, interim):
         if step not in in_use:
             remove_checkpoint(run_dir, step)
     sweep(checkpoints_dir(run_dir))

@@ -29,7 +29,7 @@ from outlast.utils.atomic_fs import install_dir, staging_dir
 Files = dict[str, int]
 """File name -> size in bytes."""
 
-_SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "retained", "losses")
+_SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "retained", "losses", checkpoint_files.INTERIM)
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
 
 _DOWNLOADED = ".downloaded"

@@ -77,13 +77,21 @@ class StateTracker:
 
     # Steps -----------------------------------------------------------------------------------------
 
-    def open_step(self, has_peers: bool) -> None:
-        """Copy the values that are known to change, in case a peer needs them after the step's first lines have run."""
+    def open_step(self, may_export: bool) -> None:
+        """Copy the values that are known to change, if a peer or a stop may need them after the step has begun."""
         program, frames, self._records = self.program, self.program.frames, None
         program.read_frames()
-        if has_peers and not self.loaded:
+        if may_export and not self.loaded:
             roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
             self._committed = Snapshot(roots, program.scope, PER_STEP, skipped=program.initial.entries)
+
+    def lacks_committed_arrays(self) -> bool:
+        """Return whether the open step may have written an array that was too large for `open_step` to copy."""
+        entries = self._committed.entries if self._committed else {}
+        large = [
+            e for key, e in entries.items() if key in self._changing and e.kind is Kind.ARRAY and e.contents is None
+        ]
+        return any(type(e.signature) is not tuple or e.signature[1] != e.value._version for e in large)
 
     def begin_update(self) -> None:
         """Note that a step's microbatches are done, so that no peer can ask for the previous state."""

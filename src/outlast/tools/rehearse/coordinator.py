@@ -38,7 +38,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         engine.stop.grace_s = MIN_STALL_S
 
     def __enter__(self) -> ReplicatedCoordinator:
-        self.engine.checkpoints.interval = _NEVER
+        self.engine.checkpoints.interval, self.engine.checkpoints.interim.interval_s = _NEVER, 0.0
         return super().__enter__()
 
     def __exit__(self, error: object, *rest: object) -> None:

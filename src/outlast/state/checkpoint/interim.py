@@ -1,0 +1,139 @@
+"""Interim checkpoints, which come between those by step: by time, and whenever a script's trainer saves its own."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from outlast.config.settings import CheckpointSettings
+from outlast.state.checkpoint.writer import free_bytes
+from outlast.state.storage import checkpoint_files
+from outlast.utils.formatting import format_duration
+
+MAX_PAUSE_FRACTION = 0.01
+"""The largest fraction of the time for which checkpoints by time may pause training."""
+MAX_BUSY_FRACTION = 1 / 3
+"""The largest fraction of the time that writing them, or uploading them, may take."""
+
+
+@dataclass(frozen=True)
+class CheckpointCost:
+    """What the last checkpoint took. A value is 0 until it has been measured.
+
+    Attributes:
+        num_bytes: Its size.
+        pause_s: Seconds for which it paused training.
+        write_s: Seconds that writing it took.
+        upload_s: Seconds that uploading it took.
+    """
+
+    num_bytes: int = 0
+    pause_s: float = 0.0
+    write_s: float = 0.0
+    upload_s: float = 0.0
+
+    @property
+    def save_s(self) -> float:
+        """Seconds until a checkpoint that starts now is in the store, or without one, on disk."""
+        return self.write_s + self.upload_s
+
+    @property
+    def min_interval_s(self) -> float:
+        """The shortest interval at which checkpoints stay within their fractions of the time."""
+        return max(self.pause_s / MAX_PAUSE_FRACTION, max(self.write_s, self.upload_s) / MAX_BUSY_FRACTION)
+
+
+def is_due_by_time(interval_s: float, cost: CheckpointCost, age_s: float, step_s: float, steps_left: int) -> bool:
+    """Return whether to start a checkpoint at this step boundary, because the next one would be too late.
+
+    Args:
+        interval_s: The longest wanted interval between checkpoints.
+        cost: What the last checkpoint took.
+        age_s: Seconds since the last checkpoint was started.
+        step_s: Seconds that the last step took.
+        steps_left: Steps until the next checkpoint by step, which must not have to wait for this one.
+    """
+    return age_s + step_s > interval_s and age_s >= cost.min_interval_s and steps_left * step_s > 2 * cost.write_s
+
+
+def describe_schedule(
+    interval_s: float, cost: CheckpointCost, step_s: float, interval: int, grace_s: float, has_store: bool
+) -> str:
+    """Return a line with the time between checkpoints, the work at risk and the traffic.
+
+    It is a warning if a checkpoint doesn't fit into the grace period of a stop. `interval` is in steps.
+    """
+    every_s = max(min(max(interval_s, cost.min_interval_s), interval * step_s), step_s, cost.write_s)
+    text = (
+        f"checkpointing every {format_duration(every_s)}, so a failure loses at most "
+        f"{format_duration(every_s + cost.save_s)} of work; that {'uploads' if has_store else 'writes'} "
+        f"{cost.num_bytes / 1e9 * 3600 / every_s:,.2f} GB per hour"
+    )
+    if cost.save_s <= grace_s:
+        return text
+    return (
+        f"warning: {text}. A stop may lose as much, because saving takes {cost.save_s:.0f} s, and "
+        f"checkpoint.stop_grace_s allows {grace_s:g} s: raise that if the machine stays up for longer"
+    )
+
+
+class InterimSchedule:
+    """Times the steps of one process, and tells the leader when to write an interim checkpoint.
+
+    Args:
+        run_dir: The run directory.
+        settings: The run's checkpoint settings.
+        interval: Steps between the checkpoints by step.
+        log: Prints a console line.
+
+    Attributes:
+        interval_s: The longest wanted interval between checkpoints. 0: there are no interim ones.
+        requested_step: The step that a trainer has last saved itself.
+        started_at: When the last checkpoint was started, on the `time.monotonic` clock.
+    """
+
+    def __init__(self, run_dir: Path, settings: CheckpointSettings, interval: int, log: Callable[[str], None]) -> None:
+        self._run_dir, self._settings, self._interval, self._log = run_dir, settings, interval, log
+        self.interval_s, self.requested_step, self._step_s = settings.interval_s, 0, 0.0
+        self._has_described = self._lacked_space = False
+        self.begin(0)
+
+    def begin(self, step: int) -> None:
+        """Start the clock, because training begins after a step."""
+        self._step = step
+        self._began_at = self._stepped_at = self.started_at = time.monotonic()
+
+    def advance(self, step: int) -> bool:
+        """Note a step boundary. Return whether it is a new one, at which an interim checkpoint may be due."""
+        if step == self._step or not self.interval_s:
+            return False
+        now = time.monotonic()
+        self._step, self._stepped_at, self._step_s = step, now, (now - self._stepped_at) / abs(step - self._step)
+        return True
+
+    def is_due(self, cost: CheckpointCost, saved_step: int, next_step: int, is_uploading: bool) -> bool:
+        """Return whether to start one now, given the steps of the newest checkpoint and of the next one by step."""
+        self._describe_once(cost)
+        age_s, steps_left = time.monotonic() - self.started_at, next_step - self._step
+        is_late = not is_uploading and is_due_by_time(self.interval_s, cost, age_s, self._step_s, steps_left)
+        return (is_late or saved_step < self.requested_step <= self._step) and self._has_space(cost, saved_step)
+
+    def _describe_once(self, cost: CheckpointCost) -> None:
+        has_store, grace_s = bool(self._settings.store), self._settings.stop_grace_s
+        is_measured = cost.write_s and (cost.upload_s or not has_store)
+        is_long_run = self.started_at + self._step_s > self._began_at + self.interval_s
+        if is_measured and is_long_run and not self._has_described:
+            self._has_described = True
+            self._log(describe_schedule(self.interval_s, cost, self._step_s, self._interval, grace_s, has_store))
+
+    def _has_space(self, cost: CheckpointCost, saved_step: int) -> bool:
+        """Return whether an interim checkpoint leaves disk space for the next checkpoint, and say so once if not."""
+        replaces = (checkpoint_files.read_metadata(self._run_dir, saved_step) or {}).get(checkpoint_files.INTERIM)
+        needed, free = cost.num_bytes * (1 if replaces else 2), free_bytes(self._run_dir)
+        if free < needed and not self._lacked_space:
+            self._lacked_space = True
+            self._log(
+                f"notice: checkpointing only every {self._interval} steps, because more often needs {needed / 1e9:.3g} "
+                f"GB, and the disk has {free / 1e9:.3g} GB free: free disk space, or lower checkpoint.keep_latest_k"
+            )
+        return free >= needed
