@@ -56,6 +56,7 @@ def test_a_preempted_host_and_its_successor_are_seen_through_an_outage(tmp_path,
         server.start()
     second = launch("second", 0)
     assert second.end() == EXIT_OK and "new run" not in second.output(), second.output()
+    assert f"outlast download {store} DIR" in second.output()
     assert "warning" not in first.output() + second.output()
     wait_for("finished  step 200/200")
     report = json.loads(outlast("audit", store, "--json", cwd=tmp_path, OUTLAST_CACHE=cache).stdout)

@@ -22,7 +22,7 @@ _CHUNK = re.compile(r"events/(\w+\.\w+)\.([0-9]{8,})\.jsonl")
 def download_new_events(run_dir: Path, store: str = "") -> str:
     """Update the copies from a store, by default one that the latest launch shares. Return a notice if that fails."""
     try:
-        if store := store or newest_event(event_files(run_dir, "launch"), "launch").get("store"):
+        if store := store or newest_event(event_files(run_dir, "launch"), "launch").get("store", ""):
             check_store("checkpoint.store", store)
             _extend_copies(RemoteFS(store), run_dir)
     except Exception as e:  # each driver has its own types
