@@ -3,16 +3,18 @@
 import json
 import os
 import time
+from concurrent.futures import CancelledError
 from pathlib import Path
 from typing import Any
 
 import pytest
-from remote_stores import address, bucket, server, write_checkpoint  # noqa: F401
+from remote_stores import address, bucket, make_store_sync, server, store_config, upload_all, write_checkpoint  # noqa: F401
 
 from outlast.cli import main
 from outlast.launch import outputs
 from outlast.launch.outputs import OutputCopier
 from outlast.state.outputs.journal import Journal
+from outlast.state.outputs.selection import find_left_out
 from outlast.state.outputs.transfer import copy_files, copy_logs, join_logs, restore_logs
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
@@ -51,9 +53,29 @@ def test_a_log_continues_on_a_new_host_without_a_second_header(tmp_path: Path, a
     first.copy()
     second.write("out/loss.csv", "step\n", "log")
     restore_logs(second.journal)
+    assert not find_left_out(second.journal, second.journal.read(), set())
     assert second.write("out/loss.csv", "3\n", "log").read_text() == "step\n1\n2\n3\n"
     assert not (second.cwd / "out/model").exists()
     assert second.copy() == {"out/loss.csv": "step\n1\n2\n3\n", "out/model": "old"}
+
+
+def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, logs = Host(tmp_path / "a", tmp_path / "store"), []
+    for name, value in host.journal.to_env().items():
+        monkeypatch.setenv(name, value)
+    host.write("train.log", "step 5\n", "log")
+    write_checkpoint(host.cwd / "run", 5)
+    sync = make_store_sync(store_config(host.cwd / "run", host.journal.store))
+    send = sync.store.send
+    monkeypatch.setattr(sync.store, "send", lambda *args: logs.append(host.remote.read("train.log")) or send(*args))
+    upload_all(sync)
+    assert logs == [b"step 5\n"]
+
+
+def test_a_cancelled_upload_ends(tmp_path: Path, address: str) -> None:  # noqa: F811
+    (tmp_path / "model").write_bytes(bytes(9 << 20))
+    with pytest.raises(CancelledError):
+        RemoteFS(address, is_cancelled=lambda: True).put(tmp_path / "model", "model")
 
 
 def test_joined_logs_keep_whole_lines() -> None:

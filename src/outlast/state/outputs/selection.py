@@ -58,7 +58,8 @@ def find_outputs(journal: Journal, records: Records, is_finished: bool = False) 
 
 def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list[str]:
     """Return what has changed beside the program's outputs and in its working directory, but isn't copied."""
-    known = {path.resolve() for path in (*copied, Path(journal.run_dir), Path(journal.store))}
+    restored = (path_of(journal, name) for name in records["sent"])
+    known = {path.resolve() for path in (*copied, *restored, Path(journal.run_dir), Path(journal.store))}
     known |= {parent for path in known for parent in path.parents}
     directories = {path.parent for path in (*copied, *map(Path, records["resumable"]))}
     directories |= {*map(Path, records["place"])}
