@@ -49,5 +49,5 @@ def check_store(name: str, address: str) -> None:
         raise ConfigError(f'{name} = "{address}": expected a directory or a URL like s3://, gs:// or az://')
     known = known_implementations[protocol]
     if importlib.util.find_spec(known["class"].partition(".")[0]) is None:
-        remedy = "pip install s3fs" if protocol in ("s3", "s3a") else known.get("err", "install its driver")
+        remedy = "pip install s3fs s3transfer" if protocol in ("s3", "s3a") else known.get("err", "install its driver")
         raise ConfigError(f'{name} = "{address}" needs a driver that isn\'t installed: {remedy}')

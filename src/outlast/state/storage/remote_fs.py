@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path, PurePath
 from typing import Any, TypeVar
 
@@ -174,19 +173,14 @@ class RemoteFS:
     def _transfer(self, files: Mapping[str, Path], is_upload: bool, on_done: Callable[[str], object]) -> None:
         pending = dict(files)  # a second attempt skips what the first has completed
 
-        def transfer(fs: Any, root: str, progress: _Progress, uses_driver: bool = False) -> None:
-            paths = {f"{root}/{name}": file for name, file in pending.items()}
-            move = _transfer_with_driver if uses_driver or not s3_transfer.is_usable(fs) else s3_transfer.transfer
-            for path in move(fs, paths, is_upload, progress.callback()):
-                del pending[name := path.removeprefix(f"{root}/")]
-                on_done(name)
+        def transfer(fs: Any, root: str, progress: _Progress) -> None:
+            for move in s3_transfer.transfer, _transfer_with_driver:
+                paths = {f"{root}/{name}": file for name, file in pending.items()}
+                for path in move(fs, paths, is_upload, progress.callback()):
+                    del pending[name := path.removeprefix(f"{root}/")]
+                    on_done(name)
 
-        try:
-            self._call(transfer)
-        except OSError as error:
-            if _http_status(error) != 501:  # some servers lack If-Match, which only s3transfer sends
-                raise
-            self._call(partial(transfer, uses_driver=True))
+        self._call(transfer)
 
     def copy(self, name: str | PurePath, to: str | PurePath) -> None:
         """Copy a file within the store, without downloading it."""

@@ -7,7 +7,9 @@ Its client has the settings of an s3fs instance, but not its connections, so sma
 import functools
 import mimetypes
 import os
+import socket
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,11 +28,6 @@ def is_s3fs(fs: Any) -> bool:
     return type(fs).__module__ == "s3fs.core"
 
 
-def is_usable(fs: Any) -> bool:
-    """Return whether s3transfer is installed, and the driver is s3fs with settings that another client can share."""
-    return is_s3fs(fs) and "session" not in fs.storage_options and find_spec("s3transfer") is not None
-
-
 def limit_checksums(fs: Any, client: Any) -> None:
     """Make a client send only required checksums to servers other than Amazon's, many of which reject the rest."""
     key = "request_checksum_calculation"
@@ -42,11 +39,13 @@ def limit_checksums(fs: Any, client: Any) -> None:
 def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any) -> Iterator[str]:
     """Upload or download files, given by their paths in `fs`, and yield each path once its file is complete.
 
-    The first failure cancels the rest, and is raised as s3fs would raise it. `callback` is fsspec's, for progress.
+    This leaves files to the driver if s3transfer isn't installed, or doesn't suit the store or the link. Any other
+    failure cancels the rest, and is raised as s3fs would raise it. `callback` is fsspec's, for progress.
     """
-    from botocore.exceptions import ClientError
+    if not is_s3fs(fs) or "session" in fs.storage_options or not find_spec("s3transfer"):
+        return
+    from botocore.exceptions import ClientError, HTTPClientError
     from s3fs.errors import translate_boto_error
-    from s3transfer.exceptions import RetriesExceededError
     from s3transfer.manager import TransferConfig, TransferManager
 
     config = TransferConfig(max_request_concurrency=CONNECTIONS, max_submission_concurrency=CONNECTIONS)
@@ -68,9 +67,12 @@ def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any)
                 future.result()
                 yield path
     except ClientError as e:
-        raise translate_boto_error(e) from e
-    except RetriesExceededError as e:
-        raise e.last_exception from None
+        if e.response.get("ResponseMetadata", {}).get("HTTPStatusCode") != 501:  # some servers lack If-Match
+            raise translate_boto_error(e) from e
+    except Exception as e:
+        # A part has failed repeatedly, perhaps from congestion, or its ETag has changed. s3fs is more lenient.
+        if not isinstance(e, HTTPClientError) and type(e).__module__ != "s3transfer.exceptions":
+            raise
 
 
 @functools.lru_cache(1)
@@ -79,7 +81,7 @@ def _client(fs: Any, _driver_client: Any) -> Any:
     import botocore.session
     from botocore.config import Config
 
-    options: dict[str, Any] = {"connect_timeout": SILENCE_S, "read_timeout": SILENCE_S}  # both limit an upload
+    options: dict[str, Any] = {"read_timeout": SILENCE_S}
     options |= {key: value for key, value in fs.config_kwargs.items() if key in Config.OPTION_DEFAULTS}
     options["max_pool_connections"] = 2 * CONNECTIONS  # for parts, and for the requests that precede a download
     if fs.anon:
@@ -88,4 +90,8 @@ def _client(fs: Any, _driver_client: Any) -> Any:
     settings |= {"endpoint_url": fs.endpoint_url, "use_ssl": fs.use_ssl, **fs.client_kwargs}
     client = botocore.session.Session(**fs.kwargs).create_client("s3", config=Config(**options), **settings)
     limit_checksums(fs, client)
+    # Only the kernel can tell a stalled upload from a slow one, and botocore has no setting for a socket's options.
+    with suppress(AttributeError):  # then botocore's limit of a minute applies, as on other systems than Linux
+        option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * SILENCE_S)
+        client._endpoint.http_session._socket_options.append(option)
     return client

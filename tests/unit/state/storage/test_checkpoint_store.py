@@ -175,6 +175,38 @@ def test_two_groups_can_upload_one_step_concurrently(address: str, tmp_path: Pat
     assert not between and download_newest(address, tmp_path / "third") == 4
 
 
+@pytest.mark.parametrize("first_file", ["complete", "altered"])
+def test_a_repeated_download_keeps_the_files_that_are_intact(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first_file: str
+):
+    (source := tmp_path / "checkpoints" / "source").mkdir(parents=True)
+    for name in "state.json", "first", "second":
+        (source / name).write_text(f'{{"name": "{name}"}}')
+    checkpoint_files.install(
+        source, tmp_path, 4, {p.name: checkpoint_files.manifest_entry(p) for p in source.iterdir()}
+    )
+    CheckpointStore(address := str(tmp_path / "store")).send(checkpoint_files.checkpoint_path(tmp_path, 4), 4)
+    get_files, requested = RemoteFS.get_files, list[str]()
+
+    def fail_once(self: RemoteFS, files: dict[str, Path]) -> None:
+        for name, file in files.items():
+            requested.append(file.name)
+            if file.name == "second" and requested.count("second") == 1:
+                file.write_text("half")
+                if first_file == "altered":
+                    file.with_name("first").write_text('{"name": "FIRST"}')
+                raise ConnectionResetError
+            get_files(self, {name: file})
+
+    monkeypatch.setattr(RemoteFS, "get_files", fail_once)
+    with pytest.raises(ConnectionResetError):
+        CheckpointStore(address).fetch(tmp_path / "run", 4, lambda _: None)
+    assert not checkpoint_files.checkpoint_steps(tmp_path / "run")
+    assert CheckpointStore(address).fetch(tmp_path / "run", 4, lambda _: None) == []
+    assert (requested.count("first"), requested.count("second")) == (1 if first_file == "complete" else 2, 2)
+    assert [path.name for path in (tmp_path / "run" / "checkpoints").iterdir()] == ["step-00000004"]
+
+
 @pytest.mark.variations
 def test_corrupt_checkpoint_is_skipped_and_replaced(address: str, tmp_path: Path):
     run_dir = tmp_path / "run"
