@@ -194,26 +194,36 @@ class CheckpointStore:
             check_metadata(checkpoint_files.read_metadata_in(directory))
         except (ValueError, KeyError, TypeError) as e:
             return [f"{self.checkpoint_url(step)}: {type(e).__name__}: {e}"]
-        self._download(step, {name: files[name] for name in files if name != "state.json"}, directory)
-        problems = checkpoint_files.find_corruption_in(directory, step)
+        is_intact = self._download(step, {name: files[name] for name in files if name != "state.json"}, directory)
+        problems = checkpoint_files.find_corruption_in(directory, step, None if is_intact else (0, 1))
         return [problem.replace(str(directory), self.checkpoint_url(step)) for problem in problems]
 
-    def _download(self, step: int, files: Mapping[str, Any], directory: Path) -> None:
-        """Download the files of some manifest entries into a directory, except those that a failed attempt has left."""
-        kept, missing = directory.with_name(_DOWNLOADED), dict[str, Path]()
-        for name, entry in files.items():
-            file = directory / Path(name).name
+    def _download(self, step: int, files: Mapping[str, Any], directory: Path) -> bool:
+        """Download the files of some manifest entries, unless a failed attempt has left them.
+
+        Returns:
+            Whether all have the right hash.
+        """
+        entries = {f"{_prefix(step)}/{_stored_name(name, entry)}": entry for name, entry in files.items()}
+        missing = {stored: directory / Path(name).name for stored, name in zip(entries, files, strict=True)}
+
+        def verify(stored: str) -> None:  # while later files are still arriving
+            if checkpoint_files.file_sha256(missing[stored]) == entries[stored]["sha256"]:
+                del missing[stored]
+
+        kept = directory.with_name(_DOWNLOADED)
+        for stored, file in [*missing.items()]:
             with suppress(OSError):
                 (kept / file.name).rename(file)
-            if not file.exists() or checkpoint_files.file_sha256(file) != entry["sha256"]:
-                missing[f"{_prefix(step)}/{_stored_name(name, entry)}"] = file
+                verify(stored)
         shutil.rmtree(kept, ignore_errors=True)
         try:
-            self._remote.get_files(missing)
+            self._remote.get_files(dict(missing), verify)
         except Exception:
             with suppress(OSError):
                 directory.rename(kept)
             raise
+        return not missing
 
 
 def valid_checkpoints(

@@ -188,7 +188,7 @@ def test_a_repeated_download_keeps_the_files_that_are_intact(
     CheckpointStore(address := str(tmp_path / "store")).send(checkpoint_files.checkpoint_path(tmp_path, 4), 4)
     get_files, requested = RemoteFS.get_files, list[str]()
 
-    def fail_once(self: RemoteFS, files: dict[str, Path]) -> None:
+    def fail_once(self: RemoteFS, files: dict[str, Path], *on_done: Any) -> None:
         for name, file in files.items():
             requested.append(file.name)
             if file.name == "second" and requested.count("second") == 1:
@@ -196,7 +196,7 @@ def test_a_repeated_download_keeps_the_files_that_are_intact(
                 if first_file == "altered":
                     file.with_name("first").write_text('{"name": "FIRST"}')
                 raise ConnectionResetError
-            get_files(self, {name: file})
+            get_files(self, {name: file}, *on_done)
 
     monkeypatch.setattr(RemoteFS, "get_files", fail_once)
     with pytest.raises(ConnectionResetError):
