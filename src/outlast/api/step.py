@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.api import mesh_reports
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
@@ -173,6 +172,8 @@ class Microbatch:
 
     def expected_on_mesh(self, is_known: bool) -> tuple[float, int] | None:
         """Return `expected_weighting` for ranks that share this microbatch. They all call this together."""
+        from outlast.api import mesh_reports  # only a mesh needs it
+
         report = mesh_reports.Report(self._part, 0.0, self._expected_weight or 0, self.factor)
         reports = self._ranks.all(report if is_known and self._expected_weight is not None else None)
         if not all(reports):
@@ -260,6 +261,8 @@ class Microbatch:
             UserError: No loss was counted.
         """
         if self._ranks.layout:
+            from outlast.api import mesh_reports
+
             report = mesh_reports.Report(self._part, self.loss, self.weight, self.factor) if self.counted else None
             self.loss, self.weight, self.factor = mesh_reports.combine(
                 self._ranks.all(report), self._ranks.rank, self.number

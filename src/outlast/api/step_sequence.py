@@ -3,10 +3,9 @@
 import time
 from collections.abc import Generator, Iterator
 from contextlib import suppress
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from outlast.api.batch_feed import BatchFeed
-from outlast.api.data_check import DataCheck
 from outlast.api.step import Microbatch, Step
 from outlast.api.step_driver import END, StepDriver
 from outlast.api.wandb_runs import follow_leader
@@ -14,6 +13,9 @@ from outlast.api.workload import CustomLoop
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
+
+if TYPE_CHECKING:
+    from outlast.api.data_check import DataCheck
 
 SLOW_STEP_S = 0.1
 """After a faster step, a process without peers doesn't prepare to abandon the next, which would cost too much."""
@@ -44,7 +46,7 @@ class StepSequence:
         self,
         loop: CustomLoop,
         driver: StepDriver,
-        data_check: DataCheck | None,
+        data_check: "DataCheck | None",
         feed: BatchFeed | None,
         epochs: int | None,
     ) -> None:

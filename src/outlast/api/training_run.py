@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.data_check import DataCheck
 from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradient_sync import without_accumulation
@@ -88,7 +87,11 @@ class Run:
             each.on_copies = self._warn_of_copies
             runner.hooks.append(each)
         driver = StepDriver(loop, runner, built_in)
-        data_check = DataCheck(loop, driver, self.state, is_pure=check is True) if check_data and not feed else None
+        data_check = None
+        if check_data and not feed:
+            from outlast.api.data_check import DataCheck  # only a loop that loads its own data needs it
+
+            data_check = DataCheck(loop, driver, self.state, is_pure=check is True)
         self._sequence = sequence = StepSequence(loop, driver, data_check, feed, epochs)
         self._items = driver.map = ItemMapper(loop, sequence, checks=check is True)
         self._epochs = None

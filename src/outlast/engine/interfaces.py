@@ -4,13 +4,15 @@ from abc import abstractmethod
 from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from torch import Tensor
 
 from outlast.engine.step_plan import StepPlan
 from outlast.gradients.accumulator import Exchange, Totals
-from outlast.replication.protocol.leases import LeaseTable
+
+if TYPE_CHECKING:
+    from outlast.replication.protocol.leases import LeaseTable
 
 T = TypeVar("T")
 
@@ -114,7 +116,7 @@ class SyncStrategy:
     """Whether all groups hold the same weights after every step."""
     shares_steps = False
     """Whether several groups may compute the microbatches of one step, which then must not depend on each other."""
-    work: LeaseTable | None = None
+    work: "LeaseTable | None" = None
     """The table of microbatches still to be assigned to groups. None if each step has a fixed set of them."""
     leased: Mapping[int, int]
     """In a round, the run-wide microbatch number for each index that was assigned to this group."""

@@ -32,7 +32,6 @@ from outlast.gradients.interface import Totals, mean_gradient_hash
 from outlast.parallel.devices import check_nccl, synchronize
 from outlast.replication.deadlines import set_hang_limits
 from outlast.replication.join_declaration import make_rules, with_shares
-from outlast.replication.leader_copy import receive_leader_state
 from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import bucket_links, direct_links, open_bucket
@@ -171,6 +170,8 @@ class ReplicatedCoordinator(Coordinator):
         self._publish_tensor_hashes({**hashed, **plan.tensor_hashes})
 
     def copy_leader_state(self, values: str) -> bool:
+        from outlast.replication.leader_copy import receive_leader_state  # only mixed hardware needs it
+
         engine, plan = self.engine, self._plan
         if len(plan.active) == 1:
             return True

@@ -2,9 +2,12 @@
 
 from collections import Counter
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from outlast.replication.protocol.effects import FetchResult
-from outlast.replication.protocol.leases import LeaseTable
+
+if TYPE_CHECKING:
+    from outlast.replication.protocol.leases import LeaseTable
 
 MAX_REPLAY_RATIO = 4
 """A rejoining group stops replaying updates once they total this many times the state's size: its link is too slow."""
@@ -26,7 +29,7 @@ class CatchUp:
 
     step: int
     window: dict[int, str]
-    work: LeaseTable | None
+    work: "LeaseTable | None"
     has_copied: bool = False
     replayed: int = 0
     took_s: float = 0.0

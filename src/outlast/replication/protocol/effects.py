@@ -7,10 +7,12 @@ its docstring names one.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from outlast.events.suspect_steps import Suspects
-from outlast.replication.protocol.leases import LeaseTable
+
+if TYPE_CHECKING:
+    from outlast.replication.protocol.leases import LeaseTable
 
 
 @dataclass(frozen=True)
@@ -297,7 +299,7 @@ class UpdateApplied:
 
     took_s: float = 0.0
     cached_from: int | None = None
-    work: LeaseTable | None = None
+    work: "LeaseTable | None" = None
     update_hash: str = ""
     values: Mapping[str, str] = field(default_factory=dict)
 
@@ -374,7 +376,7 @@ class FetchResult:
     gradient_hash: str = ""
     took_s: float = 0.0
     bytes_by_donor: Mapping[str, int] = field(default_factory=dict)
-    work: LeaseTable | None = None
+    work: "LeaseTable | None" = None
     update_hash: str = ""
     values: Mapping[str, str] = field(default_factory=dict)
 

@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_high
+from typing import TYPE_CHECKING
 
 from outlast.events.rollback_log import is_host_key
 from outlast.events.suspect_steps import Suspects, UncheckedWork, merge, unchecked_range
 from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, describe_difference, difference_suffix
 from outlast.replication.protocol.assignment import accept_held, assign_units
 from outlast.replication.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
-from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quarantine import new_unchecked_work, plan_quarantine, typical_step_us
 from outlast.replication.protocol.recheck import (
@@ -29,6 +29,9 @@ from outlast.replication.protocol.recheck import (
     plan_rechecks,
 )
 from outlast.state.storage.run_identity import HARDWARE_ENTRIES, INITIAL_STATE, MIXED_HARDWARE
+
+if TYPE_CHECKING:
+    from outlast.replication.protocol.leases import LeaseTable
 
 MAX_HEALS = 3  # failed heals after which a group gives up, and the others stop waiting for it
 MAX_DONORS = 4  # maximum number of groups that serve their state to lagging peers
@@ -234,7 +237,7 @@ def decide(
     me: MemberInfo,
     members: Sequence[MemberInfo],
     rules: ProtocolRules,
-    work: LeaseTable | None = None,
+    work: "LeaseTable | None" = None,
     tensor_hashes: Mapping[str, str] | None = None,
 ) -> Decision:
     """Decide from a quorum what the replica group `me` does next: train, recover, wait, roll back or exit.

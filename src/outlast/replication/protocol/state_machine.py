@@ -7,13 +7,13 @@ the state machine, both in real runs and in the simulator. `quorum.py` decides w
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 from outlast.events import to_ranges
 from outlast.events.suspect_steps import StepRange, merge
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.divergence import has_diverged_host
 from outlast.replication.protocol.history import ROOT_LINEAGE, History
-from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.member_info import (
     LINEAGE_WINDOW,
     PROTOCOL_VERSION,
@@ -38,6 +38,9 @@ from outlast.replication.protocol.quorum import (
     next_lineage,
     process_group_id,
 )
+
+if TYPE_CHECKING:
+    from outlast.replication.protocol.leases import LeaseTable
 
 EXCLUSION_S = 2.0  # duration of a group's first exclusion; each further one lasts four times as long
 MAX_EXCLUSIONS = 3  # consecutive exclusions after which a group gives up
@@ -100,7 +103,7 @@ class StepStateMachine:
     catch_ups: int = 0
     exclusions: int = 0
     ran: bool = False
-    work: LeaseTable | None = None  # the work of the next step, if it varies by step
+    work: "LeaseTable | None" = None  # the work of the next step, if it varies by step
     pace: int = 0
     cached_from: int | None = None
     unresponsive: dict[str, int] = field(default_factory=dict)
@@ -452,7 +455,7 @@ class StepStateMachine:
         step: int,
         window: Mapping[int, str],
         took_s: float,
-        work: LeaseTable | None = None,
+        work: "LeaseTable | None" = None,
         full_state: bool = True,
     ) -> Action:
         """Record that this group has caught up to `step` from its peers, and return the next action.
