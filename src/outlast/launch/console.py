@@ -196,7 +196,7 @@ class Progress:
             self.rounds(now),
             f"loss {self.loss:.4f}" if self.loss is not None else "",
             throughput,
-            self._format_groups() if self.reached else "",
+            self._format_groups() if self.reached or self.members else "",
             f"ETA {format_duration(remaining_s)}" if remaining_s is not None else "",
             f"last: {self.incident}" if self.incident and now < self.incident_t + INCIDENT_S else "",
         ]
