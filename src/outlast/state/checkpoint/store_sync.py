@@ -324,7 +324,8 @@ class StoreSync:
                             f'checkpoint.store = "{self.store.address}" can\'t be read: {error}; '
                             "check the URL and credentials"
                         ) from None
-                if local or has_live_peers():
+                # A store that could be listed has a newer checkpoint, and a retry reuses the files that have arrived.
+                if (local and (steps is None or wait_s is None)) or has_live_peers():
                     what = "resuming from the local checkpoint" if local else "recovering the state from other groups"
                     self._log(f"{self.store.address} can't be read; {what}: {error}")
                     return

@@ -338,6 +338,25 @@ def test_temporary_store_outage_loses_nothing(
     assert CheckpointStore(str(place)).valid_steps() == [6, 4]
 
 
+@pytest.mark.parametrize(("failures", "step"), [(2, 4), (99, 2)])
+def test_a_failed_download_is_retried_before_an_older_checkpoint_is_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failures: int, step: int
+):
+    address, get_files, errors = str(tmp_path / "store"), RemoteFS.get_files, [ConnectionResetError()] * failures
+    write_checkpoint(tmp_path / "other", 4)
+    upload_all(make_store_sync(store_config(tmp_path / "other", address)))
+    write_checkpoint(tmp_path / "run", 2)
+
+    def fail_at_first(*args: Any) -> None:
+        if errors:
+            raise errors.pop()
+        get_files(*args)
+
+    monkeypatch.setattr(store_sync, "TRIES_S", (0.0,) * 6)
+    monkeypatch.setattr(RemoteFS, "get_files", fail_at_first)
+    assert download_newest(address, tmp_path / "run") == step
+
+
 def test_only_a_group_without_other_sources_waits_for_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Otherwise the run would restart from step 0 although the store has its checkpoints."""
     place, waits = tmp_path / "store", list[float]()
