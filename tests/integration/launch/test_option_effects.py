@@ -8,6 +8,7 @@ import ast
 import contextlib
 import errno
 import json
+import os
 import re
 import shlex
 import signal
@@ -257,7 +258,10 @@ class Probe(Shell):
         super().__init__(directory / "out", line, directory, {"OUTLAST_TOKEN": "secret"})
 
     def run_dir(self) -> Path:
-        return eventually(lambda: [*self.directory.glob("**/events")], "a run directory")[0].parent
+        def find() -> list[Path]:  # `glob` fails if a directory vanishes meanwhile
+            return [Path(folder) for folder, names, _ in os.walk(self.directory) if "events" in names]
+
+        return eventually(find, "a run directory")[0]
 
     def events(self, kind: str) -> list[dict[str, Any]]:
         return [event for event in read_events(self.run_dir()) if event["kind"] == kind]
@@ -414,6 +418,10 @@ ELSEWHERE = {
     "integration/launch/test_remedies.py": {"--survive": "test_an_unmodified_script_is_given_a_flag_that_works"},
     "integration/faults/test_mixed_hardware.py": {
         f"{FT}mixed_hardware": "test_the_rejection_names_the_option_with_which_the_run_resumes",
+    },
+    "integration/faults/test_work_at_risk.py": {"--checkpoint.interval_s": "test_checkpoints_by_time_change_no_bit"},
+    "integration/launch/test_watch_store.py": {
+        "--preemption-notice": "test_a_preempted_host_and_its_successor_are_seen_through_an_outage"
     },
     "integration/api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
     "gpu/test_custom_loops.py": {"--gpus-per-rank": "test_a_model_that_spans_gpus_is_launched_and_healed"},
