@@ -495,7 +495,7 @@ def test_join_adds_groups_even_with_a_long_run_directory_path(
     with pytest.raises(ConfigError, match="expected 1 to 1000"):
         join_command([str(run_dir), "--groups", "5000"])
     code, out = launch(run_dir=run_dir).end()
-    assert code == 1 and f"in use by another launch (process {run.process.pid})" in out
+    assert code == 2 and f"in use by another launch (process {run.process.pid})" in out
     run.process.terminate()
     assert run.end()[0] == 143
     with pytest.raises(ConfigError, match="no launcher is running in"):

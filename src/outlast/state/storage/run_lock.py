@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Literal
 
 from outlast.config import Settings, host_and_port, lighthouse_address
-from outlast.errors import StorageError, UnavailableError
+from outlast.errors import ConfigError, StorageError, UnavailableError
 from outlast.utils import bounded_json, file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix
 from outlast.utils.log import STDERR, logger
@@ -118,7 +118,8 @@ class RunLock:
         me: The record of this process.
 
     Raises:
-        UnavailableError: Another run uses the directory.
+        ConfigError: Another run on this host uses the directory.
+        UnavailableError: One on another host does, such as a pod that is still stopping.
         StorageError: The directory can't be written.
     """
 
@@ -193,7 +194,7 @@ class RunLock:
                     _remove_file(file)  # its process died before writing it
 
     def _check_conflicts(self, run_dir: Path, me: LockHolder) -> dict[Path, LockHolder]:
-        """Raise `UnavailableError` if a live process of another run uses the run directory.
+        """Raise `ConfigError` if a live process of another run on this host uses the run directory.
 
         Return the conflicting processes whose liveness only a heartbeat can show, by lock file.
         """
@@ -205,7 +206,7 @@ class RunLock:
                 _remove_file(file)
             elif (message := conflict(me, other, run_dir)) and not is_sibling_task:
                 if alive:
-                    raise UnavailableError(message)
+                    raise ConfigError(message)
                 unconfirmed[file] = other
         return unconfirmed
 

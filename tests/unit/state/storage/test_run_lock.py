@@ -159,9 +159,9 @@ def test_run_directory_admits_one_run_at_a_time(tmp_path: Path) -> None:
     first = Train(tmp_path / "run", training__steps=10**6)
     eventually(lambda: "step 1/" in first.output(), "training starts")
     second = Train(tmp_path / "run", training__steps=3)
-    assert second.end() == 1 and "in use by another `outlast train`" in second.output()
+    assert second.end() == 2 and "in use by another `outlast train`" in second.output()
     launched = Launch(tmp_path / "run", 1, training__steps=3)
-    assert launched.end() == 1 and "in use by an `outlast train`" in launched.output()
+    assert launched.end() == 2 and "in use by an `outlast train`" in launched.output()
     os.kill(first.pid, signal.SIGKILL)
     assert Train(tmp_path / "run", training__steps=1, checkpoint__allow_change="training.steps").end() == 0
 
