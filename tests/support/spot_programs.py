@@ -2,7 +2,7 @@
 
 If the file `slow` exists, the first process that computes a microbatch of step 3 removes it. Its microbatches then
 take a second each, and it sends the signal that the file names to itself, or to the launcher. With the options
-`decays` and `counts`, the top of the loop writes a tensor, and only one microbatch is slow.
+`decays`, `counts` and `table`, the top of the loop changes a large value, and only one microbatch is slow.
 """
 
 import json
@@ -30,7 +30,7 @@ def pace(step: int) -> None:
         job = Path("run/job.json")
         os.kill(json.loads(job.read_text())["pid"] if job.exists() else os.getpid(), number)
         time.sleep(1.0)  # the rest of the step now seems to take 30 s
-    time.sleep(1.0 if "IS_SLOW" in os.environ and OPTION not in ("decays", "counts") else 0.005)
+    time.sleep(1.0 if "IS_SLOW" in os.environ and OPTION not in ("decays", "counts", "table") else 0.005)
 
 
 class Net(nn.Module):
@@ -47,6 +47,7 @@ model, data = Net(), [{"x": x, "labels": x.sum()} for x in torch.randn(2 * MICRO
 
 if FRONT_END == "loop":
     optimizer, count, counts = torch.optim.AdamW(model.parameters(), 0.01), 0, torch.ones(1000)
+    table = dict.fromkeys(range(1000), 1)
     if OPTION == "sharded":
         torch.distributed.init_process_group("gloo")
         torch.distributed.fsdp.fully_shard(model := nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 1)))
@@ -60,9 +61,11 @@ if FRONT_END == "loop":
                     model.layers[0].weight.mul_(0.9)
             if OPTION == "counts":
                 counts += 1
+            if OPTION == "table":
+                table[0] += 1
             for batch in step:
                 loss = model(batch["x"]).square().mean() if OPTION == "sharded" else model(**batch)["loss"]
-                (loss / count / counts[0]).backward()
+                (loss / count / counts[0] / table[0]).backward()
                 pace(step)
             optimizer.step()
             optimizer.zero_grad()

@@ -137,7 +137,7 @@ class CustomLoop(Workload):
         self._versions = self.state.versions() if may_export else None
 
     def has_committed_state(self) -> bool:
-        if self._versions is None or self.tracker.lacks_committed_arrays():
+        if self._versions is None or self.tracker.lacks_committed_values():
             return False
         changed = {name for name, version in self.state.versions().items() if version != self._versions[name]}
         return changed <= running_statistics(self.objects.named_modules).keys()  # each microbatch restores those

@@ -68,7 +68,9 @@ def test_a_stop_abandons_a_long_step_and_keeps_the_last_commit(tmp_path: Path, p
         assert outlast("audit", "run", cwd=tmp_path).returncode == EXIT_OK
 
 
-@pytest.mark.parametrize("program", ["loop decays", pytest.param("loop counts", marks=full)])
+@pytest.mark.parametrize(
+    "program", ["loop decays", *(pytest.param(f"loop {each}", marks=full) for each in ("counts", "table"))]
+)
 def test_a_step_that_has_written_a_tensor_is_finished(tmp_path: Path, program: str) -> None:
     (tmp_path / "slow").write_text("SIGTERM")
     assert "stopped after step 3" in train(tmp_path, program, code=EXIT_STOPPED)

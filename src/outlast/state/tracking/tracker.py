@@ -25,6 +25,7 @@ PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_byte
 """The limits of the snapshots that are taken in every step."""
 _EPOCH_START_BYTES, _EPOCH_START_ITEMS = 64 << 20, 200
 _MAX_COMPARED = 500
+_SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
 
 
 class StateTracker:
@@ -85,12 +86,10 @@ class StateTracker:
             roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
             self._committed = Snapshot(roots, program.scope, PER_STEP, skipped=program.initial.entries)
 
-    def lacks_committed_arrays(self) -> bool:
-        """Return whether the open step may have written an array that was too large for `open_step` to copy."""
+    def lacks_committed_values(self) -> bool:
+        """Return whether the open step may have changed an array or collection too large for `open_step` to copy."""
         entries = self._committed.entries if self._committed else {}
-        large = [
-            e for key, e in entries.items() if key in self._changing and e.kind is Kind.ARRAY and e.contents is None
-        ]
+        large = [e for key, e in entries.items() if key in self._changing and e.contents is None and e.kind in _SIZED]
         return any(type(e.signature) is not tuple or e.signature[1] != e.value._version for e in large)
 
     def begin_update(self) -> None:
