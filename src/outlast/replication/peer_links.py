@@ -66,7 +66,7 @@ def direct_links(engine: Engine, name: str, heartbeat: Heartbeat, timeouts: Time
     membership = MembershipWatcher(
         lighthouse, name, store_address, timeouts.heartbeat_interval, transport.interrupt, transport.sending
     )
-    recovery = Recovery(engine, heartbeat, timeouts, server)
+    recovery = Recovery(engine, heartbeat, timeouts, server, membership.has_left)
     ports = {server.port, store.port, host_and_port(lighthouse)[1]}
     collectives = PeerCollectives(engine, transport, membership, heartbeat, timeouts, ports)
     address = json.dumps({"ranks": ranks.all(server.address), "token": generated_token})

@@ -40,11 +40,19 @@ class Recovery(StateLoader):
         heartbeat: Its watchdog is told how long a transfer may take.
         timeouts: The job's timeouts.
         server: The server from which peers fetch.
+        has_left: Returns whether the lighthouse has reported a member as absent.
     """
 
-    def __init__(self, engine: Engine, heartbeat: Heartbeat, timeouts: Timeouts, server: PayloadServer) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        heartbeat: Heartbeat,
+        timeouts: Timeouts,
+        server: PayloadServer,
+        has_left: Callable[[str], bool] = lambda _: False,
+    ) -> None:
         super().__init__(engine, heartbeat, timeouts)
-        self._server = server
+        self._server, self._has_left = server, has_left
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
         self._keeps_last_update = has_custom_update(engine)
         self._buffer = engine.checkpoints.buffer
@@ -211,6 +219,7 @@ class Recovery(StateLoader):
                 io_s=timeouts.exchange,
                 stall_s=timeouts.phase,
                 progress=on_progress,
+                has_left=self._has_left,
                 waits=waits,
                 allocate_body=allocate_body,
             )

@@ -235,6 +235,10 @@ class Pool:
     def _on_report(self, name: str, group: str, is_leader: str, point: str) -> float:
         """Handle a report of the script, and return for how many seconds to hold it."""
         host = next(host for host in self.hosts if host.name == name)
+        if point == "microbatch":
+            if host.points and not host.is_joining and self._is_due(host, host.points[-1][1]):
+                self._inject(self._pending.pop(0), host)
+            return 0.0
         if host.is_healthy and self.ended_at is None:
             self._step = int(point) if point.isdecimal() else self._step
             self._leader = host if int(is_leader) else self._leader
@@ -254,8 +258,11 @@ class Pool:
             self._progress_at = time.monotonic()
             for injection in self._lasting() if isinstance(point, int) else ():
                 injection.steps.add(point)
-        if self._pending and not host.fault and position(self._pending[0].at) <= position(point):
+        if self._is_due(host, point) and not (self._pending[0].is_inside_step and isinstance(point, int)):
             self._inject(self._pending.pop(0), host)
+
+    def _is_due(self, host: Host, point: Point) -> bool:
+        return bool(self._pending) and not host.fault and position(self._pending[0].at) <= position(point)
 
     def _observe(self) -> None:
         """Wait briefly for a host to reach a point, and take note of exits and of the run's end."""

@@ -57,8 +57,13 @@ class Fault:
     target: str
     duration: int | None = 0
 
+    @property
+    def is_inside_step(self) -> bool:
+        """Whether it is injected in the next microbatch, so that the others wait in an all-reduce, not for a quorum."""
+        return isinstance(self.at, int) and self.at % 2 == 1
+
     def __str__(self) -> str:
-        at = f"step {self.at}" if isinstance(self.at, int) else self.at
+        at = f"step {self.at}{' and a half' * self.is_inside_step}" if isinstance(self.at, int) else self.at
         duration = "until the end" if self.duration is None else f"for {self.duration} steps" * bool(self.duration)
         return f"{at}: {self.kind} ({self.target}) {duration}".strip()
 

@@ -36,8 +36,7 @@ losses = []
 with outlast.run("run", model, optimizer, scheduler, data=loader, steps=args.steps, checkpoint_every=5) as run:
     for step in run:
         for x, y in step:
-            if step == args.steps:
-                report("last microbatch", False)
+            report("last microbatch" if step == args.steps else "microbatch", False)
             time.sleep(0.02)
             nn.functional.cross_entropy(model(x), y).backward()
         optimizer.step()

@@ -225,6 +225,14 @@ def test_a_client_outlasts_its_timeout_while_the_donor_hashes(monkeypatch: pytes
         assert is_state(fetch([Donor("g0", server.address, TOKEN)], NAME, io_s=1.0, stall_s=60.0))
 
 
+def test_a_download_ends_when_its_silent_donor_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel of a frozen host still accepts connections."""
+    monkeypatch.setattr("outlast.replication.transfer.client._LEFT_S", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(TransferError, match="no data received"):
+        donors = [Donor("g0", f"127.0.0.1:{frozen.getsockname()[1]}", TOKEN)]
+        fetch(donors, NAME, io_s=1000.0, stall_s=1000.0, has_left=lambda name: name == "g0")
+
+
 def test_a_donor_that_dies_midway_leaves_nothing_behind() -> None:
     with donor() as server, donor() as other:
         size = len(server.payloads[NAME].body)
@@ -298,7 +306,7 @@ def test_a_complete_download_stays_complete() -> None:
         unreachable = f"127.0.0.1:{refusing.getsockname()[1]}"
         for name, address in (("a", one.address), ("a", unreachable), ("b", other.address)):
             download.read(Donor(name, address, TOKEN))
-        assert is_state(download.run([]))
+        assert is_state(download.run([], lambda _: False))
 
 
 @contextlib.contextmanager

@@ -185,7 +185,7 @@ class LighthouseClient:
         response = self._call(messages.LEAVE, request, messages.LeaveResponse, timeout_s)
         return response.peer_step if response.peer_alive else None, response.compiling
 
-    def attend(self, name: str, probe: str) -> Iterator[tuple[str, str, bool, int]]:
+    def attend(self, name: str, probe: str, peers: Collection[str] = ()) -> Iterator[tuple[str, str, bool, int]]:
         """Yield `(name, reason, is permanent, time of the preceding quorum in ns)` whenever a group leaves the job.
 
         The stream stays open for the lifetime of this process, so that the lighthouse notices when the process dies.
@@ -194,6 +194,8 @@ class LighthouseClient:
             name: This member's name.
             probe: A host:port on which this process listens. If the stream breaks and the port is closed, the
                 lighthouse considers the process dead.
+            peers: The other members of the last quorum, which may have come from another lighthouse. Those that this
+                one doesn't know count as having left.
 
         Raises:
             UnknownCallError: This lighthouse only detects deaths by heartbeat timeout.
@@ -202,7 +204,9 @@ class LighthouseClient:
         call = self._channel.unary_stream(
             messages.ATTEND, messages.AttendRequest.SerializeToString, messages.Departure.FromString
         )
-        request = messages.AttendRequest(replica_id=name, probe=probe, machine=pid_namespace_id(), pid=os.getpid())
+        request = messages.AttendRequest(
+            replica_id=name, probe=probe, machine=pid_namespace_id(), pid=os.getpid(), peers=peers
+        )
         try:
             for departure in call(request, metadata=self._metadata):
                 yield departure.replica_id, departure.reason, departure.gone, departure.after

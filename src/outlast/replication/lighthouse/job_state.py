@@ -2,7 +2,7 @@
 
 import zlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -158,10 +158,7 @@ class JobState:
             return self.numbers[launch]
         taken = {*self.numbers.values()}
         if not 0 <= previous < MAX_NUMBER or previous in taken:
-            if self.previous is None and now < self.opens_at:
-                raise RejectedError(
-                    "the lighthouse has just started and is discovering live members; retry in a few seconds", "ABORTED"
-                )
+            self._require_known_members(now)
             groups = [_group(name)[1:] for name in (*self.last_seen, *self.gone)]
             taken |= {
                 int(n) // REPLICA_IDS_PER_LAUNCHER * REPLICA_IDS_PER_LAUNCHER
@@ -246,13 +243,22 @@ class JobState:
             self.compiling[name] = now + 2 * self.rules.heartbeat_s
         return self.compiling.get(name, now) > now
 
-    def absent_members(self) -> list[tuple[str, str, bool, int]]:
-        """Return the members of the last quorum that have left since, in the form of `departures`."""
-        return [
-            (name, self.gone.get(name, "it has left"), name in self.gone, self.created_ns)
-            for name in self.previous or ()
-            if name not in self.last_seen
-        ]
+    def absent_members(self, peers: Iterable[str], now: float) -> list[tuple[str, str, bool, int]]:
+        """Return the members of the last quorum and the `peers` that aren't alive, in the form of `departures`.
+
+        Raises:
+            RejectedError: Some are absent, but the live members aren't known yet.
+        """
+        absent = [name for name in dict.fromkeys([*(self.previous or ()), *peers]) if name not in self.last_seen]
+        if absent:
+            self._require_known_members(now)
+        return [(name, self.gone.get(name, "it has left"), name in self.gone, self.created_ns) for name in absent]
+
+    def _require_known_members(self, now: float) -> None:
+        if self.previous is None and now < self.opens_at:
+            raise RejectedError(
+                "the lighthouse has just started and is discovering live members; retry in a few seconds", "ABORTED"
+            )
 
     def peer_has_state(self, name: str) -> bool:
         """Return whether a live replica group other than `name` has the job's newest training state."""

@@ -106,7 +106,7 @@ class MembershipWatcher:
     def _run(self) -> None:
         while not self._closed.is_set():
             try:
-                for name, reason, gone, after in self._client.attend(self._name, self._probe):
+                for name, reason, gone, after in self._client.attend(self._name, self._probe, list(self._stores)):
                     with self._changed:
                         if 0 < after < self._created:  # 0 comes from a lighthouse that has just started
                             continue

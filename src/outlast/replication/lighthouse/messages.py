@@ -74,6 +74,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
         "probe": (2, "string"),  # host:port on which this process listens until it exits
         "machine": (3, "string"),  # `pid_namespace_id()`; the lighthouse can inspect local processes
         "pid": (4, "int64"),
+        "peers": (5, "repeated string"),  # the other members of the caller's last quorum
     },
     "outlast.WaitsRequest": {"replica_id": (1, "string")},
     "outlast.WaitsResponse": {"text": (1, "string")},  # empty if the member has no pending request

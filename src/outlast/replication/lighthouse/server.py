@@ -245,12 +245,13 @@ class LighthouseServer:
                 f"the lighthouse already watches its maximum of {MAX_ATTENDING} training processes",
                 "RESOURCE_EXHAUSTED",
             )
+        missed = entry.job.absent_members(request.peers, self.clock())  # they left while the caller was reconnecting
         self._attending += 1
         is_local = bool(self._machine) and request.machine == self._machine
         entry.attending[call] = Attendee(name, request.pid if is_local else 0)
         call.lost = partial(self._on_stream_lost, entry, name, call)
         call.flush()
-        if missed := entry.job.absent_members():  # the caller may have been reconnecting when they left
+        if missed:
             call.send(_encode_departures(missed))
         if probe := probe_address(request.probe, call.connection.peer):
             self._spawn(self._try_probe(entry, call, probe))

@@ -33,6 +33,8 @@ from outlast.state.checkpoint.serialization import dtype_named
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""
 _PAUSE_S = 0.02
+_LEFT_S = 3.0
+"""How long a download waits for data once all donors have left the job. One that is stopping still sends it."""
 _STREAMS = 2
 """Connections per sending peer, so that one chunk arrives while another is hashed."""
 
@@ -169,6 +171,7 @@ def fetch(
     io_s: float,
     stall_s: float,
     progress: Callable[[], None] = lambda: None,
+    has_left: Callable[[str], bool] = lambda _: False,
     waits: bool = True,
     allocate_body: Callable[[int], memoryview] = allocate_buffer,
 ) -> FetchedPayload:
@@ -180,6 +183,7 @@ def fetch(
         io_s: Time limit for a silent donor, and for one that doesn't have the payload yet.
         stall_s: Time limit for receiving the next chunk from any donor.
         progress: Called for each received chunk.
+        has_left: Returns whether the lighthouse has reported a donor as absent.
         waits: Whether to wait at all for a donor that doesn't have the payload yet.
         allocate_body: Returns the given number of bytes, which the returned tensors then occupy.
 
@@ -187,10 +191,11 @@ def fetch(
         TransferError: No donor that knows the token delivered the complete payload.
     """
     download = _Download(name, io_s, io_s if waits else 0.0, stall_s, progress, allocate_body)
-    fetched = download.run(donors)
+    fetched = download.run(donors, has_left)
     if download.metadata_name is None:
         return fetched
-    text = _Download(download.metadata_name, io_s, 0.0, stall_s, progress).run(download.donors_of_metadata(donors))
+    donors = download.donors_of_metadata(donors)
+    text = _Download(download.metadata_name, io_s, 0.0, stall_s, progress).run(donors, has_left)
     bytes_by_donor = Counter(fetched.donors) + Counter(text.donors)
     return FetchedPayload(_parse_metadata(text), fetched.tensors, fetched.num_bytes + text.num_bytes, bytes_by_donor)
 
@@ -275,7 +280,7 @@ class _Download:
             others = {name for name, each in self._manifests.items() if each.get("metadata") != self.metadata_name}
             return [donor for donor in donors if donor.name not in others and donor.name not in self._errors]
 
-    def run(self, donors: Sequence[Donor]) -> FetchedPayload:
+    def run(self, donors: Sequence[Donor], has_left: Callable[[str], bool]) -> FetchedPayload:
         """Download from the donors, in threads, until all chunks have arrived or every donor has failed."""
         threads = [
             threading.Thread(target=self.read, args=(donor,), name=f"fetch from {donor.name}", daemon=True)
@@ -289,9 +294,11 @@ class _Download:
                 if not any(thread.is_alive() for thread in threads):
                     problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
                     raise TransferError(problems or "no peer is available to send the state")
-                if time.monotonic() > self._progress_at + self._stall_s:
+                remaining = [donor.name for donor in donors if donor.name not in self._errors]
+                limit_s = min(self._stall_s, _LEFT_S) if remaining and all(map(has_left, remaining)) else self._stall_s
+                if time.monotonic() > self._progress_at + limit_s:
                     self._shut_down()
-                    raise TransferError(f"no data received from any peer for {self._stall_s:g} s")
+                    raise TransferError(f"no data received from any peer for {limit_s:g} s")
                 self._changed.wait(0.1)
             self._shut_down()
             assert self._body is not None

@@ -40,7 +40,7 @@ from outlast.replication.lighthouse.http2_frames import (
     frame,
     message,
 )
-from outlast.replication.lighthouse.job_state import JobState
+from outlast.replication.lighthouse.job_state import JobState, RejectedError
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.lighthouse.persistence import StateStore
 from outlast.replication.lighthouse.quorum import QuorumRules
@@ -602,6 +602,33 @@ def test_a_member_that_reconnects_learns_who_has_left_its_quorum(job: Make) -> N
     peers.client.leave("b", "killed", gone=True, timeout_s=5.0)
     departure = peers.pool.submit(next, peers.client.attend("a", "")).result(30)
     assert departure == ("b", "killed", True, quorum.created.ToNanoseconds())
+
+
+def test_a_new_lighthouse_reports_the_peers_that_it_never_knew() -> None:
+    """A peer froze together with the previous lighthouse, and the caller is waiting for it in an all-reduce."""
+    state = JobState(QuorumRules(), opens_at=3.0)
+    state.heartbeat("a", 1.0)
+    assert state.absent_members([], 1.0) == []
+    with pytest.raises(RejectedError, match="has just started"):
+        state.absent_members(["slow", "frozen"], 1.0)
+    state.heartbeat("slow", 2.0)
+    assert state.absent_members(["slow", "frozen"], 3.0) == [("frozen", "it has left", False, 0)]
+
+
+def test_an_all_reduce_is_interrupted_for_a_peer_from_another_lighthouse(
+    server: Server, job: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job("moved").ask("a").result(30)
+    monkeypatch.setenv("OUTLAST_TOKEN", "moved")
+    is_interrupted, is_in_all_reduce, attend = threading.Event(), threading.Event(), LighthouseClient.attend
+    monkeypatch.setattr(LighthouseClient, "attend", lambda *args: attend(*args) if is_in_all_reduce.is_set() else ())
+    watcher = MembershipWatcher(server.url, "a", "", 0.1, lambda gone: is_interrupted.set())
+    watcher.on_quorum(1, {"frozen": "127.0.0.1:1"})
+    assert watcher.missing(["a", "frozen"]) == ""
+    is_in_all_reduce.set()
+    assert is_interrupted.wait(30)
+    assert watcher.missing(["a", "frozen"]) == "frozen: it has left"
+    watcher.close()
 
 
 # torchft -------------------------------------------------------------------------------------------
