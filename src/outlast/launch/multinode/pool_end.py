@@ -68,8 +68,8 @@ class EndWatcher:
             self._earlier = _read_end(files)
         except OSError as e:
             raise StorageError(f"cannot read {files.location}: {e}") from None
-        self._known_end = self._earlier["end"]
-        self.host = PoolHost(journal.store, holder, self._known_end)
+        self._known_ends = {"", self._earlier["end"]}
+        self.host = PoolHost(journal.store, holder, self._earlier["end"])
         threading.Thread(target=self._watch, name="end", daemon=True).start()
 
     def _watch(self) -> None:
@@ -82,17 +82,18 @@ class EndWatcher:
         """Look in the store now. After the end, mark the run directory as finished, which makes its groups exit."""
         with self._lock:
             marker = _read_end(self._files)
-            if (end := marker.pop("end")) not in ("", self._known_end):
+            if (end := marker.pop("end")) not in self._known_ends:
                 if leads(self._journal.read()) or not checkpoint_files.is_done(self._run_dir, marker["step"]):
                     self._journal.note("superseded")
                 checkpoint_files.mark_done(self._run_dir, **marker)
-                self._known_end, self.finished_step = end, marker["step"]
+                self._known_ends.add(end)
+                self.finished_step = marker["step"]
                 self.result = LaunchResult(EXIT_OK, "finished on another host")
         if (run_id := run_briefly(lambda: stored_run_id(self.host.store))) not in (None, "", self._files.run_id):
             found = f"{self.host.store} now holds the run {run_id}, but this host has trained {self._files.run_id}"
             self.result = LaunchResult(EXIT_REFUSED, f"{found}: to join, delete {self._run_dir} and start again")
 
-    def on_idle_launch(self) -> None:
+    def keep_stored_outputs(self) -> None:
         """Keep the stored outputs if this launch, which has trained no step, began after the run's end."""
         if self._earlier["end"] and checkpoint_files.is_done(self._run_dir, self._earlier["step"]):
             self._journal.note("superseded")
@@ -102,8 +103,8 @@ class EndWatcher:
         """Tell the other hosts that this one has finished the run and stored its outputs."""
         with self._lock:
             if marker := checkpoint_files.done_marker(self._run_dir):
-                self._known_end = secrets.token_hex(8)
-                self._files.write("finished", json.dumps({**marker, "end": self._known_end}))
+                self._known_ends.add(end := secrets.token_hex(8))  # first, because a write that fails may still arrive
+                self._files.write("finished", json.dumps({**marker, "end": end}))
 
 
 @dataclass(frozen=True)
@@ -140,11 +141,11 @@ def await_turn(engine: "Engine", is_leader: bool) -> bool | None:
     if engine.step < engine.total_steps:  # the run has been finished without this group
         return None
     leader = engine.coordinator.final_leader
-    first = None if is_leader or leader == group else leader  # this host may have got a cut-off leader's number
+    preferred = None if is_leader or leader == group else leader  # this host may have got a cut-off leader's number
 
     def wait() -> tuple[int | None, str]:
         try:
-            return _await_claim(engine.run_dir, group, first, engine.log), ""
+            return _await_claim(engine.run_dir, group, preferred, engine.log), ""
         except (OSError, UserError) as e:
             return None, str(e)
 
@@ -152,17 +153,17 @@ def await_turn(engine: "Engine", is_leader: bool) -> bool | None:
     if error:
         raise exit_for_error(UnsavedError(f"the run can't finish without its store: {error}; repeat the command"))
     if leader == group:
-        if first is not None:
-            engine.log(f"finishing the run in place of g{first}")
+        if preferred is not None:
+            engine.log(f"finishing the run in place of g{preferred}")
         if (journal := Journal.from_env()) and not leads(journal.read()):
             journal.note("leads", f"g{group}.0")
     return None if leader is None else leader == group
 
 
-def _await_claim(run_dir: Path, group: int, first: int | None, log: Callable[[str], None]) -> int | None:
+def _await_claim(run_dir: Path, group: int, preferred: int | None, log: Callable[[str], None]) -> int | None:
     """Return the group with which this host has claimed the end, or None once another host has finished the run.
 
-    The group `first`, if there is one, gets a head start.
+    The group `preferred`, if there is one, gets a head start.
     """
     host = PoolHost.from_env()
     files, number = StoreFiles(host.store, run_dir), 1
@@ -171,7 +172,7 @@ def _await_claim(run_dir: Path, group: int, first: int | None, log: Callable[[st
     while True:
         try:
             leader, holder = _read_claim(files, number) or (
-                first if answered_at < began_at + HEAD_START_S else None,
+                preferred if answered_at < began_at + HEAD_START_S else None,
                 "",
             )
             is_taken = leader is not None and (holder == host.holder or _is_alive(files, leader, holder))

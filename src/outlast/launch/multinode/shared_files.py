@@ -170,7 +170,7 @@ class StoreFiles:
                 "lighthouse: use a URL on S3, GCS, Azure or a current MinIO rather than a mounted bucket, or start "
                 "`outlast lighthouse` and pass --lighthouse instead of --with-others"
             )
-        self.run_id = self._request(lambda: share_run_id(self._store, self._run_dir, mirrors_store=True))
+        self.run_id = self._request(lambda: share_run_id(self._store, self._run_dir, is_only_store=True))
         self._remote = RemoteFS(f"{self.location}/{self.run_id}")
         with contextlib.suppress(FileNotFoundError):
             self.read("lighthouse")  # rejects another token before anything is written with it

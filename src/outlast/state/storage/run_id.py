@@ -53,13 +53,13 @@ def check_run_id(store: str, run_dir: Path) -> str:
     return stored
 
 
-def share_run_id(store: str, run_dir: Path, *, mirrors_store: bool = False) -> str:
+def share_run_id(store: str, run_dir: Path, *, is_only_store: bool = False) -> str:
     """Give a store and a run directory the same id, and return it. The driver's errors propagate.
 
     Args:
         store: The store's URL.
         run_dir: The run directory.
-        mirrors_store: Whether the directory has only ever had this store, so that a store without an id was emptied.
+        is_only_store: Whether the directory has only ever had this store, so that a store without an id was emptied.
 
     Raises:
         ConfigError: The run directory has the progress of another run.
@@ -67,7 +67,7 @@ def share_run_id(store: str, run_dir: Path, *, mirrors_store: bool = False) -> s
     own = read_run_id(run_dir)
     if not (stored := check_run_id(store, run_dir)):
         continues = bool(own) and _has_progress(run_dir)
-        if continues and mirrors_store:
+        if continues and is_only_store:
             raise ConfigError(
                 f"{store} has been emptied since it held the run {own}, which is still in {run_dir}: to start a new "
                 f"run, delete or rename that directory; to continue the old one, delete only {run_dir / NAME}"

@@ -33,8 +33,8 @@ def test_only_a_directory_with_progress_is_rejected_for_its_id(tmp_path):
     assert share_run_id(str(tmp_path / "yesterday"), aborted) == earlier
     store = str(tmp_path / "today")
     with pytest.raises(ConfigError, match="has been emptied"):
-        share_run_id(store, trained, mirrors_store=True)
-    assert share_run_id(store, aborted, mirrors_store=True) != earlier
+        share_run_id(store, trained, is_only_store=True)
+    assert share_run_id(store, aborted, is_only_store=True) != earlier
     with pytest.raises(ConfigError, match=f"holds the run {earlier}"):
         share_run_id(store, trained)
     assert read_run_id(trained) == earlier
