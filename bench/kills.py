@@ -103,13 +103,6 @@ def start_outlast(work: Workload, directory: Path, stack: ExitStack, torchrun: b
     return job
 
 
-def start_titan_on_outlast(work: Workload, directory: Path, stack: ExitStack, peer: Peer) -> OutlastJob:
-    """Start torchtitan's trainer with `outlast launch`."""
-    job = OutlastJob(directory / "titan_on_outlast", work.batch * work.groups)
-    _start(peer.launch_command(job.run_dir, work), directory / "titan_on_outlast.log", peer.env(work), stack)
-    return job
-
-
 class TorchtitanJob:
     """A torchtitan job: torchft's lighthouse, and one torchrun per group that restarts its trainer."""
 
@@ -190,20 +183,15 @@ def measure(job: Job, args: argparse.Namespace) -> dict[str, Any]:
     return {k: round(v, 2) for k, v in result.items()} | {"agree": job.agree(), "kills": kills}
 
 
-def add_schedule_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the flags that `measure` reads, and `--folder`."""
+def main() -> int:
+    parser = argparse.ArgumentParser("bench/kills.py", description=(__doc__ or "").split("\n")[0])
+    add_peer_arguments(parser)
     parser.add_argument("--groups", type=int, default=2, help="number of replica groups")
     parser.add_argument("--kills", type=int, default=8, help="number of kills")
     parser.add_argument("--every", type=float, default=15.0, help="seconds between kills")
     parser.add_argument("--calm", type=float, default=20.0, help="seconds before the first kill")
     parser.add_argument("--seed", type=int, default=0, help="random seed for choosing the victims")
     parser.add_argument("--folder", type=Path, help="keep the runs and logs here (default: a temporary directory)")
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser("bench/kills.py", description=(__doc__ or "").split("\n")[0])
-    add_peer_arguments(parser)
-    add_schedule_arguments(parser)
     args = parser.parse_args()
     work = replace(WORKLOAD, groups=args.groups)
     result: dict[str, Any] = {"bench": "kills"}

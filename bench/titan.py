@@ -1,10 +1,9 @@
 """Compare torchtitan on outlast with torchtitan on torchft, on CPU: the same trainer, config and model.
 
     bench/peer/setup                                          # once: installs torchtitan
-    python bench/titan.py [--rounds 2] [--kills 5]            # about 5 minutes
+    python bench/titan.py [--rounds 2]                        # about 2 minutes
 
-Step times are measured as in compare.py, and the throughput under kills as in kills.py, which describe the keys of the
-JSON line. `--rounds 0` and `--kills 0` skip a part.
+Step times are measured as in compare.py, which describes the keys of the JSON line.
 """
 
 import argparse
@@ -12,13 +11,11 @@ import json
 import signal
 import sys
 import tempfile
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import compare
-import kills
 from torchtitan_peer import Peer, require_peer
 
 
@@ -32,21 +29,12 @@ def compare_steps(args: argparse.Namespace, directory: Path, peer: Peer) -> dict
     return compare.ratio(*seconds.values())
 
 
-def compare_kills(args: argparse.Namespace, directory: Path, peer: Peer) -> dict[str, Any]:
-    """Return the throughput that each job keeps under the same kills."""
-    work, result = replace(kills.WORKLOAD, groups=args.groups, accumulation=args.accumulation), dict[str, Any]()
-    for name, start in (("outlast", kills.start_titan_on_outlast), ("torchft", kills.TorchtitanJob)):
-        with ExitStack() as stack:
-            result[name] = kills.measure(start(work, directory, stack, peer), args)
-    return result
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         "bench/titan.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    kills.add_schedule_arguments(parser)
-    parser.set_defaults(kills=5)
+    parser.add_argument("--groups", type=int, default=2, help="number of replica groups")
+    parser.add_argument("--folder", type=Path, help="keep the runs and logs here (default: a temporary directory)")
     parser.add_argument("--rounds", type=int, default=2, help="rounds of ten timed steps, each in fresh processes")
     parser.add_argument("--batch", type=int, default=2, help="sequences per group in a timed step")
     parser.add_argument("--accumulation", choices=["exact", "float"], default="float", help="float has fixed shares")
@@ -59,13 +47,10 @@ def main() -> None:
         parent.mkdir(parents=True, exist_ok=True)
         directory = Path(tempfile.mkdtemp(prefix="titan-", dir=parent))
         try:
-            if args.rounds:
-                result["step time, outlast / torchft"] = compare_steps(args, directory, peer)
-            if args.kills:
-                result |= compare_kills(args, directory, peer)
+            result["step time, outlast / torchft"] = compare_steps(args, directory, peer)
         except (ChildProcessError, TimeoutError) as e:
             raise SystemExit(f"bench/titan.py: {e}; pass --folder to keep the logs") from None
-    print(json.dumps(result | {"accumulation": args.accumulation, "groups": args.groups, "every": args.every}))
+    print(json.dumps(result | {"accumulation": args.accumulation, "groups": args.groups}))
 
 
 if __name__ == "__main__":

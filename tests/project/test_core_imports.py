@@ -4,13 +4,13 @@ import json
 import re
 import subprocess
 import sysconfig
-import textwrap
 import venv
 from importlib.metadata import distribution
 from pathlib import Path
 
 from packaging.requirements import Requirement
 from paths import ROOT
+from readme import converted_loop
 
 from outlast.audit import audit
 from outlast.events import read_events
@@ -66,8 +66,7 @@ def minimal_python(directory: Path) -> Path:
 def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Path) -> None:
     python = minimal_python(tmp_path / "venv")
     assert subprocess.run([python, "-c", "import pyarrow"], capture_output=True).returncode
-    loop = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
-    (tmp_path / "train.py").write_text(SCRIPT.format(loop=textwrap.dedent(loop)))
+    (tmp_path / "train.py").write_text(SCRIPT.format(loop=converted_loop()))
     launch = ["-m", "outlast.cli", "launch", "train.py", "--run-dir=launched", "--groups=2", "--page=off"]
     for words in (["train.py"], [*launch, "--fault_tolerance.min_replica_size=2"]):  # so the killed group must heal
         done = subprocess.run([python, *words], cwd=tmp_path, capture_output=True, text=True, timeout=300)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from forked import Forked, outlast
 from paths import ROOT
+from readme import converted_loop
 
 from outlast.state.storage import checkpoint_files
 
@@ -85,7 +86,6 @@ def test_both_examples_train_and_a_kill_leaves_the_digest_unchanged(tmp_path: Pa
 
 
 def test_readme_example_runs(tmp_path: Path) -> None:
-    shown = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    (tmp_path / "train.py").write_text(PREAMBLE + shown[0].replace("epochs=10", "epochs=2"))
+    (tmp_path / "train.py").write_text(PREAMBLE + converted_loop().replace("epochs=10", "epochs=2"))
     assert len(run(tmp_path / "train.py", tmp_path).splitlines()) == 2
     assert digest(tmp_path / "runs" / "mine")
