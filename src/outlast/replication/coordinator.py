@@ -656,7 +656,8 @@ class ReplicatedCoordinator(Coordinator):
             links = bucket_links(engine, self.name, self.heartbeat, timeouts, self._bucket, lambda: self._protocol.step)
         else:
             links = direct_links(engine, self.name, self.heartbeat, timeouts)
-        self._links, self.membership, self.collectives = links, links.membership, links.collectives
+        self._links = links  # its rendezvous store listens only as long as it is referenced
+        self.membership, self.collectives = links.membership, links.collectives
         self.recovery, self.items = links.recovery, links.items
         self.quorums = QuorumClient(engine, self.name, self.lighthouse, links, self.heartbeat, timeouts)
         self._away = ExitStack()

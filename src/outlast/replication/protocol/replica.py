@@ -234,10 +234,11 @@ class Replica:
         result = yield effects.RequestQuorum(request, bool(p.held), optional)
         self._quorum_failed = isinstance(result, Failed)
         if isinstance(result, Failed):
-            yield from self._emit_retry(result.reason)
             status = yield effects.PollStatus()
             if not self._should_continue(status):
                 yield from self._leave()  # there is no time to wait for it
+            if not (self.at_end or status.done):  # no step is left to retry, and the peers may have exited
+                yield from self._emit_retry(result.reason)
             if result.permanent and not self.at_end:
                 raise StorageError(
                     f"{result.reason}; the lighthouse has been unreachable for too long: check that it is running"
