@@ -60,7 +60,7 @@ class OutputCopier:
             return True, f"the run had finished, so no file in {self._address} is replaced; see `outlast docs machines`"
         left = find_left_out(self.journal, records, copied)
         named = ", ".join(left[:_MAX_NAMED]) + f" and {len(left) - _MAX_NAMED:,} more" * (len(left) > _MAX_NAMED)
-        rest = f"; left out (see `outlast docs outputs`): {named}" * bool(left)
+        rest = f"; not copied (see `outlast docs outputs`): {named}" * bool(left)
         return True, f"copied {pluralize(len(copied), 'file')} to {self._address}{rest}"
 
     def _copy_last(self, is_finished: bool) -> set[Path]:

@@ -59,6 +59,14 @@ def test_a_log_continues_on_a_new_host_without_a_second_header(tmp_path: Path, a
     assert second.copy() == {"out/loss.csv": "step\n1\n2\n3\n", "out/model": "old"}
 
 
+def test_what_is_not_copied_is_a_trainers_checkpoint_rather_than_its_output_directory(tmp_path: Path) -> None:
+    host = Host(tmp_path / "a", tmp_path / "store")
+    (host.cwd / "out").mkdir()
+    assert not find_left_out(host.journal, host.journal.read(), set())
+    host.journal.note("resumable", str(host.write("out/checkpoint-4/model", "").parent))
+    assert find_left_out(host.journal, host.journal.read(), set()) == ["out/checkpoint-4"]
+
+
 def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host, logs = Host(tmp_path / "a", tmp_path / "store"), []
     for name, value in host.journal.to_env().items():

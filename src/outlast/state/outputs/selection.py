@@ -60,13 +60,14 @@ def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list
     """Return what has changed beside the program's outputs and in its working directory, but isn't copied."""
     restored = (path_of(journal, name) for name in records["sent"])
     known = {path.resolve() for path in (*copied, *restored, Path(journal.run_dir), Path(journal.store))}
-    known |= {parent for path in known for parent in path.parents}
-    directories = {path.parent for path in (*copied, *map(Path, records["resumable"]))}
+    resumable = [*map(Path, records["resumable"])]
+    known |= {parent for path in (*known, *map(Path.resolve, resumable)) for parent in path.parents}
+    directories = {path.parent for path in (*copied, *resumable)}
     directories |= {*map(Path, records["place"])}
     directories = {each for each in directories if not each.is_relative_to(journal.run_dir)} | {Path(journal.cwd)}
     launched_ns, console = min(records["launch"], default=0), Path("/proc/self/fd/1").resolve()
     found = {path.resolve() for d in directories for path in d.glob("[!._]*") if _changed_since(path, launched_ns)}
-    found -= known | {console}
+    found = {path for path in found - known - {console} if not path.is_dir() or any(path.glob("*"))}
     return sorted(str(path).removeprefix(f"{journal.cwd}/") for path in found if found.isdisjoint(path.parents))
 
 
