@@ -179,7 +179,7 @@ class Process:
     def refusal(self, expected: int = 2) -> str:
         """Wait for the process to exit with that code and a one-line error, and return that line."""
         code = self.end()
-        notices = ("run directory ", f"{STEPS} steps read the text ", NO_TRITON)
+        notices = ("run directory ", f"{STEPS} steps are ", NO_TRITON)
         lines = [line for line in self.output().splitlines() if not line.startswith(notices)]
         assert (code, len(lines)) == (expected, 1), self.output()
         assert lines[0].startswith("outlast: "), lines

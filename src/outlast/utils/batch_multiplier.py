@@ -53,7 +53,11 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
     lines = list[str]()
     if batch_multiplier() > 1:
         size = f" of {samples} samples: the global batch size is {microbatches * samples}" if samples else ""
-        size += f"; an epoch has {epoch_steps} steps, so size per-step schedules by that" if epoch_steps else ""
+        size += (
+            f"; an epoch has {epoch_steps} steps, so use that instead of len(loader) in a scheduler"
+            if epoch_steps
+            else ""
+        )
         lines.append(f"{multiplier_flag()}: each step has {microbatches} microbatches{size}")
     if microbatches < workers and not data_parallel():  # with that option, further groups are meant as spares
         lines.append(

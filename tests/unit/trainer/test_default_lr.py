@@ -56,6 +56,6 @@ def test_config_command_reports_epochs_and_warns_of_many(tmp_path: Path, capsys:
     prepare([tmp_path / "text.txt"], tmp_path / "corpus")
     settings = [f"--data.path={tmp_path / 'corpus'}", "--training.seq_len=32", "--training.global_batch_size=4"]
     assert main(["config", *settings, "--training.steps=36"]) == 0
-    assert "36 steps read the text 2.03 times" in (out := capsys.readouterr().out) and "warning" not in out
+    assert "36 steps are 2.03 epochs of the text" in (out := capsys.readouterr().out) and "warning" not in out
     assert main(["config", *settings, "--training.steps=4000"]) == 0
-    assert "warning: 4,000 steps read the text 225 times" in capsys.readouterr().out
+    assert "warning: 4,000 steps are 225 epochs of the text" in capsys.readouterr().out

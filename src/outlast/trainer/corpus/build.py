@@ -132,7 +132,7 @@ def count_epochs(config: Config, sizes: list[int], weights: list[float]) -> floa
 def describe_epochs(config: Config, epochs: float) -> str:
     """Return a log line that reports the run's epochs, worded as a warning if the model is likely to overfit."""
     steps = config.training.steps
-    summary = f"{steps:,} steps read the text {epochs:{',.0f' if epochs >= 100 else '.3g'}} times (epochs)"
+    summary = f"{steps:,} steps are {epochs:{',.0f' if epochs >= 100 else '.3g'}} epochs of the text"
     if epochs <= _TOO_MANY_EPOCHS:
         return summary
     suggested_steps = max(1, int(steps * _USUAL_EPOCHS / epochs))
