@@ -10,13 +10,12 @@ from torch.amp.grad_scaler import GradScaler
 from outlast.config import FaultToleranceSettings
 from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
 from outlast.errors import ConfigError
+from outlast.events import MAX_EPOCHS
 from outlast.parallel.mesh import SAMPLE_DIMS, MeshLayout
 from outlast.utils.log import logger
 
 MAX_MICROBATCHES = 1_000_000
 """Maximum microbatches per step of a custom loop. The accumulator keeps counters for each."""
-MAX_EPOCHS = 900_000
-"""Maximum epochs of a custom loop. A run of unknown length encodes them in its number of steps."""
 
 
 def check_flag(name: str, value: object) -> None:

@@ -247,7 +247,7 @@ class StepSequence:
         if is_semi_sync or (step.has_begun and not step.settled):
             where = "semi-synchronous training" if is_semi_sync else "its microbatch loop"
             raise UserError(
-                f"the loop over the steps was left in step {step} of {engine.total_steps}, in {where}, so the steps "
+                f"the loop over the steps was left in step {step}, in {where}, so the steps "
                 "since the last checkpoint are lost: to stop early, call run.end() instead of break or return"
             )
         if not self.is_repeating:

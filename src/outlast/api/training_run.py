@@ -41,7 +41,7 @@ from outlast.errors import (
     WeightsLostError,
     exit_for_error,
 )
-from outlast.events import SCRIPT_TRAINER
+from outlast.events import SCRIPT_TRAINER, known_steps
 from outlast.gradients.norms import norm_by_rows
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import use_script_device
@@ -326,8 +326,8 @@ class Run:
                 # Without a checkpoint, a peer has the state.
                 is_saved = checkpoint_files.newest_unverified_step(engine.run_dir) >= engine.step
                 engine.log(
-                    f"stopped after step {engine.step} of {engine.total_steps}{', with a checkpoint' * is_saved}: "
-                    "run the same command to resume"
+                    f"stopped after step {engine.step} of {known_steps(engine.total_steps) or '?'}"
+                    f"{', with a checkpoint' * is_saved}: run the same command to resume"
                 )
             if code:
                 self._call_displaced_handlers()
@@ -363,7 +363,7 @@ class Run:
         engine = self._engine
         if self.front_end.has_fixed_loop or engine.stop.is_hurried:  # the script may have caught a KeyboardInterrupt
             raise UserError(
-                f"the loop over the steps was interrupted in step {self._sequence.current} of {engine.total_steps}, so "
+                f"the loop over the steps was interrupted in step {self._sequence.current}, so "
                 "the steps since the last checkpoint are lost"
             )
         self._sequence.leave()

@@ -14,6 +14,7 @@ from outlast.audit.event_source import fetch_event_files, open_run, stream_event
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.verdict import Audit, Comparison, audit_run, compare
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, UserError
+from outlast.events import known_steps
 from outlast.utils.cli_args import Parser
 from outlast.utils.formatting import pluralize, to_jsonable
 from outlast.utils.plain_text import single_line
@@ -173,7 +174,7 @@ def _summary(a: Audit, name: str) -> Table:
     table.add_column(style="dim", no_wrap=True)
     table.add_column(overflow="fold")
     count = len(a.broken) - len(a.suspect)
-    problems = ["suspect steps"] * bool(a.suspect) + [f"{count} violation{'s' * (count > 1)}"] * bool(count)
+    problems = ["suspect steps"] * bool(a.suspect) + [pluralize(count, "violation")] * bool(count)
     verdict = f"[bold red]{', '.join(problems)}[/]" if a.broken else "[bold green]all checks passed[/]"
     if a.finished and not a.rounds and (unchecked := a.steps - a.committed_steps):
         verdict += f", but {pluralize(unchecked, 'step')} had no events to check"
@@ -182,10 +183,10 @@ def _summary(a: Audit, name: str) -> Table:
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
         table.add_row("groups, process starts", f"{a.groups}, {a.lives}")
         return table
-    rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
+    rounds, unfinished = f" in {len(a.rounds.history)} rounds" if a.rounds else "", " (not finished)" * (not a.finished)
     rows = [
         ("verdict", verdict),
-        ("steps committed", f"{a.committed_steps} of {a.steps}{rounds}{'' if a.finished else ' (not finished)'}"),
+        ("steps committed", f"{a.committed_steps} of {known_steps(a.steps) or '?'}{rounds}{unfinished}"),
         ("each microbatch used once", _yes_no(a.units_exactly_once)),
         ("each sample used once", _yes_no(a.samples_exactly_once)),
         *([("averaging weights correct", _yes_no(a.rounds.weights_right))] if a.rounds else ()),
@@ -198,7 +199,7 @@ def _summary(a: Audit, name: str) -> Table:
         ("goodput", "none" if a.goodput is None else f"{a.goodput:.3f}"),
         *(_semisync_rows(a, a.rounds) if a.rounds else [("microbatches redone", str(a.redone_units))]),
         *([("microbatches rechecked", f"{a.checked_units}, each by a second group")] if a.checked_units else ()),
-        ("committed twice", _format_steps(a.twice_committed, "rounds" if a.rounds else "steps")),
+        ("committed twice", _format_steps(a.twice_committed, "round" if a.rounds else "step")),
     ]
     for row in rows:
         table.add_row(*row)
@@ -206,7 +207,9 @@ def _summary(a: Audit, name: str) -> Table:
 
 
 def _describe_shares(a: Audit) -> str:
-    return f"{pluralize(a.shares[0], 'term')} of {pluralize(a.shares[1], 'share')}" if a.shares else "no fixed order"
+    if not a.shares:
+        return "in no fixed order"
+    return f"in the order of {pluralize(a.shares[0], 'group')} with {pluralize(a.shares[1], 'rank')}"
 
 
 def _semisync_rows(a: Audit, r: SemiSyncStats) -> list[tuple[str, str]]:
@@ -221,14 +224,14 @@ def _semisync_rows(a: Audit, r: SemiSyncStats) -> list[tuple[str, str]]:
     return [
         ("inner steps lost", lost),
         ("unsynchronized updates lost", _format_unsent(r, r.never_sent) or "none"),
-        ("updates excluded", _format_steps(tuple(c.round for c in r.history if c.excluded), "rounds")),
+        ("updates excluded", _format_steps(tuple(c.round for c in r.history if c.excluded), "round")),
         ("sent by all groups", sent),
     ]
 
 
 def _format_steps(steps: tuple[int, ...], noun: str) -> str:
     shown = ", ".join(map(str, steps[:MAX_SHOWN])) + (" …" if len(steps) > MAX_SHOWN else "")
-    return f"{len(steps)} {noun}: {shown}" if steps else "none"
+    return f"{pluralize(len(steps), noun)}: {shown}" if steps else "none"
 
 
 def _yes_no(value: bool | None) -> str:
@@ -252,9 +255,8 @@ def _describe_comparison(comparison: Comparison, audits: list[Audit]) -> str:
         where = f"{noun} {d.step}, " if d.step else ""
         text = f"different trajectories: {where}{d.field} is {d.a!r} in the first run and {d.b!r} in the second"
         if d.step and audits[0].shares != audits[1].shares:  # at step 0, the settings differ
-            text += (
-                f"; they round differently, because their shares differ: {' and '.join(map(_describe_shares, audits))}"
-            )
+            first, second = map(_describe_shares, audits)
+            text += f"; they round differently, because the first adds gradients {first}, and the second {second}"
         return text
     if not comparison.same:
         return f"cannot compare trajectories: no {noun} was committed in both runs"

@@ -26,7 +26,7 @@ from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage.run_identity import NUMERICS_KEY, UNSAID, differences, display_name, numerics_version
+from outlast.state.storage.run_identity import NUMERICS_KEY, UNSAID, describe_changes, differences, numerics_version
 
 COMPARED_FIELDS = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skipped")
 """The fields of a committed step that must be bitwise identical for two runs to count as the same."""
@@ -52,7 +52,7 @@ class Audit:
     """The result of auditing a run.
 
     Attributes:
-        steps: The run's total number of steps, or 0 if no group ever started.
+        steps: The run's total number of steps, or 0 if no group ever started. See `outlast.events.known_steps`.
         committed_steps: The number of distinct steps that were committed.
         finished: Whether all steps were committed.
         groups: The number of replica groups.
@@ -251,7 +251,7 @@ def _describe_change(change: Change) -> str:
     if isinstance(change, Upgrade):
         old, new = change.changes[NUMERICS_KEY]
         return f"after step {change.step} the run continued with outlast's numerics {new} (previously {old})"
-    changed = ", ".join(f"{display_name(key)} from {old!r} to {new!r}" for key, (old, new) in change.changes.items())
+    changed = describe_changes(change.changes)
     if isinstance(change, Branch):
         text = f"branched from {change.parent} after step {change.step}"
         text += f", without the data of that run's steps {change.skip}" if change.skip else ""

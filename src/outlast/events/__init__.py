@@ -27,6 +27,8 @@ HASH_BITS = 48
 """Width of a sample's hash in events, chosen so that the sum of 32,768 hashes fits in 63 bits."""
 OPEN_ENDED_STEPS = 99_000_000
 """A run with at least this many steps has no known length: it lasts until the script ends it."""
+MAX_EPOCHS = 900_000
+"""Maximum epochs of a custom loop. A run of unknown length encodes them in its number of steps."""
 SCRIPT_TRAINER = "a script"
 """The `trainer` in the `start` event of a program that calls `outlast.run`, directly or through an integration."""
 MAX_EVENT_BYTES = 8 << 20
@@ -378,6 +380,11 @@ def parse_events(
 def is_silent(alive_at: float, last_event_at: float, now: float) -> bool:
     """Return whether all hosts are lost, given the times of the last `alive` event and of the last of any kind."""
     return last_event_at - alive_at < SILENCE_S < now - last_event_at  # without a launcher, silence proves nothing
+
+
+def known_steps(steps: int) -> int:
+    """Return a run's number of steps, or 0 if that only stands for an unknown length, such as a stream's."""
+    return steps if steps < OPEN_ENDED_STEPS else 0
 
 
 def describe_exclusion(event: Mapping[str, Any]) -> str:

@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from outlast.events import OPEN_ENDED_STEPS, SCRIPT_TRAINER
+from outlast.events import SCRIPT_TRAINER, known_steps
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.utils.formatting import format_duration
@@ -101,7 +101,7 @@ class Progress:
             self.reached[incarnation] = event["step"]
             if kind == "start":
                 self.incarnations[group] = incarnation
-                self.steps = event["steps"] if event["steps"] < OPEN_ENDED_STEPS else 0
+                self.steps = known_steps(event["steps"])
                 self._counts_tokens = event.get("trainer") != SCRIPT_TRAINER
             if kind != "commit":
                 self.step = max(self.step, event["step"])

@@ -58,7 +58,8 @@ def test_fewer_or_more_groups_compute_the_same_bits(home: Path, groups: int) -> 
 def test_the_audit_names_other_shares(home: Path) -> None:
     launch(home, "halves", "train.py", "--groups=2", "--batch-multiplier=3", "--training.accumulation=float")
     done = outlast("audit", "killed", "halves", cwd=home)
-    assert done.returncode == EXIT_FAILED and "shares differ: 3 terms of 1 share and 2 terms of 1 share" in done.stdout
+    assert done.returncode == EXIT_FAILED
+    assert "3 groups with 1 rank, and the second in the order of 2 groups with 1 rank" in done.stdout
     assert replay_json(home / "halves", "--verify")["matched_steps"] == 12
 
 

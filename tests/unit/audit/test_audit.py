@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from outlast.audit import Difference, Incident, audit, audit_command, compare, incident_table
+from outlast.events import OPEN_ENDED_STEPS
 from outlast.tools.docs import docs_command
 from outlast.trainer.commands.terminal_plot import loss_curve
 
@@ -340,6 +341,15 @@ def test_the_shares_are_those_with_which_all_steps_were_committed() -> None:
     assert [shares(0, ()), shares(0, (0, 1)), shares(4, (0, 1))] == [(2, 1), (3, 1), None]
 
 
+def test_a_stream_has_no_number_of_steps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = FakeRun(steps=OPEN_ENDED_STEPS + 2)
+    run.start(0)
+    run.run(to=4).emit("change", 0, step=4, changes={"steps": [OPEN_ENDED_STEPS + 2, OPEN_ENDED_STEPS + 3]})
+    assert audit_command([write(tmp_path, run.events)]) == 0
+    out = capsys.readouterr().out
+    assert "4 of ? (not finished)" in out and "steps from 2 epochs to 3 epochs" in out, out
+
+
 def test_a_comparison_says_if_the_accumulation_differs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def stored(name: str, shares: list[int] | None, salt: float = 0.0, accumulation: str = "float") -> str:
         run = FakeRun(accumulation=accumulation)
@@ -347,12 +357,12 @@ def test_a_comparison_says_if_the_accumulation_differs(tmp_path: Path, capsys: p
         run.salt = salt
         return write(tmp_path / name, with_shares(run.run(to=8).end(), shares))
 
-    first = stored("first", [2, 1])
+    first, order = stored("first", [2, 1]), "the first adds gradients in the order of 2 groups with 1 rank"
     for other, code, ending in [
         (stored("equal", [1, 2]), 0, "all bitwise identical"),
         (stored("faulty", [2, 1], 1e-9), 1, "in the second"),
-        (stored("ranks", [1, 2], 1e-9), 1, "their shares differ: 2 terms of 1 share and 1 term of 2 shares"),
-        (stored("free", None, 1e-9), 1, "their shares differ: 2 terms of 1 share and no fixed order"),
+        (stored("ranks", [1, 2], 1e-9), 1, f"{order}, and the second in the order of 1 group with 2 ranks"),
+        (stored("free", None, 1e-9), 1, f"{order}, and the second in no fixed order"),
         (stored("exact", None, 1e-9, "exact"), 1, "is 'float' in the first run and 'exact' in the second"),
     ]:
         assert audit_command([first, other]) == code

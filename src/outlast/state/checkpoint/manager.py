@@ -28,7 +28,7 @@ from outlast.state.checkpoint.suspect_log import SuspectLog
 from outlast.state.checkpoint.tensor_files import CheckpointTensors
 from outlast.state.checkpoint.writer import WriterThread, error_message, free_bytes
 from outlast.state.storage import checkpoint_files, rollback
-from outlast.state.storage.run_identity import display_name
+from outlast.state.storage.run_identity import describe_changes
 from outlast.utils.atomic_fs import has_unfinished_write, staging_dir, writer_progress
 from outlast.utils.stop_token import StopToken
 
@@ -201,8 +201,7 @@ class CheckpointManager:
         self.log(text)
         if changed:
             self.events.emit("change", step=step, changes=changed)
-            changes = (f"{display_name(key)} from {old!r} to {new!r}" for key, (old, new) in changed.items())
-            self.log(f"changed settings: {', '.join(changes)}")
+            self.log(f"changed settings: {describe_changes(changed)}")
         return saved
 
     def check_disk_space(self, state: Mapping[str, Tensor]) -> None:

@@ -5,8 +5,11 @@ A checkpoint's metadata holds the run's fingerprint (`trajectory`) and the delib
 """
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
+
+from outlast.events import MAX_EPOCHS, OPEN_ENDED_STEPS
+from outlast.utils.formatting import pluralize
 
 Metadata = Mapping[str, Any]
 """The contents of a checkpoint's `state.json`."""
@@ -169,7 +172,7 @@ def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
         if key.startswith("Given."):
             key = display_name(key)
         elif key not in (INITIAL_STATE, FROZEN) and not (str(old).startswith("#") and str(new).startswith("#")):
-            parts.append(f"{display_name(key)} = {_format_value(old)}, this run has {_format_value(new)}")
+            parts.append(f"{display_name(key)} = {_format_value(key, old)}, this run has {_format_value(key, new)}")
             continue
         is_initial_state = key == INITIAL_STATE
         name = "the initial frozen parameters" if key == FROZEN else key
@@ -178,10 +181,18 @@ def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
     return "; and with ".join(parts) + more
 
 
-def _format_value(value: Any) -> str:
+def describe_changes(changes: Mapping[str, Sequence[Any]]) -> str:
+    """Format deliberate changes of a fingerprint, given the old and the new value of each key."""
+    texts = ((display_name(key), *(_format_value(key, value) for value in values)) for key, values in changes.items())
+    return ", ".join(f"{name} from {old} to {new}" for name, old, new in texts)
+
+
+def _format_value(key: str, value: Any) -> str:
     """Format a fingerprint value for an error message. Values from a user's script are `repr` strings already."""
     if value is None:
         return "(not set)"
+    if key == "steps" and isinstance(value, int) and (epochs := value - OPEN_ENDED_STEPS) >= 0:
+        return pluralize(epochs, "epoch") if epochs <= MAX_EPOCHS else "no limit"
     is_repr = isinstance(value, str) and re.fullmatch(r"True|False|None|-?\d+(\.\d+)?(e[-+]\d+)?|['\[].*", value)
     return value if is_repr else repr(value)
 

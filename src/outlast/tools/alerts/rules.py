@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
-from outlast.events import describe_exclusion, describe_outage
+from outlast.events import describe_exclusion, describe_outage, known_steps
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.state.storage.store_outage import SETTLE_S, StoreOutage, is_store_failure
 from outlast.utils.formatting import format_duration
@@ -176,7 +176,7 @@ class AlertRules:
             yield from self._open_problem("unsaved", text, self._checkpoint_step)
 
     def _progress(self) -> str:
-        return f"at step {self._step} of {self._steps or '?'}"
+        return f"at step {self._step} of {known_steps(self._steps) or '?'}"
 
     def _open_problem(self, cause: str, text: str, marker: float, subject: str = "") -> Iterator[Alert]:
         if cause + subject not in self._open:

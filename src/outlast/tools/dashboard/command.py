@@ -31,7 +31,10 @@ class StatusLine:
         """Return the status line as of the Unix time `now`."""
         with self._run.lock:
             status = run_status(self._run.state, now, self._run.run_dir)
-        alive = sum(state not in ("gone", "paused") for state in status["groups"].values())
+            quorum = self._run.state.newest.get("quorum")
+        # As a launcher counts in a pool. A store may lack a member's events, and a lost host's groups stay gone.
+        members = {name.partition(":")[0] for name in quorum["members"]} if quorum else {*status["groups"]}
+        members -= {group for group, state in status["groups"].items() if state in ("gone", "paused")}
         self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
         age_s, save, at_risk = status["step_age_s"], status["save"], status["at_risk"]
         parts = [
@@ -44,7 +47,7 @@ class StatusLine:
             + f" and up to {format_duration(at_risk['unreported_s'])} unreported" * bool(at_risk["unreported_s"]),
             f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
             f"{status['tokens_s']:,.0f} {status['target_name']}s/s" if status["tokens_s"] else "",
-            f"groups {alive}/{len(status['groups'])}" if status["groups"] else "",
+            f"groups {len(members)}" if status["state"] in ("training", "waiting") else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
             status["why"],
             *status["suspect"],

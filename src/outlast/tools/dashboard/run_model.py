@@ -10,7 +10,7 @@ from typing import Any
 
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.labels import Labels
-from outlast.events import is_silent, parse_event
+from outlast.events import is_silent, known_steps, parse_event
 from outlast.events.checks import EventChecker, count_microbatches, describe_damage, group_number
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.state.storage.checkpoint_store import CheckpointStore
@@ -49,7 +49,7 @@ class RunState:
         self.steps = StepSeries()
         self.timeline = GroupTimeline()
         self.total_steps = 0
-        """The run's total number of steps."""
+        """The run's total number of steps, or 0 if that is unknown."""
         self.labels = Labels()
         """The labels of loss and throughput. Nothing is assumed before the first `start` event."""
         self.last_event_at = 0.0
@@ -162,7 +162,7 @@ class RunState:
     def _add_event(self, source: str, event: Event, line: bytes) -> None:
         match event["kind"]:
             case "start":
-                self.total_steps = event["steps"]
+                self.total_steps = known_steps(event["steps"])
                 self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
                 self._incarnation(source, line)
             case "exit" if incarnation := self.timeline.incarnations.get(source):

@@ -16,7 +16,8 @@ from werkzeug.test import Client
 
 from outlast.audit import audit
 from outlast.errors import ConfigError
-from outlast.events import read_events, to_line
+from outlast.events import OPEN_ENDED_STEPS, read_events, to_line
+from outlast.launch.console import Progress
 from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at, parse_address
 from outlast.state.storage import event_sync
 from outlast.state.storage.checkpoint_store import CheckpointStore
@@ -266,6 +267,21 @@ def test_a_bucket_outage_explains_the_wait_and_is_an_incident(tmp_path: Path) ->
     assert run_status(load_state(tmp_path / "after"), run.t)["state"] == "training"
     assert incidents_shown(tmp_path / "after") == [("bucket", 0, 302.0)]
     assert [(i.kind, i.gap_s) for i in audit(run.events).incidents] == [("bucket", 302.0)]
+
+
+def test_watch_shows_no_length_for_a_stream_and_counts_groups_as_a_launcher_does(tmp_path: Path) -> None:
+    run, progress = FakeRun(steps=OPEN_ENDED_STEPS + 2), Progress()
+    run.start(0, 1, 100, 200)
+    run.run(to=2)
+    del run.life[1], run.held[1]  # its host is lost
+    run.run(to=4)
+    write_run(tmp_path, [event for event in run.events if event.get("group") != 200])  # and this one's are late
+    for event in (event for event in run.events if event["group"] == 0):
+        progress.add(event)
+    follower = RunFollower(tmp_path)
+    eventually(lambda: follower.fraction_read == 1, "the events")
+    for line in (StatusLine(follower).line(run.t), progress.line(run.t)):
+        assert "step 4/?  " in line and line.endswith("groups 3"), line
 
 
 def test_a_site_that_vanishes_is_gone_and_an_incident(tmp_path: Path) -> None:
