@@ -26,10 +26,14 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from hf import SIZE_HELP
-
 VARIANTS = {"plain": "", "float": "plain", "exact": "plain", "ddp": "", "groups": "ddp", "data_parallel": "ddp"}
 """Maps each variant to its baseline."""
+SIZE_HELP = {
+    "steps": "steps per run",
+    "units": "microbatches per step",
+    "rows": "sequences per microbatch",
+    "width": "model dimension",
+}
 EXACT = {"float": False, "exact": True}
 LAUNCHERS = {
     "ddp": ["-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone", "--local-addr=127.0.0.1"],

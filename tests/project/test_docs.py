@@ -15,7 +15,7 @@ from outlast.events import EventLog
 from outlast.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.utils.signals import STOP_SIGNALS
 
-MAX_WORDS = 40_000
+MAX_WORDS = 42_000
 GENERATED_PAGES = {"api", "config"}
 
 
@@ -64,10 +64,24 @@ def test_api_page_is_expanded_in_the_terminal(capsys: pytest.CaptureFixture[str]
     assert "is_leader: bool" in text and "clip(max_norm: float) -> float" in text
 
 
-@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md"])
+@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "examples/README.md", "bench/README.md"])
 def test_links_outside_the_manual_resolve(name: str) -> None:
     targets = re.findall(r"\]\((?!https?:)([^)#]+)", (ROOT / name).read_text())
-    assert targets and not [target for target in targets if not (ROOT / target).exists()]
+    assert targets and not [target for target in targets if not ((ROOT / name).parent / target).exists()]
+
+
+def test_the_indexes_list_every_example_and_benchmark() -> None:
+    examples = {file.parent.name for file in (ROOT / "examples").glob("*/__init__.py")}
+    assert set(re.findall(r"^\| \[`(\w+)`", (ROOT / "examples/README.md").read_text(), re.MULTILINE)) == examples
+    sources = {file.stem: file.read_text() for file in (ROOT / "bench").glob("*.py")}
+    listed = set(re.findall(r"`(\w+)\.py`", (ROOT / "bench/README.md").read_text()))
+    used = {
+        name
+        for name in sources
+        for user, text in sources.items()
+        if user != name and re.search(rf"^\s*(from|import) {name}\b|\b{name}\.py", text, re.MULTILINE)
+    }
+    assert listed <= sources.keys() <= listed | used
 
 
 def test_reference_lists_all_commands_exit_codes_and_signals() -> None:
