@@ -10,6 +10,7 @@ nav:
   - Home: index.md
   - Tutorial:
       - getting-started.md
+      - spot.md
   - How-to guides:
       - own-loop.md
       - loop-shapes.md
@@ -29,6 +30,7 @@ nav:
       - checkpoints.md
       - outputs.md
       - watching.md
+      - audit.md
       - replay.md
       - costs.md
       - gpus.md

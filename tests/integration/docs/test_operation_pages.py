@@ -123,8 +123,8 @@ def test_alerts_reach_both_destinations(reader: Reader) -> None:
 
 
 def test_audit_lists_the_injected_fault(reader: Reader) -> None:
-    reader.run("faults", "--chaos", steps=300)
-    assert "kill g1" in reader.run("faults", "outlast audit")
+    reader.run("audit", "--chaos", steps=300)
+    assert "kill g1" in reader.run("audit", "outlast audit")
 
 
 @pytest.mark.parametrize(
