@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
+from outlast.utils.user_sources import is_user_module
 
 MAX_CHARS = 80
 """The longest fingerprint value that is not abbreviated. Fingerprints are sent to the lighthouse, so must be small."""
@@ -40,8 +41,8 @@ _GENERATED = re.compile(
 )
 """Matches paths, addresses, dates, times and random identifiers, which fingerprints omit."""
 _CLOCK = re.compile(r"(^|_)(time|start|started|t0|tic|clock|now|created|last)(_|$)")
-NOT_SETTINGS = ("training", "inplace", "allow_zero_length_dataloader_with_multiple_devices")
-"""Attributes of PyTorch's and Lightning's modules that are neither compared nor listed as omitted."""
+NOT_SETTINGS = ("training", "inplace", "gradient_checkpointing", "allow_zero_length_dataloader_with_multiple_devices")
+"""Attributes of libraries' modules that are neither compared nor listed as omitted."""
 _CONFIG_CLASS = re.compile(r"(Config|Args|Arguments|Params|Settings|Options|Namespace)$")
 
 
@@ -157,7 +158,8 @@ def module_entries(modules: Sequence[nn.Module], left_out: dict[str, Any] | None
             if skipped:
                 continue
             if is_volatile(name, value):
-                left_out[f"{class_name(layer)}.{name}"] = value
+                if is_user_module(type(layer).__module__) or is_timestamp(value):  # otherwise the library has set it
+                    left_out[f"{class_name(layer)}.{name}"] = value
             elif (text := describe(value)) is not None:
                 values.setdefault(f"{class_name(layer)}.{name}", []).append(text)
     counts = Counter(class_name(layer) for _, layer in layers)
