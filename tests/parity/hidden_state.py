@@ -35,6 +35,15 @@ KINDS = {
     "torch generator": Kind(
         "torch.Generator(DEVICE).manual_seed(1)", "perturb(torch.rand((), generator=@, device=DEVICE))"
     ),
+    "generator's subclass": Kind("None", "@ = @ or Dice(1); perturb(@.random())"),
+    "library's object": Kind(
+        "Installed(inner=Installed(position=0), lock=threading.Lock())", "@.inner.position += 1", "@.inner.position"
+    ),
+    "cached view": Kind("[torch.zeros(2, device=DEVICE)]", "@[1:] = @[1:] or [@[0][1:]]; @[1].add_(0.5)", "@[0].sum()"),
+    "large array": Kind("np.zeros(2_200_000)", "@[1] += 1", "@[1]"),
+    "new default dictionary": Kind(
+        "None", "@ = @ or collections.defaultdict(lambda: 0); @[0] += 1", "(@ or [0])[0]", is_restorable=False
+    ),
     "iterator": Kind("itertools.count()", "perturb(next(@))", is_restorable=False),
     "generator expression": Kind("(i / 2 for i in range(99))", "perturb(next(@))", is_restorable=False),
 }
@@ -50,7 +59,7 @@ NAMES = (
 MOMENTS = ("update", "above", "below")
 
 _DEFINITIONS = """\
-import itertools, random
+import collections, itertools, random, threading
 import numpy as np, torch, outlast
 from simgpu.device import DEVICE
 from torch.utils.data import DataLoader, Dataset, Sampler, default_collate
@@ -83,6 +92,14 @@ class Order(Sampler):
 
 class Helper:
     pass
+
+class Dice(random.Random):
+    pass
+
+class Installed:
+    __module__ = "numpy"
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
 
 class Model(Module):
     def __init__(self):

@@ -36,6 +36,7 @@ CONSTANTS = {
     "Examined items of a collection": "state/tracking/snapshot.py:MAX_INSPECTED_ITEMS",
     "Fields of a collection's records": "state/tracking/snapshot.py:MAX_FIELDS",
     "A tracked array or CPU tensor": "state/tracking/snapshot.py:MAX_HASHED_BYTES",
+    "Such larger arrays together": "state/tracking/snapshot.py:MAX_LARGE_BYTES",
     "New values in one variable; a tensor counts as 20": "state/tracking/records.py:MAX_VALUES",
     "Changed arrays of one dataset": "state/tracking/program.py:MAX_DATASET_BYTES",
     "Side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",

@@ -18,7 +18,17 @@ from outlast.errors import UserError
 from outlast.lightning.hooks import inherits, is_builtin
 from outlast.lightning.internals import import_for
 from outlast.lightning.state import DeferredState
-from outlast.state.tracking.objects import MISSING, Kind, assign, fill, resolve
+from outlast.state.tracking.objects import (
+    MISSING,
+    Kind,
+    Scope,
+    assign,
+    attributes,
+    fill,
+    holds_resource,
+    kind_of_class,
+    resolve,
+)
 from outlast.state.tracking.snapshot import Change, Limits, Path, Snapshot
 from outlast.state.tracking.tracker import StateTracker
 from outlast.state.value_encoding import decode, encode
@@ -63,6 +73,17 @@ def tracked_callbacks(trainer: Any) -> dict[str, Any]:
     return found
 
 
+class _BatchScope(Scope):
+    """What is compared after every batch: of libraries' objects, only those that hold plain values, such as meters."""
+
+    def kind_in_library(self, value: Any) -> Kind:
+        held = attributes(value).values()
+        is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
+        is_small = is_plain or hasattr(type(value), "state_dict") or isinstance(value, Mapping) or callable(value)
+        is_skipped = type(value).__module__.startswith(("datasets.", "transformers.tokenization")) or not is_small
+        return Kind.OPAQUE if is_skipped or holds_resource(value) else super().kind_in_library(value)
+
+
 class UserAttributes(DeferredState):
     """Connects a `fit` to the tracker, and reads the attributes in the checkpoints of earlier releases.
 
@@ -102,7 +123,7 @@ class UserAttributes(DeferredState):
             METRICS: lambda _, name: name not in _METRIC_INTERNALS,
         }
         opaque_types = (*scope.opaque_types, DataLoader, Dataset, Sampler)
-        self._batch_scope = dataclasses.replace(scope, opaque_types=opaque_types, follows_code=False)
+        self._batch_scope = _BatchScope(**vars(scope) | {"opaque_types": opaque_types, "follows_code": False})
         self._batch_scope.skip([getattr(self._loader, "dataset", self._loader), *self._trainer.optimizers])
 
     def snapshot(self) -> Snapshot:

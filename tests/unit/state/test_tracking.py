@@ -19,6 +19,43 @@ from outlast.state.tracking.ownership import ClockReadings, Comparison
 from outlast.state.tracking.records import RecordReader, RecordWriter
 from outlast.state.tracking.snapshot import Snapshot
 
+LIBRARY = """
+import collections, threading
+
+class Bounds:
+    high = 9.0
+
+class Walk:
+    def __init__(self):
+        self.bounds, self.position, self.lock = Bounds(), 0.0, threading.Lock()
+    def move(self):
+        self.position = min(self.position + 0.1, self.bounds.high)
+        return self.position
+
+class Logged:
+    def __init__(self, inner, file):
+        self.inner, self.file, self.moves = inner, open(file, "a"), 0
+    def move(self):
+        self.moves += 1
+        return self.inner.move()
+
+class Frozen(collections.OrderedDict):
+    def __init__(self, **values):
+        super().__init__(values)
+        vars(self).update(values, is_frozen=True)
+    def __setitem__(self, key, value):
+        assert not vars(self).get("is_frozen")
+        super().__setitem__(key, value)
+
+class Codec:
+    def __init__(self):
+        self.config, self.cache, self.helper = Frozen(size=1), {}, None
+    def configure(self, **values):
+        self.config = Frozen(**values)
+    def encode(self, value):
+        self.helper = self.helper or Bounds()
+        return self.cache.setdefault(str(value), value)
+"""
 RESTORED = {
     "variables that the loop creates": {
         "tail": "if epoch == 0:\n    best_epoch, best, weights = epoch, copy.deepcopy(model), model.state_dict()",
@@ -120,6 +157,46 @@ RESTORED = {
         "update": "ring.at += 1",
         "result": "ring.at",
     },
+    "views of weights, of tracked tensors and of each other": {
+        "setup": "mean, table, views = copy.deepcopy(model), np.zeros((4, 3), order='F'), None",
+        "update": "if views is None:\n    flat, batch = torch.zeros(600), torch.zeros(4)\n"
+        "    views = [mean[0].weight.detach(), model[0].weight.data[1], table[1:3], torch.from_numpy(table)[0]]\n"
+        "    views += [flat[:2], flat[1:3].numpy(), batch, batch[1:]]; del flat, batch\n"
+        "for view in views:\n    view += 0.01\nview = None",
+        "result": "mean[0].weight.tolist(), table.tolist(), [view.tolist() for view in views]",
+    },
+    "an optimizer whose state_dict lacks the one that it wraps": {
+        "setup": "class Wrapper(torch.optim.Optimizer):\n    def step(self):\n        self.inner.step()\n"
+        "optimizer = Wrapper(model.parameters(), {}); optimizer.inner = torch.optim.Adam(model.parameters(), 0.02)",
+        "update": "optimizer.inner.param_groups[0]['lr'] *= 0.9",
+    },
+    "a few elements of large arrays": {
+        "setup": "visits, scores = np.zeros(2_200_000), torch.zeros(4_400_000)",
+        "update": "visits[1 + 1009 * step] += 1; scores.data[1 + 1009 * step] += 1",
+        "result": "visits.sum(), scores.sum()",
+    },
+    "subclasses of Random": {
+        "setup": "class Dice(random.Random):\n    rolls = 0\nearly, late, rolls = Dice(1), None, []",
+        "update": "late = late or Dice(2); early.rolls += 1; late.rolls += 1; rolls.append(late.random())",
+        "result": "rolls, early.rolls, late.rolls",
+    },
+    "a library's objects that hold objects, a lock and a file": {
+        "setup": "import simulators; walk = simulators.Logged(simulators.Walk(), FOLDER / 'log')",
+        "top": "shift = walk.move()",
+        "microbatch": "loss = loss * shift",
+        "result": "walk.moves",
+    },
+    "a library's frozen dictionary, cache and helper, and a list of locks": {
+        "setup": "import filelock, simulators; codec = simulators.Codec(); locks = None",
+        "microbatch": "codec.encode(x.sum().item())",
+        "update": "locks = [filelock.FileLock(FOLDER / 'lock')]\nif step == 2:\n    codec.configure(size=2)",
+        "result": "codec.config, codec.config.size",
+    },
+    "an image that reads its file in the loop": {
+        "setup": "import PIL.Image; PIL.Image.new('L', (2, 2), 7).save(FOLDER / 'a.png')\n"
+        "image = PIL.Image.open(FOLDER / 'a.png')",
+        "update": "assert image.getpixel((0, 0)) == 7",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"
@@ -129,6 +206,42 @@ RESTORED = {
 }
 
 
+NAMED = {
+    "a default dictionary with a new lambda": {
+        "setup": "value = None",
+        "update": "value = value or collections.defaultdict(lambda: 0); value[0] += 1",
+    },
+    "a variable whose existence the script tests": {
+        "update": "if 'value' not in globals():\n    globals()['value'] = {'scale': lambda: 2, 'count': 0}\n"
+        "globals()['value']['count'] += 1",
+    },
+    "an array's subclass": {"setup": "value = None", "update": "value = np.ma.masked_less(np.arange(3), 1)"},
+    "a second name": {"setup": "first = value = None", "update": "first = value = [lambda: 1]"},
+    "a simulator with native state": {
+        "setup": "import simulators; value = simulators.Bounds()\n"
+        "value.engine, value.rng = __import__('tokenizers').models.BPE(), np.random.default_rng(0)",
+        "update": "value.rng.random()",
+    },
+}
+
+
+@pytest.fixture(autouse=True, scope="module")
+def installed_library(tmp_path_factory):
+    (folder := tmp_path_factory.mktemp("library") / "site-packages").mkdir()
+    (folder / "simulators.py").write_text(LIBRARY)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(folder)
+        yield
+
+
+@pytest.mark.variations
+@pytest.mark.parametrize("name", NAMED)
+def test_a_value_that_would_not_come_back_is_named_before_any_restart(tmp_path, capsys, name):
+    train_until(tmp_path, NAMED[name], 2)
+    out = capsys.readouterr().out
+    assert re.search(r"warning: \S*value has changed", out) and not re.search(r"also saving.*value(?!\.)", out)
+
+
 @pytest.mark.variations
 @pytest.mark.parametrize("name", RESTORED)
 def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, capsys, name):
@@ -136,7 +249,10 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
     for stop in (4, 6, 11):
         train_until(tmp_path / "resumed", RESTORED[name], stop)
     assert train(tmp_path / "resumed", RESTORED[name]) == expected
-    assert not re.findall(r"warning: .* ha[sd] changed.*|notice: .*verified", capsys.readouterr().out)
+    assert not re.findall(
+        r"warning: .* ha[sd] changed.*|warning: each microbatch changes codec|notice: .*verified",
+        capsys.readouterr().out,
+    )
     assert train(tmp_path / "resumed", RESTORED[name]) == expected, "a finished run restores its last values"
 
 
@@ -303,6 +419,18 @@ def test_records_rebuild_an_object_graph_as_deepcopy_does_and_undoing_resets_it(
             assert structure(restarted, {}) == structure(changed, {}), seed
         assert all(change.undo() for change in snapshot.changes())
         assert structure(roots, {}) == structure(initial, {}), seed
+
+
+@pytest.mark.full
+def test_a_stream_whose_stage_counts_epochs_resumes_in_a_later_one(tmp_path):
+    lines = {
+        "setup": "import simulators\nclass Stream(torch.utils.data.IterableDataset):\n    def __iter__(self):\n"
+        "        return iter(dataset.x * self.stages[0].move())\n"
+        "stream = Stream(); stream.stages = [simulators.Logged(simulators.Walk(), FOLDER / 'log')]\n"
+        "loader = DataLoader(stream, 2)"
+    }
+    train_until(tmp_path / "resumed", lines, 6)
+    assert train(tmp_path / "resumed", lines) == train(tmp_path / "undisturbed", lines)
 
 
 def test_a_snapshot_runs_no_user_code():

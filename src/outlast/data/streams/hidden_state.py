@@ -39,8 +39,13 @@ def find_generators(*roots: Any, children: Children | None = None) -> dict[str, 
     }
 
 
-def hash_attributes(dataset: Any) -> int | None:
+def hash_attributes(dataset: Any, stages: bool = False) -> int | None:
     """Hash a sample of the attributes of a dataset and of those that it wraps.
+
+    Args:
+        dataset: The dataset.
+        stages: Whether to include the objects that aren't iterable, such as a pipeline's stages. Their dictionaries
+            and iterators are skipped, because those are usually caches and log files.
 
     Returns:
         None if the dataset reads from an iterator that outlives an epoch, whose position can't be seen.
@@ -48,13 +53,18 @@ def hash_attributes(dataset: Any) -> int | None:
     values = list[Any]()
 
     def sample(owner: Any) -> Iterator[tuple[Any, Any]]:
+        is_stage = stages and not hasattr(type(owner), "__iter__")
         for name, value in children_of(owner):
+            if is_stage and isinstance(value, dict | Iterator):
+                continue
             if isinstance(value, torch.Tensor | np.ndarray):
                 values.append(value[:MAX_ITEMS] if value.ndim == 1 else value if value.ndim == 0 else value.shape)
             elif isinstance(value, _SCALARS):
                 values.append(value[:1000] if isinstance(value, str | bytes) else value)
             elif hasattr(type(value), "__iter__") or (name == "dataset" and isinstance(owner, DataLoader)):
                 values.append(len(value) if isinstance(value, list | dict | set | deque) else None)
+                yield name, value
+            elif stages and type(value).__dictoffset__ and not isinstance(value, types.FunctionType):
                 yield name, value
 
     has_iterator = any(isinstance(owner, Iterator) for _, owner in reachable(dataset, children=sample))

@@ -140,7 +140,8 @@ def _resume(stream: Stream, dataset: Any, state: dict[str, Any]) -> Iterator[Any
 
 
 def _fingerprint(stream: Stream) -> tuple[int | None, int]:
-    attributes = 0 if is_hf_stream(stream.dataset) else hash_attributes(stream.dataset)  # only a copy is iterated
+    # Of a Hugging Face stream, only a copy is iterated.
+    attributes = 0 if is_hf_stream(stream.dataset) else hash_attributes(stream.dataset, stages=True)
     return attributes, hash_batch(generator_states(stream.generators()))
 
 

@@ -16,6 +16,7 @@ from collections import OrderedDict, UserDict, UserList, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
+from multiprocessing.process import BaseProcess
 from pathlib import PurePath
 from typing import Any
 
@@ -28,6 +29,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.data.indexed_loader import Batches
 from outlast.gradients.numerics.rng import GENERATORS, load_generator_states
+from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.utils.module_wrappers import unwrap
 from outlast.utils.user_sources import is_user_module
 
@@ -36,12 +38,15 @@ MISSING: Any = object()
 _SCALARS = (type(None), int, float, complex, str, bytes, np.generic, Enum)
 _VALUES = (*_SCALARS, range, frozenset, PurePath, torch.dtype, torch.device, datetime.datetime, datetime.timedelta)
 _HANDLES = (io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()))
-_RESOURCES = (*_HANDLES, logging.Filterer, random.SystemRandom, np.memmap, torch.Stream, torch.Event)
+_RESOURCES = (*_HANDLES, BaseProcess, logging.Filterer, random.SystemRandom, np.memmap, torch.Stream, torch.Event)
 _OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Batches, types.CellType)
 _CODE = (type, types.ModuleType, types.FunctionType)
 _RECORDS = (types.SimpleNamespace, argparse.Namespace, UserDict, UserList, functools.partial, types.MethodType)
-_OPAQUE_PACKAGES = ("accelerate.", "datasets.", "torchtitan.", "torch.distributed.", "transformers.tokenization")
-"""Packages whose objects hold the state of a process or a cache."""
+_OPAQUE_PACKAGES = (
+    *("accelerate.", "torch._", "torch.distributed.", "torch.profiler.", "torchtitan.", "IPython.", "_pytest."),
+    *("lightning.fabric.loggers.", "matplotlib.", "wandb."),
+)
+"""Packages that are known to run a process or to draw and log, whose objects don't all show that by what they hold."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 
 
@@ -108,9 +113,37 @@ class Scope:
         if issubclass(cls, _CODE):
             module = attributes(value).get("__name__") if issubclass(cls, types.ModuleType) else value.__module__
             return Kind.OBJECT if self.follows_code and self.is_users(module) else Kind.OPAQUE
-        if id(value) in self.inspected or self.is_users(cls.__module__):
-            return Kind.OBJECT
-        return Kind.ITERATOR if issubclass(cls, Iterator) else _kind_in_library(value)
+        return self.kind_in_library(value) if self.is_in_library(value) else Kind.OBJECT
+
+    def is_in_library(self, value: Any) -> bool:
+        """Return whether a value is an installed package's object, other than a layer, a dataset or a collection."""
+        is_known = kind_of_class(cls := type(value)) or issubclass(cls, _CODE) or id(value) in self.inspected
+        return not (is_known or self.is_users(cls.__module__))
+
+    def kind_in_library(self, value: Any) -> Kind:
+        """Inspect whatever is written in Python, except for progress bars, clients, queues and context managers."""
+        cls, module = type(value), str(type(value).__module__)
+        if issubclass(cls, Iterator):
+            return Kind.ITERATOR
+        is_standard = module.partition(".")[0] in sys.stdlib_module_names
+        is_native = not (cls.__dictoffset__ or hasattr(cls, "__slots__"))
+        if is_table(value):
+            return Kind.OPAQUE
+        if is_native or module.startswith(_OPAQUE_PACKAGES) or (is_standard and hasattr(cls, "__exit__")):
+            return Kind.RESOURCE if holds_resource(value) else Kind.OPAQUE
+        return Kind.RESOURCE if (holds_resource(value) if is_standard else self._is_connected(value)) else Kind.OBJECT
+
+    def _is_connected(self, value: Any) -> bool:
+        """Return whether a library's object writes to the terminal, or its parts have a thread or a socket."""
+        parts = [value]
+        for depth in range(4):
+            held = [member for part in parts for member in attributes(part).values() if type(member) not in SCALARS]
+            if any(issubclass(type(member), socket.socket | threading.Thread) for member in held):
+                return True
+            if depth < 2 and not {id(sys.stdout), id(sys.stderr), id(sys.__stderr__)}.isdisjoint(map(id, held)):
+                return True
+            parts = [*filter(self.is_in_library, held)][:64]
+        return False
 
     def members(self, value: Any, kind: Kind) -> dict[Any, Any]:
         """Return the items of a dictionary, the variables of a frame, or the attributes of an object."""
@@ -178,19 +211,12 @@ def kind_of_class(cls: type) -> Kind | None:
     return next((kind for kind, base in bases.items() if issubclass(cls, base)), None)
 
 
-def _kind_in_library(value: Any) -> Kind:
-    """Inspect a library's transforms, configs and meters, but not its clients, tables or figures."""
-    cls, held = type(value), attributes(value).values()
-    module = str(cls.__module__)
-    if is_table(value):
-        return Kind.OPAQUE
-    if holds_resource(value):
-        return Kind.RESOURCE
-    if module.partition(".")[0] in sys.stdlib_module_names or module.startswith(_OPAQUE_PACKAGES):
-        return Kind.OPAQUE
-    is_helper = callable(value) or hasattr(cls, "state_dict") or issubclass(cls, Mapping)
-    is_plain = all(kind_of_class(type(v)) or callable(v) or dataclasses.is_dataclass(type(v)) for v in held)
-    return Kind.OBJECT if held and (is_helper or is_plain or dataclasses.is_dataclass(cls)) else Kind.OPAQUE
+def hides_state(value: Any) -> bool:
+    """Return whether a value is a child process, or a native object of another library than NumPy and PyTorch."""
+    base = getattr((cls := type(value)).__new__, "__self__", object)  # the class whose native code allocates it
+    packages = {str(each.__module__).partition(".")[0] for each in (cls, base)}
+    is_native = not (kind_of_class(cls) or callable(value) or packages & {*sys.stdlib_module_names, "numpy", "torch"})
+    return is_native or issubclass(cls, BaseProcess)
 
 
 def is_table(value: Any) -> bool:

@@ -12,15 +12,16 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from outlast.state.checkpoint.serialization import memory_of
+from outlast.state.fingerprint.hyperparameters import unique_labels
 from outlast.state.object_keys import object_label
 from outlast.state.optimizer_state import optimizers_in
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tensor_inventory import buffers, submodules
 from outlast.state.tracking.frames import Frames
-from outlast.state.tracking.objects import MISSING, Kind, Scope
+from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
-from outlast.state.tracking.records import Record, RecordReader, RecordWriter
-from outlast.state.tracking.snapshot import Change, Entry, Snapshot, is_readable
+from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter
+from outlast.state.tracking.snapshot import Change, Entry, Snapshot, array_hash, is_readable
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_DATASET_BYTES = 256 << 20
@@ -36,6 +37,7 @@ class TrackedProgram:
 
     Attributes:
         roots: The objects to start from, besides the frames. A front end adds its own, and adjusts `scope`.
+        optimizer_states: By its root's name, each optimizer and a dictionary that mirrors its unsaved state.
         untracked: The names that the user has excluded.
         ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
         per_group: The names that microbatches change, and that so differ between groups.
@@ -45,7 +47,9 @@ class TrackedProgram:
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
         self._objects, self._tensors = objects, tensors
         wrapped = (inner for o in objects.optimizers for inner in optimizers_in(o, set()))
-        self._optimizers = [*objects.optimizers, *wrapped]
+        self._optimizers = [*{id(o): o for o in (*objects.optimizers, *wrapped)}.values()]
+        labels = unique_labels([type(o).__name__ for o in self._optimizers])
+        self.optimizer_states = {f"{label}.state": (o, {}) for label, o in zip(labels, self._optimizers, strict=True)}
         self.scope = Scope(registered={id(o) for o in (*submodules(objects.named_modules).values(), *self._optimizers)})
         self.scope.skip(scheduler for scheduler in objects.schedulers() if not _may_omit_state(scheduler))
         self.roots: dict[str, Any] = {"model": unwrap(objects.model)}
@@ -54,7 +58,8 @@ class TrackedProgram:
                 self.roots[key if (name := object_label(unwrap(o))) in self.roots else name] = unwrap(o)
             else:
                 self.scope.skip([o])
-        self._passed, self.clocks = dict(self.roots), ClockReadings()
+        self._passed, self.clocks, self._verified = dict(self.roots), ClockReadings(), dict[Any, str]()
+        self.roots |= {name: mirror for name, (_, mirror) in self.optimizer_states.items()}
         self.untracked: Collection[str] = ()
         self.per_group = set[str]()
         self.ignored, self._listed, self._unstored = dict[str, str](), set[str](), dict[object, Record]()
@@ -84,6 +89,26 @@ class TrackedProgram:
         self.read_frames()
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
+        self.initial.compare_large_arrays()
+
+    def look_deeply(self) -> None:
+        """Make `changes` include what is slow to find: a few elements of a large array, or an unsaved optimizer."""
+        self.initial.compare_large_arrays()
+        for optimizer, mirror in self.optimizer_states.values():
+            if not mirror and not self._is_saved(optimizer):
+                mirror["state"] = None
+
+    def _is_saved(self, optimizer: Optimizer) -> bool:
+        """Return whether the training state has an optimizer's tensors, which a wrapper's `state_dict` may omit."""
+        if optimizer in self._objects.optimizers and type(optimizer).state_dict is Optimizer.state_dict:
+            return True
+        states = (each.values() for each in getattr(optimizer, "state", {}).values() if isinstance(each, dict))
+        own = [t for values in states for t in values if isinstance(t, Tensor) and is_readable(t)]
+        saved = [t for t in self._tensors().values() if is_readable(t)] if own else []
+        storages = {memory_of(t)[0] for t in saved}
+        copied = [t for t in own if memory_of(t)[0] not in storages]
+        shapes = {t.shape for t in copied}
+        return {array_hash(t, 0) for t in copied} <= {array_hash(t, 0) for t in saved if t.shape in shapes}
 
     def read_frames(self) -> None:
         """Bring `frames` up to date, unless the user has excluded everything."""
@@ -105,6 +130,10 @@ class TrackedProgram:
     def changes(self, since: Snapshot | None = None, at: Snapshot | None = None) -> list[Change]:
         """Return the changes since a snapshot, by default the initial one. New variables come last."""
         self.read_frames()
+        for optimizer, mirror in () if since else self.optimizer_states.values():
+            if mirror:
+                groups = [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
+                mirror.update(state=dict(optimizer.state), param_groups=groups)
         for name in self.frames.mirrors.keys() - self.initial.roots.keys():  # a function that each epoch calls
             mirror = self.initial.roots[name] = self.frames.mirrors[name]
             self.initial.entries[id(mirror)] = Entry(mirror, Kind.VARIABLES, {}, key=name)
@@ -138,10 +167,27 @@ class TrackedProgram:
         root = change.entry.owners[0]
         return root.key in self._passed and not isinstance(root.value, nn.Module | Optimizer)
 
+    def library_owner(self, change: Change) -> Entry | None:
+        """Return the object of an installed package that a change is in, directly or through its collections."""
+        owner = next((o for o in reversed(change.entry.owners) if o.kind in (Kind.OBJECT, Kind.VARIABLES)), None)
+        return owner if owner and self.scope.is_in_library(owner.value) else None
+
+    def library_handle(self, change: Change) -> Entry | None:
+        """Return the `library_owner` of a change if it had a file or a lock when the loop began."""
+        owner = self.library_owner(change)
+        return owner if owner and any(map(holds_resource, owner.contents.values())) else None
+
+    def is_cache(self, change: Change) -> bool:
+        """Return whether a library has only added items to one of its dictionaries, as a tokenizer does."""
+        if (entry := change.entry).kind is not Kind.DICT or entry.contents is None or not self.library_owner(change):
+            return False
+        return all(dict.get(entry.value, key, MISSING) is value for key, value in entry.contents.items())
+
     def write(self, changes: Sequence[Change], at: Snapshot | None = None) -> list[Record]:
         """Return the records of some changes. A value that has been too large once isn't encoded again."""
-        writer, sizes = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at), Counter[str]()
-        pairs = [(change, self._unstored.get(change.subject) or writer.write(change)) for change in changes]
+        writer = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at, self._verified)
+        written, sizes = iter(writer.write_all([c for c in changes if c.subject not in self._unstored])), Counter[str]()
+        pairs = [(change, self._unstored.get(change.subject) or next(written)) for change in changes]
         too_large = set[str]()
         for change, record in pairs:
             sizes[change.dataset] += sum(t.numel() * t.itemsize for t in record.tensors)
@@ -152,7 +198,14 @@ class TrackedProgram:
         for change in changes:  # a part of a cache would mark samples as present that aren't
             if change.dataset and change.dataset in too_large and type(change.value) not in (int, float):
                 self._unstored[change.subject] = Record.unstored(change, "is part of very large changes to a dataset")
-        return [self._unstored.get(change.subject, record) for change, record in pairs]
+        pairs = [(change, self._unstored.get(change.subject, record)) for change, record in pairs]
+        return [r._replace(is_optional=True) if self._is_made_on_demand(c, r) else r for c, r in pairs]
+
+    def _is_made_on_demand(self, change: Change, record: Record) -> bool:
+        """Return whether a library has filled a cache or set up a helper, as it would again in a new process."""
+        is_new = change.action == "set" and (change.old is None or change.old is MISSING)
+        is_helper = is_new and record.problem not in ("", ITERATOR) and bool(self.library_owner(change))
+        return is_helper or self.is_cache(change)
 
     def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
         """Make the recorded changes, and undo all others under `roots`. Return the records that couldn't be applied.
@@ -174,7 +227,12 @@ class TrackedProgram:
         reader = RecordReader(self.initial, self._saved())
         failed = [r for r in records if self.is_tracked(r.name) and not (r.text and reader.apply(r))]
         self.frames.write()
-        return failed
+        for optimizer, mirror in self.optimizer_states.values():
+            if {"state", "param_groups"} <= mirror.keys():
+                fill(optimizer.state, mirror["state"])
+                for group, values in zip(optimizer.param_groups, mirror["param_groups"], strict=False):
+                    group.update(values)
+        return failed + [Record.unstored(change) for change in others if change.action == "replace"]
 
     def _saved(self) -> dict[str, Any]:
         objects, modules = self._objects, submodules(self._objects.named_modules)

@@ -1,12 +1,14 @@
 """The stored form of changes. An object that existed when the loop began is stored as its path, and others by value.
 
 Decoding calls no constructor and imports nothing. It creates instances only of the user's classes, of layers, datasets
-and dataclasses, and of classes that the program already has an instance of.
+and dataclasses, and of classes that the program already has an instance of. A value is decoded once when it is first
+encoded, to show that it would come back.
 
 A value is a JSON scalar, or a list that begins with a tag. These tags are added to those of `value_encoding`:
 
 - `initial`, `saved`, `detached`, `id`: an object that every process has, an alias of its memory, or its `id()`.
 - `new`, `same`: the first mention of a mutable object, and a later one.
+- `view`: a tensor or array in the memory of another.
 - `keep`, `clock`, `device`: something of which each process has its own.
 - `object`, `subclass`, `with factory`, `generator`, `weakref`, `leaf`, `array`, `int`: further types.
 """
@@ -16,7 +18,7 @@ import json
 import math
 import random
 import weakref
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
@@ -34,7 +36,7 @@ from outlast.errors import UserError
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import class_path, find_class, flatten, memory_of
-from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill
+from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
 from outlast.state.tracking.ownership import CLOCKS, ClockReadings
 from outlast.state.tracking.snapshot import (
     Change,
@@ -59,6 +61,7 @@ from outlast.state.value_encoding import (
 MAX_VALUES = 1_000_000
 """The most values that are stored for one variable or attribute. A tensor counts as 20."""
 ITERATOR = "holds an iterator"
+_SUBCLASSED = (dict, OrderedDict, list, set, random.Random)
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 
@@ -110,10 +113,12 @@ class _References:
 
     @cached_property
     def _classes(self) -> set[type]:
-        return {type(entry.value) for entry in self._snapshot.entries.values() if entry.kind is Kind.OBJECT}
+        entries = self._snapshot.entries.values()
+        return {type(entry.value) for entry in entries if entry.kind not in (Kind.OPAQUE, Kind.RESOURCE)}
 
-    def _is_own_collection(self, cls: type) -> bool:
-        return cls.__base__ in (dict, list, set) and self._snapshot.scope.is_users(cls.__module__)
+    def _can_create_subclass(self, cls: type) -> bool:
+        is_allowed = self._snapshot.scope.is_users(cls.__module__) or cls in self._classes
+        return is_allowed and cls is not (base := _standard_base(cls)) and base in _SUBCLASSED
 
     def _can_create(self, cls: type) -> bool:
         is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
@@ -129,20 +134,36 @@ class RecordWriter(_References, Encoder):
         saved: The objects of the training state, by name.
         clocks: Recognizes readings of the process's clocks.
         at: A later snapshot whose contents are stored instead of the present ones.
+        verified: The results of earlier round trips, by name and types. New ones are added.
     """
 
     def __init__(
-        self, snapshot: Snapshot, saved: Mapping[str, Any], clocks: ClockReadings, at: Snapshot | None = None
+        self,
+        snapshot: Snapshot,
+        saved: Mapping[str, Any],
+        clocks: ClockReadings,
+        at: Snapshot | None = None,
+        verified: dict[Any, str] | None = None,
     ) -> None:
         super().__init__(snapshot, saved)
-        self._at, self._clocks, self._earlier = at, clocks, dict[int, tuple[Any, list[Any]]]()
+        self._at, self._clocks, self._verified = at, clocks, {} if verified is None else verified
+        self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
+        self._originals: dict[tuple[str, int], Any] = {}
         self._num_mentioned = Counter[str]()
         """How many objects each name's records have numbered. A variable and its initial object share a name."""
+
+    def write_all(self, changes: Sequence[Change]) -> list[Record]:
+        """Return the records of some changes, in which overlapping tensors and arrays are views of one."""
+        records = [*map(self.write, changes)]
+        if "_memory" not in vars(self) or not self._memory.owners:
+            return records
+        self._earlier, self._num_mentioned = {}, Counter[str]()
+        return [*map(self.write, changes)]
 
     def write(self, change: Change) -> Record:
         """Return the record of a change."""
         self.tensors, self._name, self._problems, self._count = [], change.name, dict[Kind, str](), 0
-        self._seen: dict[int, tuple[Any, list[Any]]] = {}
+        self._seen: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         entry, action, value, text = change.entry, change.action, change.value, ""
         self._is_history = entry.kind is Kind.SEQUENCE
         try:
@@ -165,9 +186,33 @@ class RecordWriter(_References, Encoder):
         except (TooLarge, RecursionError):
             self.tensors, self._problems = [], {Kind.VALUE: f"has more than {MAX_VALUES:,} values"}
         problem = self._problems.get(Kind.ITERATOR) or next(iter(self._problems.values()), "")
-        is_resource = [*self._problems] == [Kind.RESOURCE] and text.endswith(', ["keep"]]')
+        if text and not problem and self._seen and (problem := self._round_trip(change, text)):
+            self._problems[Kind.OPAQUE] = problem
+        is_resource = [*self._problems] == [Kind.RESOURCE] and self._is_resource(value)
         is_optional = is_resource or (change.is_new_variable and bool(text) and problem != ITERATOR)
         return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
+
+    def _round_trip(self, change: Change, text: str) -> str:
+        """Decode a value whose name has new types, as a restarted process would. Return what is wrong, if anything."""
+        name = change.entry.name if change.entry.kind is Kind.DICT else self._name
+        if (key := (name, frozenset(type(value) for value, *_ in self._seen.values()))) not in self._verified:
+            lost = self._trial.first_lost(change, json.loads(text)[2], self.tensors)
+            self._verified[key] = "" if lost is MISSING else f"holds an object of type {type(lost).__name__}"
+        return self._verified[key]
+
+    @cached_property
+    def _trial(self) -> Any:
+        from outlast.state.tracking.round_trip import TrialReader
+
+        return TrialReader(self._snapshot, self._saved, self._originals)
+
+    def _is_resource(self, value: Any, depth: int = 2) -> bool:
+        """Return whether a value belongs to the process, or is a collection of such values."""
+        if (kind := self._snapshot.scope.kind_of(value)) in (Kind.SEQUENCE, Kind.SET, Kind.DICT) and depth:
+            parts = dict.values(value) if kind is Kind.DICT else self._snapshot.view(value).contents or ()
+            return all(part is None or self._is_resource(part, depth - 1) for part in parts)
+        is_new_handle = self._snapshot.scope.is_in_library(value) and not self._can_create(type(value))
+        return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
         if self._is_history or not (reading := self._clocks.describe(name, value, initial)):
@@ -183,18 +228,25 @@ class RecordWriter(_References, Encoder):
         if (known := self._snapshot.entries.get(id(value))) and type(value) is not tuple:
             return ["initial", [self.encode(owner.key) for owner in known.owners]]
         if seen := self._seen.get(id(value)) or self._earlier.get(id(value)):
+            self._problems |= seen[2]
             return seen[1]
         kind = self._snapshot.scope.kind_of(value)
+        kind = Kind.RESOURCE if kind is Kind.OBJECT and self._is_resource(value) else kind
+        outer, self._problems = self._problems, {}
         try:
             if kind is Kind.VALUE or isinstance(value, tuple):
                 return self._immutable(value)
             number = self._num_mentioned[self._name]
             self._num_mentioned[self._name] += 1
-            self._seen[id(value)] = value, ["same", self._name, number]
+            self._seen[id(value)] = value, ["same", self._name, number], self._problems
+            self._originals[self._name, number] = value
             return ["new", number, self._mutable(value, kind)]
         except (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError):
-            self._seen[id(value)] = value, self._unsupported(value, kind)
+            self._seen[id(value)] = value, self._unsupported(value, kind), self._problems
             return ["keep"]
+        finally:
+            outer |= self._problems
+            self._problems = outer
 
     def _unsupported(self, value: Any, kind: Kind) -> list[str]:
         kind = Kind.RESOURCE if is_own_iterator(value) else kind
@@ -217,7 +269,7 @@ class RecordWriter(_References, Encoder):
             is_aliased = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
             if is_aliased and (name := self._saved_memory.get(memory_of(value.detach()))):
                 return ["detached", name]
-            plain = self._array(value if not then or then.contents is None else then.contents)
+            plain = self._view(value) or self._array(value if not then or then.contents is None else then.contents)
             is_leaf = isinstance(value, Tensor) and (cls is nn.Parameter or (value.requires_grad and value.is_leaf))
             return ["leaf", cls is nn.Parameter, value.requires_grad, plain] if is_leaf else plain
         if cls is weakref.ref and isinstance(value(), Tensor):  # as an RNN has to its weights
@@ -225,6 +277,9 @@ class RecordWriter(_References, Encoder):
         if (contents := self._snapshot.view(value, self._at, kind).contents) is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
+        if kind is not Kind.OBJECT and self._can_create_subclass(cls):
+            own = attributes(value)  # a dictionary may be its own `__dict__`
+            return ["subclass", class_path(value), self.encode(contents), self.encode(own)]
         if kind is Kind.GENERATOR:
             device = encode_device(value.device) if isinstance(value, torch.Generator) else None
             return ["generator", cls.__name__, device, self.encode(contents)]
@@ -232,9 +287,6 @@ class RecordWriter(_References, Encoder):
             factory = value.default_factory
             known = self.encode(factory) if id(factory) in self._snapshot.entries else ["keep"]
             return ["with factory", known, self.encode(contents)]
-        if kind is not Kind.OBJECT and self._is_own_collection(cls):
-            own = attributes(value)  # a dictionary may be its own `__dict__`
-            return ["subclass", class_path(value), self.encode(contents), self.encode(own)]
         if kind is not Kind.OBJECT:
             head, parts = split(value, contents)
             return [*head, [*map(self.encode, parts)]]
@@ -249,6 +301,19 @@ class RecordWriter(_References, Encoder):
             name: self._member(f"{self._name}.{name}", each) for name, each in contents.items() if name != "__class__"
         }
         return ["object", class_path(value), can_create, persistent, members]
+
+    def _view(self, value: Any) -> list[Any] | None:
+        """Return a tensor or array as a view of one that a restart has too, or None if it has its memory alone."""
+        base, layout = self._memory.base_of(value) or (None, None)
+        if base is not None and layout is None:
+            self._problems[Kind.ARRAY] = "shares a part of its memory with another tensor or array"
+        return None if layout is None else ["view", self.encode(base), *layout]
+
+    @cached_property
+    def _memory(self) -> Any:
+        from outlast.state.tracking.views import SharedMemory
+
+        return SharedMemory([*self._saved.values(), *(entry.value for entry in self._snapshot.entries.values())])
 
     def _array(self, value: Any) -> Any:
         self._spend(20)
@@ -314,11 +379,14 @@ class RecordReader(_References):
                     target.register_buffer(key, None, persistent=False)
                 assign(target, key, value)
 
+    def _is_new(self, present: Any) -> bool:
+        return present is not MISSING and present is not None and id(present) not in self._snapshot.entries
+
     def _decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
         """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
         if type(plain) is not list:
             return plain
-        is_new = id(present) not in (id(MISSING), id(None)) and id(present) not in self._snapshot.entries
+        is_new = self._is_new(present)
         is_free = is_new and id(present) not in self._used and id(present) not in self._saved_names
         match plain:
             case ["new", number, inner]:
@@ -366,6 +434,10 @@ class RecordReader(_References):
                 self._factories.append(present.default_factory if factory == ["keep"] else self._decode(factory))
                 items = self._decode(items, present)
                 return defaultdict(self._factories.pop(), items)
+            case ["view", base, *layout]:
+                from outlast.state.tracking.views import make_view
+
+                return make_view(self._decode(base), *layout)
             case ["weakref", referent]:
                 return weakref.ref(self._decode(referent))
             case ["object", name, can_create, persistent, members]:
@@ -378,9 +450,13 @@ class RecordReader(_References):
                         assign(value, key, each)
                 return value
             case ["subclass", name, items, own]:
-                cls = find_class(name, object, self._is_own_collection)
-                created(value := cls.__base__.__new__(cls))
-                cls.__base__.__init__(value, self._decode(items))
+                base = _standard_base(cls := find_class(name, object, self._can_create_subclass))
+                created(value := base.__new__(cls))
+                if base is OrderedDict:  # its constructor would call the subclass's `__setitem__`
+                    for key, item in self._decode(items).items():
+                        base.__setitem__(value, key, item)
+                else:
+                    (base.setstate if base is random.Random else base.__init__)(value, self._decode(items))
                 object.__setattr__(value, "__dict__", self._decode(own))
                 return value
             case ["array", data]:
@@ -412,6 +488,10 @@ class RecordReader(_References):
             for key, is_persistent in buffers.items():
                 value.register_buffer(key, None, is_persistent)
         return value
+
+
+def _standard_base(cls: type) -> Any:
+    return next(base for base in cls.__mro__ if base.__module__ in ("builtins", "collections", "random"))
 
 
 def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.ndarray, list[Any]]:

@@ -52,6 +52,7 @@ class SideEffects:
         program.per_group |= set(map(_container, changes))
         if count == 1:
             again = [c for c in changes if not c.is_equal and not program.clocks.describe(c.name, c.value)]
+            again = [change for change in again if not program.is_cache(change)]
             self.accumulated |= set(map(_container, again))
             if is_repeat and trial and trial[0] == tracker.num_commits:
                 changes = program.changes(trial[1])  # those of both trials

@@ -33,9 +33,12 @@ MAX_INSPECTED_ITEMS = 2048
 MAX_FIELDS = 2_000_000
 """How many fields of a long collection's items are compared besides that sample."""
 MAX_HASHED_BYTES = 16 << 20
-"""The size of the largest array or CPU tensor that is compared completely. Of others, a sample is."""
+"""The size of the largest array or CPU tensor that is always compared completely. Of others, a sample is."""
+MAX_LARGE_BYTES = 2 << 30
+"""The total size of the larger ones that `Snapshot.compare_large_arrays` reads."""
 _SAMPLED_ELEMENTS, _SAMPLED_ITEMS = 4096, 256
 _COLLECTIONS = (Kind.SEQUENCE, Kind.SET, Kind.DICT)
+_EXTENSIBLE = (*_COLLECTIONS, Kind.GENERATOR)
 KEYED = (Kind.DICT, Kind.VARIABLES, Kind.OBJECT)
 
 Path = tuple[Any, ...]
@@ -205,6 +208,7 @@ class Snapshot:
         self.roots, self.scope, self.limits, self.entries = dict(roots), scope, limits, dict[int, Entry]()
         self._fields: dict[Entry, list[Any]] = {}
         """The fields of all items of each long collection."""
+        self._large_hashes: dict[Entry, int] | None = None
         self._spare_bytes = 4 * (limits.hashed_bytes or 0)
         pending: deque[Any] = deque((None, name, value, None) for name, value in roots.items())
         while pending and len(self.entries) < limits.objects:
@@ -223,7 +227,7 @@ class Snapshot:
                 for key, child in children
                 if type(child) not in SCALARS and id(child) not in skipped
             ]
-            if entry.kind in _COLLECTIONS and type(value).__dictoffset__ and scope.is_users(type(value).__module__):
+            if entry.kind in _EXTENSIBLE and type(value).__dictoffset__ and scope.is_users(type(value).__module__):
                 pending.append((entry, "__dict__", attributes(value), entry.sample_of))
 
     def _children(self, entry: Entry) -> tuple[Iterable[tuple[Any, Any]], bool]:
@@ -315,6 +319,19 @@ class Snapshot:
             found[whole] = [Change(whole, "replace", MISSING, MISSING if type(whole.value) is tuple else whole.value)]
         return [change for changes in found.values() for change in changes]
 
+    def compare_large_arrays(self) -> None:
+        """Make `changes` include the sampled arrays in which any element has changed since the first call."""
+        if self._large_hashes is None:
+            arrays = (entry for entry in self.entries.values() if entry.kind is Kind.ARRAY and _is_large(entry.value))
+            large = sorted(arrays, key=lambda entry: entry.value.nbytes)
+            totals = zip(large, itertools.accumulate(entry.value.nbytes for entry in large), strict=True)
+            self._large_hashes = {entry: _complete_hash(entry.value) for entry, n in totals if n <= MAX_LARGE_BYTES}
+            return
+        for entry, initial in [*self._large_hashes.items()]:
+            if not _is_large(entry.value) or _complete_hash(entry.value) != initial:
+                entry.signature = MISSING
+                del self._large_hashes[entry]
+
     def resolve(self, path: Sequence[Any]) -> Any:
         """Return the object that was at a path, or `MISSING`."""
         value = self.roots.get(path[0], MISSING)
@@ -325,7 +342,7 @@ class Snapshot:
 
 def member(entry: Entry, key: Any) -> Any:
     """Return an item or an attribute of an entry's contents, or `MISSING`."""
-    if entry.kind in _COLLECTIONS and type(key) is str and key == "__dict__":
+    if entry.kind in _EXTENSIBLE and type(key) is str and key == "__dict__":
         return attributes(entry.value)
     if entry.kind is Kind.SEQUENCE and type(key) is int and key < len(entry.contents or ()):
         return entry.contents[key]
@@ -421,6 +438,15 @@ def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
         span = 1 + sum((size - 1) * stride for size, stride in zip(t.shape, t.stride(), strict=True))
         t = t.as_strided([span], [1])[:: span // _SAMPLED_ELEMENTS | 1]
     return hash_batch(t if t.is_cpu or t.numel() <= _SAMPLED_ELEMENTS else device_hash(t.resolve_conj().resolve_neg()))
+
+
+def _is_large(array: Any) -> bool:
+    is_on_host = array.is_cpu and type(array) is Tensor if isinstance(array, Tensor) else not array.dtype.hasobject
+    return is_on_host and is_readable(array) and array.nbytes > MAX_HASHED_BYTES
+
+
+def _complete_hash(array: Any) -> int:
+    return hash_batch(array) if isinstance(array, Tensor) else xxhash.xxh3_64_intdigest(array.ravel("K").view(np.uint8))
 
 
 def _position(value: Any, depth: int) -> Any:

@@ -2,10 +2,12 @@
 
 import dataclasses
 import io
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -13,7 +15,7 @@ from outlast.config import remedies
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.state.tracking.objects import MISSING, Kind, holds_resource
+from outlast.state.tracking.objects import MISSING, Kind, hides_state, holds_resource
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
@@ -24,7 +26,7 @@ from outlast.utils.startup_notices import SEE_STATE
 PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_bytes=None)
 """The limits of the snapshots that are taken in every step."""
 _EPOCH_START_BYTES, _EPOCH_START_ITEMS = 64 << 20, 200
-_MAX_COMPARED = 500
+_MAX_COMPARED, _MAX_CHANGING = 500, 2000
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
 
 
@@ -63,12 +65,14 @@ class StateTracker:
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
+        self._optional: dict[str, Callable[[], Any]] = {}
+        """References to the optional values that couldn't be stored at the last examination, by name."""
 
     def close(self) -> None:
         """Release the program's objects."""
         self.program.release()
         self._committed = self.loaded = None
-        self._records, self._changing, self._epoch_starts = [], {}, {}
+        self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
 
     def report(self, names: Iterable[str], text: str) -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
@@ -84,7 +88,8 @@ class StateTracker:
         program.read_frames()
         if may_export and not self.loaded:
             roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
-            self._committed = Snapshot(roots, program.scope, PER_STEP, skipped=program.initial.entries)
+            limits = PER_STEP._replace(objects=PER_STEP.objects + min(len(self._changing), _MAX_CHANGING))
+            self._committed = Snapshot(roots, program.scope, limits, skipped=program.initial.entries)
 
     def lacks_committed_values(self) -> bool:
         """Return whether the open step may have changed an array or collection too large for `open_step` to copy."""
@@ -115,15 +120,15 @@ class StateTracker:
 
     def begin_epoch(self, epoch: int, kept: Collection[int] = ()) -> list[Change]:
         """Record the values with which a restarted process repeats an epoch's opening code, and return the changes."""
+        self.program.look_deeply()
         changes = self.program.changes()
         if str(epoch) not in self._epoch_starts:
-            records, budget = {change.subject: Record.unstored(change) for change in changes}, _EPOCH_START_BYTES
+            records = {change.subject: Record.unstored(change) for change in changes}
             short = [c for c in changes if c.action != "append" or len(c.value) <= _EPOCH_START_ITEMS]
-            for record in self.program.write(short):
-                is_dense = all(type(t) is Tensor and t.layout is torch.strided for t in record.tensors)
-                if is_dense and (size := sum(t.nbytes for t in record.tensors)) <= budget:
-                    records[record.subject] = record._replace(tensors=[t.to("cpu", copy=True) for t in record.tensors])
-                    budget -= size
+            while len(fitting := _within_budget(short, written := self.program.write(short))) < len(short):
+                short = fitting  # encoded again, because a record may refer to the values in another
+            for record in written:
+                records[record.subject] = record._replace(tensors=[t.to("cpu", copy=True) for t in record.tensors])
             self._epoch_starts = {number: each for number, each in self._epoch_starts.items() if int(number) in kept}
             self._epoch_starts[str(epoch)] = [*records.values()]
         return changes
@@ -167,18 +172,31 @@ class StateTracker:
     def _examine(self) -> dict[str, Any]:
         """Record the changes, name those that can't be restored, and return a summary for `Comparison`."""
         program, earlier, summary = self.program, self._digests, dict[str, Any]()
+        program.look_deeply()
         changes = program.changes(at=self._committed)
         self._records = program.write(changes, self._committed)
         self._digests = digests = {record.name: record.digest() for record in self._records}
         self._guards = {flag: name for flag, name in self._guards.items() if digests.get(flag) == earlier.get(flag)}
-        new_flags = [c for c in changes if type(c.value) is bool and c.name not in earlier and c.key != "training"]
+        new = [change for change in changes if change.name not in earlier and change.key != "training"]
+        new_flags = [change for change in new if type(change.value) is bool]
+        optional, self._optional = self._optional, {}
         for change, record in zip(changes, self._records, strict=True):
             name, entry = record.name, change.entry
-            if entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2:
+            is_small = isinstance(entry.value, np.ndarray) and entry.value.size <= PER_STEP.elements
+            is_copied = entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2 or is_small
+            if is_copied and entry.owners[0].key not in program.optimizer_states:  # those change only in the update
                 self._changing[id(entry.value)] = entry.value
+            if entry.kind in (Kind.ARRAY, Kind.GENERATOR):
+                self._report_hidden_state(change)
+            if record.problem and record.is_optional and change.action == "set":
+                self._optional[name] = _reference(change.value)
+                if name in optional and optional[name]() is change.value and earlier.get(name) != digests[name]:
+                    record = record._replace(is_optional=False)  # it is edited instead of being made anew
             if record.problem:
                 self._report_problem(change, record)
                 self._guards |= {flag.name: name for flag in new_flags if name not in earlier and _guards(flag, change)}
+                if name not in earlier and (handle := program.library_handle(change)):  # as an image that has loaded
+                    self._guards |= {other.name: name for other in new if handle in other.entry.owners}
             elif entry.kind is not Kind.ARRAY and change.key != "training" and len(summary) < _MAX_COMPARED:
                 may_differ = name in program.clocks.names or program.is_per_group(name)
                 digest, is_new = "" if may_differ else digests[name], earlier.get(name) != digests[name]
@@ -189,6 +207,16 @@ class StateTracker:
             "them, import it before the loop",
         )
         return summary
+
+    def _report_hidden_state(self, change: Change) -> None:
+        """Name a library's object, such as a simulator, whose numbers change and which has parts that can't be read."""
+        if (owner := self.program.library_owner(change)) and not self.program.has_state_dict(change):
+            parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
+            self.report(
+                [owner.name] * any(map(hides_state, parts)),
+                "warning: {} has changed, and may keep state in native code or in other processes, which a restart "
+                "can't restore. If training depends on it, reset it with a seed that follows from the step number",
+            )
 
     def _report_problem(self, change: Change, record: Record) -> None:
         is_recreated = record.name in self.recreated | self._recreated_in_epoch and record.problem != ITERATOR
@@ -255,7 +283,25 @@ def _untracked() -> str:
 
 
 def _parts(change: Change) -> tuple[Any, ...]:
-    return tuple(change.value[-_EPOCH_START_ITEMS:]) if type(change.value) is list else (change.value,)
+    """Return a change's value, or the items of a collection, of which each change has a new copy."""
+    if (cls := type(value := change.value)) in (dict, set) and change.key is MISSING:
+        return tuple(value.items()) if cls is dict else tuple(sorted(map(id, value)))
+    return tuple(value[-_EPOCH_START_ITEMS:]) if cls is list else (value,)
+
+
+def _within_budget(changes: Sequence[Change], records: Sequence[Record]) -> list[Change]:
+    """Return the changes whose records are small enough to be kept from the start of an epoch."""
+    kept, budget = list[Change](), _EPOCH_START_BYTES
+    for change, record in zip(changes, records, strict=True):
+        is_dense = all(type(t) is Tensor and t.layout is torch.strided for t in record.tensors)
+        if is_dense and (size := sum(t.nbytes for t in record.tensors)) <= budget:
+            kept.append(change)
+            budget -= size
+    return kept
+
+
+def _reference(value: Any) -> Callable[[], Any]:
+    return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
 
 
 def _guards(flag: Change, change: Change) -> bool:
