@@ -10,7 +10,7 @@ CONSTANTS = {
     "Microbatches per step of `outlast.run`": "api/arguments.py:MAX_MICROBATCHES",
     "Microbatches per semi-synchronous round": "config/fault_tolerance.py:MAX_LEASED",
     "Microbatches of one `run.evaluation`": "api/training_run.py:MAX_EVALUATION_MICROBATCHES",
-    "Epochs": "api/arguments.py:MAX_EPOCHS",
+    "Epochs": "events/__init__.py:MAX_EPOCHS",
     "Items of one `step.map`": "api/items.py:MAX_ITEMS",
     "An item's result": "api/items.py:MAX_RESULT_BYTES",
     "`model.n_layers`": "trainer/models/memory_check.py:MAX_LAYERS",
