@@ -177,3 +177,11 @@ def test_imports_begin_before_the_bucket_answers_and_end_with_a_stop(pool: Pool)
     )
     host.terminate().leaves()
     eventually(lambda: not alive(fork_server), "the fork server exits")
+
+
+def test_a_lone_host_saves_its_first_step(pool: Pool) -> None:
+    """No peer has verified that step, as one would before a group with peers writes a checkpoint."""
+    host = Host(pool, "a", "in-step").says("paused").terminate().says("stopping after this step")
+    (host.disk / "in-step").unlink()
+    host.leaves()
+    assert pool.stored_step() == host.step == 1
