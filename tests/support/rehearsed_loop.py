@@ -19,6 +19,7 @@ loader = DataLoader(TensorDataset(torch.randn(256, 8), torch.randint(3, (256,)))
 model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.1), torch.nn.Linear(16, 3)).to(device)
 optimizer = torch.optim.AdamW(model.parameters())
 best_loss, counter = 1e9, itertools.count(1)
+average = model[2].weight.detach().clone()
 options = {"microbatches": 4, "checkpoint_every": 1, "store": str(output / "store")}
 try:
     with outlast.run(str(output / "run"), model, optimizer, data=loader, epochs=5, **options) as run:
@@ -35,6 +36,8 @@ try:
                 model[2].bias.data /= 1 + 1 / next(counter)
             if bug == "launch" and step == 2:  # equal in all groups of a launch
                 model[0].weight.data += os.getppid() * 1e-9
+            if bug == "average" and run.is_leader:  # the next leader's is stale
+                average.lerp_(model[2].weight.detach(), 0.5)
             if bug == "early" and step == 3:
                 run.end()
             best_loss = min(best_loss, step.loss)

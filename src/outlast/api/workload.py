@@ -88,7 +88,7 @@ class CustomLoop(Workload):
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
-        self.log_once = functools.cache(self.engine.log)
+        self.log_once = functools.cache(functools.partial(self.engine.log, is_warning=True))
         self.state = CustomLoopState(self.engine, objects, microbatches, seed, may_reopen, frees)
         self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
         self.side_effects = SideEffects(self.tracker)

@@ -94,7 +94,9 @@ def test_a_number_that_does_not_fit_is_rejected(home: Path, flags: list[str], me
 
 @pytest.mark.parametrize(("number", "groups"), [(1, 2), (3, 3)])
 def test_a_rehearsal_is_identical_without_a_caveat(home: Path, number: int, groups: int) -> None:
-    done = outlast("rehearse", "train.py", f"--data-parallel={number}", "--steps=6", "--json", cwd=home)
+    done = outlast(
+        "rehearse", "train.py", f"--data-parallel={number}", f"--groups={groups}", "--steps=6", "--json", cwd=home
+    )
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     report = json.loads(done.stdout)
     assert (report["verdict"], report["reason"], report["warnings"]) == ("identical", "", [])

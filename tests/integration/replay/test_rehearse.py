@@ -10,13 +10,23 @@ from pathlib import Path
 
 import psutil
 import pytest
-from forked import outlast
+from forked import Forked, outlast
 from paths import SUPPORT
 from replays import files_of
 from runs import command_line, eventually, settings
 
+from outlast.tools.rehearse.original import compare_steps, read_records
+from outlast.tools.rehearse.request import RehearsalRequest
+
 pytestmark = pytest.mark.full
 LOOP = SUPPORT / "rehearsed_loop.py"
+PORTS = SUPPORT / "rehearsed_ports.py"
+RECORDER = """
+from outlast.tools.rehearse import recording
+recording.seed_all(0)  # as the launcher does
+recording.tie_randomness(16)
+recording.StepRecorder(recording.RehearsalRequest(".", [], False, 6))
+"""
 
 
 @pytest.fixture
@@ -59,6 +69,7 @@ def test_a_loop_is_identical_and_contacts_nothing(home: Path, microbatch_s: str)
     [
         ("iterator", "different", ["model.2.bias"], "counter has changed, but holds an iterator"),
         ("launch", "different", ["model.0.weight"], "seed every generator"),
+        ("average", "different", ["average"], "restarted process lacks"),
         ("environment", "failed", [], "after healing"),
         ("unseeded", "failed", [], "a private RNG"),
     ],
@@ -66,6 +77,58 @@ def test_a_loop_is_identical_and_contacts_nothing(home: Path, microbatch_s: str)
 def test_a_broken_loop_is_explained(home: Path, bug: str, verdict: str, differing: list[str], text: str) -> None:
     report = rehearse(home, LOOP, "--steps=6", "--", home, bug, code=1)
     assert (report["verdict"], report["differing"]) == (verdict, differing) and text in json.dumps(report)
+
+
+def test_one_group_restarts_at_the_end_of_a_shortened_epoch(home: Path) -> None:
+    report = rehearse(home, PORTS, "--groups=1", "--steps=6", "--", "loop", "iterator", code=1)
+    assert (report["verdict"], report["step"], report["faults"]["restart"]["step"]) == ("different", 5, 3)
+    assert (report["coverage"]["epoch_ends"], report["coverage"]["total_steps"]) == ([2, 4, 6], 80)
+    assert "levels has changed, but holds an iterator" in " ".join(report["warnings"])
+
+
+def test_a_script_that_needs_whole_epochs_gets_them(home: Path) -> None:
+    report = rehearse(home, PORTS, "--steps=6", "--", "loop", "whole")
+    assert (report["coverage"]["epoch_ends"], len(report["coverage"]["clock_readings"])) == ([], 1)
+
+
+@pytest.mark.parametrize(
+    ("words", "verdict", "text"),
+    [
+        ("loop", "identical", "6 optimizer steps match"),
+        ("lightning", "identical", "6 optimizer steps match"),
+        ("transformers", "different", "the gradient's norm before clipping"),  # outlast averages T5's mean loss
+    ],
+)
+def test_a_port_is_compared_with_its_original(home: Path, words: str, verdict: str, text: str) -> None:
+    (original := home / "train_old.py").write_text(PORTS.read_text())
+    code = int(verdict == "different")
+    report = rehearse(home, PORTS, "--steps=6", "--original", original, "--", words, code=code)
+    assert report["verdict"] == verdict and text in report["original"]["reason"], report
+    assert (report["coverage"]["epoch_ends"][:2], report["faults"]["stop"]["step"]) == ([2, 4], 4)
+    assert ("returns a mean loss" in " ".join(report["warnings"])) == (words == "transformers")
+    assert report["costs"]["repeated_passes"] == (words == "lightning")
+
+
+@pytest.mark.parametrize(
+    ("variant", "verdict", "text"),
+    [
+        ("twice", "different", "Its norm is 0.5 times the original's"),
+        ("scheduler", "different", "0 for the scheduler's last_epoch, and the original 1"),
+        ("clamp", "different", "from the original's, which has moved"),
+        ("draws", "inconclusive", "also differ in their random draws"),
+        ("split", "identical", "6 optimizer steps match"),
+    ],
+)
+def test_a_mistake_in_a_port_is_named(tmp_path: Path, variant: str, verdict: str, text: str) -> None:
+    records = []
+    for name in ("train_old", "train"):
+        (directory := tmp_path / name).mkdir()
+        (script := directory / f"{name}.py").write_text(RECORDER + PORTS.read_text())
+        code = Forked([str(script), "loop", variant], log := directory / "log", None, os.environ, directory).wait(300)
+        assert code == 143, log.read_text()
+        records.append(read_records(RehearsalRequest(str(directory), [], False, 6)))
+    found = compare_steps(*records, "")
+    assert found.verdict == verdict and text in found.reason, found
 
 
 def test_a_short_program_is_rejected(home: Path) -> None:

@@ -3,8 +3,9 @@
 import pytest
 from fake_run import FakeRun
 
+from outlast.tools.rehearse.epochs import shortened_length
 from outlast.tools.rehearse.report import format_report, to_json
-from outlast.tools.rehearse.request import STATE
+from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE
 from outlast.tools.rehearse.verdict import judge, select
 
 
@@ -18,9 +19,10 @@ class FakeRehearsal(FakeRun):
     def commit(self, by, only=None) -> None:
         super().commit(by, only)
         costs = {"seconds": 0, "exchange_s": 0.5, "host_bytes": 10**9, "gpu_bytes": None, "sent_bytes": 2000}
+        costs |= {"repeated_passes": 0, "epoch": self.step // 4, "epoch_batches": 12, "weights": []}
         for group in self.life:
             state = {"digest": f"{self.step}", "parts": {"model.bias": "a", "model.weight": "b"}, "saved": ["model"]}
-            shares = {"rank_share": 1, "throughput_without_one": 2 / 3}
+            shares = {"rank_share": 1, "throughput_without_one": 2 / 3, "is_leader": group == min(self.life)}
             self.emit(STATE, group, step=self.step, variables={"decay": "c"}, **state, **costs, **shares)
 
 
@@ -70,3 +72,46 @@ def test_the_first_difference_is_named(step: int, remedy: str) -> None:
     verdict = judge(plain, disturbed, "")
     assert (verdict.verdict, verdict.step, verdict.differing) == ("different", step, ("decay", "model.bias"))
     assert remedy in verdict.reason
+
+
+def text_of(plain: list[dict], disturbed: list[dict], *observed: dict) -> str:
+    return " ".join(format_report(to_json(judge(plain, disturbed, ""), plain, disturbed, observed)).split())
+
+
+def test_the_report_says_what_was_not_tested() -> None:
+    text = text_of(*runs(), {"kind": CLOCK, "place": "train.py:7"})
+    assert "6 of 100 steps and 1 end of an epoch, with epochs shortened to 12 batches" in text
+    assert "the clock is read at train.py:7" in text and "original not compared" in text
+
+
+def test_warnings_and_notices_are_reported_whatever_their_wording() -> None:
+    lines = {"the loss is halved": True, "notice: another order": False, "healed to step 3": False}
+    text = text_of(*runs(), *({"kind": MESSAGE, "text": line, "is_warning": flag} for line, flag in lines.items()))
+    assert "warning the loss is halved notice another order" in text and "healed to" not in text
+
+
+def test_repeated_work_is_not_called_shared() -> None:
+    plain, disturbed = runs()
+    for event in select(plain, STATE):
+        event["repeated_passes"] = 2
+    assert "each repeats 2 backward passes" in (text := text_of(plain, disturbed)) and "have work" not in text
+
+
+@pytest.mark.parametrize(("weights", "verdict"), [([], "identical"), (["decay"], "different")])
+@pytest.mark.parametrize("is_leaders_only", [False, True])
+def test_tracked_weights_must_match(weights: list[str], verdict: str, is_leaders_only: bool) -> None:
+    plain, disturbed = runs()
+    for event in select(plain, STATE, is_leader=False) if is_leaders_only else ():
+        event["variables"] = {}
+    for event in select(disturbed, STATE, step=6):
+        event.update(variables={"decay": "other"}, weights=weights)
+    found = judge(plain, disturbed, "")
+    assert (found.verdict, found.step, found.differing) == (verdict, 6, tuple(weights))
+
+
+@pytest.mark.parametrize(
+    ("length", "total_steps", "batches"),
+    [(80, 400, 8), (80, 80, 12), (80, 41, 12), (80, 40, 0), (6, 300, 0), (float("inf"), 400, 0)],
+)
+def test_epochs_are_shortened_only_if_another_follows(length: float, total_steps: int, batches: int) -> None:
+    assert shortened_length(length, 2, total_steps, 12) == batches

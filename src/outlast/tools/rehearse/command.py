@@ -6,28 +6,31 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.parser import asked_trainer, last_value, take_config_file, with_long_names
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, ConfigError, UserError
+from outlast.events import read_events
 from outlast.launch import torchrun_flags
 from outlast.tools.rehearse.launcher import launch
-from outlast.tools.rehearse.report import format_report, to_json
+from outlast.tools.rehearse.original import compare_steps, read_records
+from outlast.tools.rehearse.report import epoch_ends, format_report, to_json
 from outlast.tools.rehearse.request import STATE, RehearsalRequest
-from outlast.tools.rehearse.verdict import judge, select
+from outlast.tools.rehearse.verdict import Verdict, judge, select
 from outlast.tools.replay.command import add_sandbox_arguments, interrupt
 from outlast.utils.cli_args import Parser
 from outlast.utils.signals import handle_stop_signals, ignore_stop_signals
-from outlast.utils.startup_notices import IDLE_GROUPS, SEE_STATE
-from outlast.utils.user_program import split_program
+from outlast.utils.user_program import Program, split_program
 
 MIN_STEPS = 6
 """Two steps before the kill, so that the optimizer has a state, two up to the stop, and two after the resume."""
 _EXIT_CODES = {"identical": EXIT_OK, "different": EXIT_FAILED, "failed": EXIT_FAILED, "inconclusive": EXIT_REFUSED}
 _MULTI_HOST = ("with-others", "lighthouse", "bucket", "nodes-per-group", "ray", "ray-resources")
+_SIZES = ("data-parallel", "batch-multiplier", "ranks-per-group")
+_ORIGINAL = {"different": "The port doesn't train like", "inconclusive": "The port can't be compared with"}
 _OVERRIDES = (
     *(f"--fault_tolerance.{each}" for each in ("lighthouse=", "bucket=", "interface=", "host=127.0.0.1")),
     *("--fault_tolerance.min_replica_size=1", "--checkpoint.store=", "--alerts.to=", "--page=off", "--chaos="),
@@ -42,18 +45,20 @@ _EPILOG = "Exit code: 0 if the weights are identical, 1 if they differ or a run 
 
 def rehearse_command(args: Sequence[str]) -> int:
     """Run `outlast rehearse`, and return the exit code."""
-    program, options, program_args = split_program(torchrun_flags.translate(args))
+    args = torchrun_flags.translate(args)
+    if "--original" in args[: args.index("--") if "--" in args else -1]:  # or its value is taken for the program
+        at = args.index("--original")
+        args[at : at + 2] = ["=".join(args[at : at + 2])]
+    program, options, program_args = split_program(args)
     given, options = _parse(options)
+    if given.original is not None and not (program and Program(given.original).find_script()):
+        raise ConfigError("--original needs the port too, as in `outlast rehearse train.py --original train_old.py`")
     words = ["-m"] * bool(program.module_root) + [program.target] if program else []
     file, rest = take_config_file(with_long_names(options))
     if not (program or file) and (given.bucket or last_value(options, "run_dir")):
         raise ConfigError("a rehearsal doesn't read the settings of an existing run: name the script, or pass --config")
     if flags := [f"--{name}" for name in _MULTI_HOST if getattr(given, name.replace("-", "_")) is not None]:
         _log(f"ignoring {', '.join(flags)}: all groups run on this host, so the times include no network")
-    needs_one = last_value(options, "data_parallel") in ("1", last_value(options, "ranks_per_group") or "1")
-    if (groups := last_value(options, "groups")) == "1" or (needs_one and not groups):
-        _log("using two groups, because a heal needs a peer")
-        options.append("--groups=2")
     # Both runs need one seed, and nothing may reach the user's run, store, alerts or trackers.
     options = (
         ["--default-seed=1729", *options, *_OVERRIDES] if program else [*options, *_OVERRIDES, *_TRAINER_OVERRIDES]
@@ -63,51 +68,71 @@ def rehearse_command(args: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="outlast-rehearse-", ignore_cleanup_errors=True) as temporary:
         scratch = Path(temporary, "launch").resolve()
         writable = ["/"] if is_built_in else [str(scratch.parent), *given.allow_write]
-        request = RehearsalRequest(str(scratch), writable, is_built_in or given.allow_network, given.steps)
+        batches = 0 if given.whole_epochs else None
+        request = RehearsalRequest(str(scratch), writable, is_built_in or given.allow_network, given.steps, batches)
         options += [f"--run-dir={request.run_dir}", f"--job.run_dir={request.run_dir}"]
-        report = _rehearse(request, [*words, *options, *(["--", *program_args] if program_args else [])], given.verbose)
+        arguments = ["--", *program_args] if program_args else []
+        report, samples = _rehearse(request, [*words, *options, *arguments], given.verbose)
+        if given.original:
+            options += [f"--{name}=1" for name in _SIZES if last_value(options, name.replace("-", "_"))]
+            scripts = {"original": [given.original, "--no-survive"], "port": words}
+            commands = {name: [*script, *options, "--groups=1", *arguments] for name, script in scripts.items()}
+            report["original"] = asdict(verdict := _compare(request, commands, samples, given.verbose))
+            if report["verdict"] == "identical" != verdict.verdict:
+                report |= report["original"] | {"reason": f"{_ORIGINAL[verdict.verdict]} {given.original}"}
         ignore_stop_signals()
     print(json.dumps(report, indent=2) if given.json else format_report(report))
     return _EXIT_CODES[report["verdict"]]
 
 
-def _rehearse(request: RehearsalRequest, args: list[str], verbose: bool) -> dict[str, Any]:
-    """Launch the run without faults, then the one with faults and its resume, and return the report.
+def _run(request: RehearsalRequest, args: list[str], events: list[dict[str, Any]], label: str, verbose: bool) -> str:
+    """Start a run, or resume the one whose events are given. Return why it failed, or an empty string."""
+    _log(label)
+    if not events:  # all runs have the same paths, which a program may hash or print
+        shutil.rmtree(request.scratch, ignore_errors=True)
+        Path(request.scratch).mkdir(exist_ok=True)
+    failure = launch(request, args, events, verbose)
+    return failure.replace(str(request.mirror_dir), "").replace(str(request.run_dir), "RUN")
+
+
+def _rehearse(request: RehearsalRequest, args: list[str], verbose: bool) -> tuple[dict[str, Any], int]:
+    """Launch the run without faults, then the one with faults and its resume. Return the report and a step's samples.
 
     Raises:
         UserError: The program doesn't start, or ends too early.
     """
-    plain, disturbed, warnings = list[dict[str, Any]](), list[dict[str, Any]](), dict[str, None]()
-
-    def run(request: RehearsalRequest, events: list[dict[str, Any]], label: str) -> str:
-        _log(label)
-        if not events:  # both runs have the same paths, which a program may hash or print
-            shutil.rmtree(request.scratch, ignore_errors=True)
-            Path(request.scratch).mkdir(exist_ok=True)
-        failure = launch(request, args, events, verbose)
-        for log in sorted(request.run_dir.glob("logs/g*.log")):
-            lines = filter(_is_warning, log.read_text(errors="replace").splitlines())
-            warnings.update(dict.fromkeys(line.removeprefix("warning: ").removesuffix(SEE_STATE) for line in lines))
-        return failure.replace(str(request.mirror_dir), "").replace(str(request.run_dir), "RUN")
-
-    failure = run(request, plain, f"training {request.last_step} steps without faults")
+    plain, disturbed = list[dict[str, Any]](), list[dict[str, Any]]()
+    failure = _run(request, args, plain, f"training {request.last_step} steps without faults", verbose)
     if not select(plain, "start"):
         failure = failure.replace("outlast launch", "outlast rehearse")
         hints = "--verbose shows its output; --allow-network and --allow-write DIR let it download and cache"
         raise UserError(f"can't rehearse: {failure}" + f" ({hints})" * bool(select(plain, "died")))
-    steps = max((event["step"] for event in select(plain, STATE)), default=0)
+    last = max(select(plain, STATE), key=lambda event: event["step"], default={})
+    steps, observed = last.get("step", 0), read_events(request.scratch)
+    if last.get("epoch_batches") and (failure or steps < MIN_STEPS):
+        _log(f"with shortened epochs, {failure or f'the program ends after step {steps}'}")
+        return _rehearse(replace(request, epoch_batches=0), args, verbose)
     if not failure and steps < MIN_STEPS:
         raise UserError(f"the program ends after step {steps}: a rehearsal needs at least {MIN_STEPS}, so train longer")
-    request = replace(request, last_step=steps)
-    faults = replace(request, kill_after=steps // 3, stop_after=2 * steps // 3)
-    failure = failure or run(faults, disturbed, "training again, with a kill, a heal and a stop")
-    failure = failure or run(request, disturbed, "resuming")
-    return to_json(judge(plain, disturbed, failure), plain, disturbed, warnings)
+    request = replace(request, last_step=steps, epoch_batches=last.get("epoch_batches") or 0)
+    ends = [step for step in epoch_ends(plain) if steps // 3 + 2 <= step <= steps - 2]
+    stop_after = min(ends, key=lambda step: abs(step - 2 * steps / 3), default=2 * steps // 3)
+    faults = replace(request, kill_after=steps // 3, stop_after=stop_after)
+    failure = failure or _run(faults, args, disturbed, "training again, with a kill and a stop", verbose)
+    failure = failure or _run(request, args, disturbed, "resuming", verbose)
+    observed += read_events(request.scratch)
+    return to_json(judge(plain, disturbed, failure), plain, disturbed, observed), last.get("samples", 0)
 
 
-def _is_warning(line: str) -> bool:
-    """Return whether a line of a group's output is a warning that the report's other rows don't cover."""
-    return line.startswith(("warning: ", "not saving ", "not restoring ")) and not line.startswith(IDLE_GROUPS)
+def _compare(request: RehearsalRequest, commands: dict[str, list[str]], samples: int, verbose: bool) -> Verdict:
+    """Compare the original's first optimizer steps with the port's, in epochs of two steps with `samples` each."""
+    request = replace(request, last_step=MIN_STEPS, epoch_batches=0, recorded_samples=2 * samples)
+    records, failure = dict[str, list[Any]](), ""
+    for name, args in commands.items():
+        failure = _run(request, args, [], f"recording the {name}'s first optimizer steps", verbose) or failure
+        records[name] = read_records(request)
+    verdict = compare_steps(records["original"], records["port"], failure)
+    return replace(verdict, reason=verdict.reason + " (only a DataLoader's epochs can be shortened)" * (not samples))
 
 
 def _log(text: str) -> None:
@@ -118,6 +143,8 @@ def _parse(args: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
     """Return the rehearsal's own and the multi-host options, and the arguments that remain for the launcher."""
     p = Parser("outlast rehearse", _USAGE, _DESCRIPTION, _EPILOG, allow_abbrev=False)
     p.add_argument("--steps", type=int, default=12, metavar="N", help="number of steps in each run (default: 12)")
+    p.add_argument("--whole-epochs", action="store_true", help="don't shorten epochs to reach their ends")
+    p.add_argument("--original", metavar="OLD.py", help="also compare with the script without outlast, given ARGS too")
     p.add_argument("--json", action="store_true", help="print the report as JSON")
     p.add_argument("--verbose", action="store_true", help="show the program's own output, on stderr")
     add_sandbox_arguments(p)

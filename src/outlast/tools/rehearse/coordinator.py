@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.engine.core import Engine
@@ -17,6 +18,9 @@ from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.protocol import effects
 from outlast.state.checkpoint.state_dict import fast_digest
 from outlast.state.stateful_objects import display_name
+from outlast.state.tracking.snapshot import Change
+from outlast.tools.rehearse.epochs import EpochShortener
+from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import STATE, VICTIM, RehearsalRequest
 from outlast.tools.replay.session import MIN_STALL_S
 
@@ -27,18 +31,32 @@ class RehearsalCoordinator(ReplicatedCoordinator):
     """A `ReplicatedCoordinator` whose faults don't depend on timing, for any front end.
 
     Every step but the one with the kill waits for all groups, so the killed group heals however short the steps are.
-    The only checkpoint is that of the stop, so it heals from a peer. The code after the training loop never runs.
+    The only checkpoint is that of the stop, so it heals from a peer; only a lone group gets another to restart from.
+    The code after the training loop never runs.
     """
 
-    def __init__(self, engine: Engine, request: RehearsalRequest) -> None:
+    def __init__(self, engine: Engine, request: RehearsalRequest, observer: Observer) -> None:
         super().__init__(engine)
         self._request, self._reported, self._exchange_s = request, -1, 0.0
+        self._observer, self._epochs, self._late_passes = observer, EpochShortener(engine, request), 0
+        is_alone = engine.config.fault_tolerance.groups == 1
+        self._saved_step = request.kill_after + 1 if request.kill_after and is_alone else 0
         # A script's own store and load_step must not take effect.
-        engine.config = replace(engine.config, checkpoint=type(engine.config.checkpoint)())
+        checkpoint = type(engine.config.checkpoint)(async_mode="disabled" if self._saved_step else "async")
+        engine.config = replace(engine.config, checkpoint=checkpoint)
         engine.stop.grace_s = MIN_STALL_S
 
     def __enter__(self) -> ReplicatedCoordinator:
-        self.engine.checkpoints.interval, self.engine.checkpoints.interim.interval_s = _NEVER, 0.0
+        engine, backward = self.engine, torch.autograd.backward
+        interval = 0 if self._request.kill_marker.exists() else self._saved_step
+        engine.checkpoints.interval, engine.checkpoints.interim.interval_s = interval or _NEVER, 0.0
+
+        def count_backward(*args: Any, **kwargs: Any) -> None:  # after the all-reduce, every group runs it
+            self._late_passes += bool(engine.plan and engine.plan.totals)
+            backward(*args, **kwargs)
+
+        if isinstance(engine.state, CustomLoopState) and engine.state.objects.front_end.has_fixed_loop:
+            torch.autograd.backward = count_backward
         return super().__enter__()
 
     def __exit__(self, error: object, *rest: object) -> None:
@@ -52,10 +70,12 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         if isinstance(effect, effects.PollStatus) and protocol.step != self._reported:
             if self._reported >= 0:  # the first poll precedes any step
                 self._after_step(protocol.step)
+            elif request.kill_marker.exists() and not request.kill_after:  # the resume, whose steps aren't timed
+                self._observer.watch_clocks()
             self._reported = protocol.step
             has_kill = 0 < request.kill_after == protocol.step
             protocol.rules = replace(protocol.rules, min_groups=1 if has_kill else protocol.rules.num_groups)
-        if isinstance(effect, effects.ServeState) and 0 < request.kill_after <= protocol.step:
+        if isinstance(effect, effects.ServeState) and 0 < request.kill_after <= protocol.step and not self._saved_step:
             self._kill_once()
         began_at = time.perf_counter()
         result = super().perform(effect)
@@ -71,6 +91,8 @@ class RehearsalCoordinator(ReplicatedCoordinator):
 
     def _after_step(self, step: int) -> None:
         engine, request, began_at = self.engine, self._request, time.perf_counter()
+        if 0 < self._saved_step < step:
+            self._kill_once()
         is_last = not request.stop_after and (step >= request.last_step or bool(self.replica and self.replica.at_end))
         with self.heartbeat.phase(MIN_STALL_S):
             fields = self._describe_state() | self._describe_costs()
@@ -88,16 +110,20 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         digest = fast_digest(engine.replicated_tensors(), self.ranks, tensors)
         by_rank, plan = self.ranks.all(tensors), engine.plan
         tensors = {name: "".join(each.get(name, "") for each in by_rank) for ranks in by_rank for name in ranks}
-        variables, saved = dict[str, str](), ["model", "optimizer", "position in the data"]
+        variables, weights, saved = dict[str, str](), list[str](), ["model", "optimizer", "position in the data"]
         if isinstance(state, CustomLoopState):
             program, named = state.tracker.program, state.objects.named
-            records = [] if state.tracker.loaded else program.write(program.changes())
+            changes = [] if state.tracker.loaded else program.changes()
+            records, shapes = program.write(changes), {p.shape for p in state.objects.parameters().values() if p.ndim}
+            weights = [c.name for c in changes if _holds_weights(c, shapes) and not program.is_per_group(c.name)]
             records = [r for r in records if not (r.problem or r.is_optional or r.name in program.clocks.names)]
             variables = {record.name: record.digest() for record in records}
             own = [key for key, each in named.items() if not type(each).__module__.startswith("outlast.")]
             saved = ["model", *map(display_name, own), "position in the data"]
         values = dict(plan.update_values) if plan and plan.number == engine.step else {}
-        return {"digest": digest, "parts": tensors | values, "variables": variables, "saved": saved}
+        fields = {"digest": digest, "parts": tensors | values, "variables": variables, "saved": saved}
+        epochs = {"epoch": self._epochs.epoch, "epoch_batches": self._epochs.batches, "samples": self._epochs.samples}
+        return fields | epochs | {"weights": weights, "is_leader": self.is_leader}
 
     def _describe_costs(self) -> dict[str, Any]:
         """Return the measurements since the last step that other events lack."""
@@ -107,11 +133,22 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         parts = engine.shares.counts[0] if engine.shares.counts else count  # a term moves whole
         shares = [math.ceil(parts / max(n, 1)) * count // parts if is_shared else count for n in (groups, groups - 1)]
         usual, without_one = (len(engine.rank_tasks(range(share))) for share in shares)
+        late_passes, self._late_passes = self._late_passes, 0
         return {
             "exchange_s": exchange_s,
+            "repeated_passes": late_passes,
             "sent_bytes": self.collectives.take_traffic()[0] if is_shared else 0,
             "host_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
             "gpu_bytes": torch.cuda.max_memory_allocated(device) if device.type == "cuda" else None,
             "rank_share": usual / shares[0],  # a script's ranks compute microbatches side by side
-            "throughput_without_one": usual / without_one if is_shared else 1 - 1 / groups,
+            "throughput_without_one": usual / without_one if is_shared and groups > 1 else 1 - 1 / groups,
         }
+
+
+def _holds_weights(change: Change, shapes: set[torch.Size]) -> bool:
+    """Return whether a change is to a model, an optimizer's state, or a tensor with a parameter's shape."""
+    parts = [*tree_leaves(change.value), change.entry.value]
+    tensors = [part for part in parts if issubclass(type(part), torch.Tensor) and not part.is_nested]
+    is_owned = any(issubclass(type(owner.value), torch.optim.Optimizer) for owner in change.entry.owners)
+    is_weight = any(is_owned or isinstance(t, torch.nn.Parameter) or t.shape in shapes for t in tensors)
+    return is_weight or issubclass(type(change.value), torch.nn.Module)

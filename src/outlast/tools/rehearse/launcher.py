@@ -17,6 +17,7 @@ from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import EventTail
 from outlast.launch.helper_process import module_command
 from outlast.launch.script import launch_command
+from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.request import REQUEST, STATE, VICTIM, RehearsalRequest
 from outlast.tools.rehearse.verdict import select
 from outlast.tools.replay import sandbox
@@ -72,7 +73,7 @@ def launch(request: RehearsalRequest, args: Sequence[str], events: list[dict[str
 
 def _is_planned(death: dict[str, Any], request: RehearsalRequest, events: list[dict[str, Any]]) -> bool:
     if death["code"] == EXIT_STOPPED:
-        return bool(request.stop_after)
+        return bool(request.stop_after) or request.recorded_samples is not None
     return death is select(events, "died")[0] and death["group"] == VICTIM and request.kill_marker.exists()
 
 
@@ -104,6 +105,7 @@ def main(args: list[str]) -> int:
     request = RehearsalRequest(**json.loads(os.environ[REQUEST]))
     sandbox.enter(request.writable, request.allows_network)
     os.dup2(1, 2)  # only the sandbox's warnings are for the terminal
+    Observer(request.scratch)
     launch_context.rank_entry = "outlast.tools.rehearse.rank:run_rehearsal"
     return launch_command(args[1:])
 

@@ -14,6 +14,8 @@ from outlast.config.launch_context import launch_context
 from outlast.config.trainer_entry_points import RANK_ENTRY
 from outlast.launch.script_rank import run_script
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
+from outlast.tools.rehearse.observations import Observer
+from outlast.tools.rehearse.recording import StepRecorder, tie_randomness
 from outlast.tools.rehearse.request import REQUEST, RehearsalRequest
 from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.mirror_tree import MirrorTree
@@ -25,7 +27,10 @@ from outlast.utils.user_program import PROGRAM, Program
 def run_rehearsal(settings: dict[str, Any], incarnation: str) -> int:
     """Run one rank of a script or a trainer in the copy-on-write view, and return the exit code."""
     request = RehearsalRequest(**json.loads(os.environ[REQUEST]))
-    launch_context.make_coordinator = partial(RehearsalCoordinator, request=request)
+    launch_context.make_coordinator = partial(RehearsalCoordinator, request=request, observer=Observer(request.scratch))
+    if request.recorded_samples is not None:
+        tie_randomness(request.recorded_samples)
+        StepRecorder(request)
     if program := os.environ.get(PROGRAM):
         with request.mirror_dir.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

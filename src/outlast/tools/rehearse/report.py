@@ -1,7 +1,8 @@
 """The report of a rehearsal: measurements from the events of its two runs, and their text."""
 
+import re
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from itertools import pairwise
 from statistics import median
@@ -10,12 +11,16 @@ from typing import Any
 from rich.filesize import decimal
 
 from outlast.audit import audit
+from outlast.events import OPEN_ENDED_STEPS
 from outlast.state.tracking.ownership import summarize
-from outlast.tools.rehearse.request import STATE, VICTIM
+from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE, VICTIM
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
 from outlast.utils.formatting import pluralize
+from outlast.utils.startup_notices import DEFAULT_SEED, IDLE_GROUPS, SEE_STATE, SURVIVE_APPLIED, is_startup_notice
 
 _WIDTH, _INDENT = 110, 11
+_COVERED = SURVIVE_APPLIED, DEFAULT_SEED, IDLE_GROUPS, "also saving "
+"""The lines that concern only the rehearsal, or that other rows of the report cover."""
 _HEADLINES = {
     "identical": "IDENTICAL: the weights of all {step} steps are bitwise identical with and without faults",
     "different": "DIFFERENT in step {step}: {names}",
@@ -24,9 +29,15 @@ _HEADLINES = {
 }
 
 
-def to_json(verdict: Verdict, plain: Events, disturbed: Events, warnings: Iterable[str]) -> dict[str, Any]:
-    """Return a rehearsal's report. The costs are those of the run without faults, and None if it is too short."""
-    states = select(plain, STATE)
+def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events) -> dict[str, Any]:
+    """Return a rehearsal's report. The costs are those of the run without faults, and None if it is too short.
+
+    `observed` has the events of the processes' `Observer`.
+    """
+    states, start = select(plain, STATE), select(plain, "start")[0]
+    warnings, notices = _sort_messages(observed)
+    if skipped := next((event for event in select(plain, "commit") if event.get("skipped")), None):
+        warnings.append(f"the update of step {skipped['step']} was skipped: {skipped['skipped']}")
     variables = summarize(name for event in states for name in event["variables"])
     others = summarize(differing_variables(plain, disturbed)) if verdict.verdict == "identical" else ""
     costs = _measure_costs(plain) if len({event["step"] for event in states}) > 2 else None
@@ -34,8 +45,35 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, warnings: Iterab
         "faults": _measure_faults(disturbed, costs["step_s"] if costs else 0.0),
         "saved": [*(states[0]["saved"] if states else ()), *filter(None, variables.split(", "))],
         "warnings": [*warnings, *[f"{others} differed between the runs, but the weights didn't"] * bool(others)],
+        "notices": notices,
+        "coverage": {
+            "steps": max((event["step"] for event in states), default=0),
+            "total_steps": start["steps"] if start["steps"] < OPEN_ENDED_STEPS else None,
+            "epoch_ends": epoch_ends(plain),
+            "epoch_batches": (states and states[0]["epoch_batches"]) or None,
+            "clock_readings": sorted({event["place"] for event in select(observed, CLOCK)}),
+        },
+        "original": None,
         "costs": costs,
     }
+
+
+def _sort_messages(observed: Events) -> tuple[list[str], list[str]]:
+    """Return the distinct warnings and notices. The remaining lines describe the run's progress and its faults."""
+    warnings, notices = dict[str, None](), dict[str, None]()
+    for event in select(observed, MESSAGE):
+        line = event["text"]
+        is_warning = (event["is_warning"] or line.endswith(SEE_STATE)) and "notice: " not in line
+        if (is_warning or "notice: " in line or is_startup_notice(line)) and not line.startswith(_COVERED):
+            text = re.sub(r"^(outlast( launch)?: )?(warning: |notice: )?", "", line).removesuffix(SEE_STATE)
+            (warnings if is_warning else notices)[text] = None
+    return [*warnings], [*notices]
+
+
+def epoch_ends(events: Events) -> list[int]:
+    """Return the steps with which an epoch has ended."""
+    epochs = {0: 0} | {event["step"]: event["epoch"] or 0 for event in select(events, STATE)}
+    return [step for (_, before), (step, epoch) in pairwise(sorted(epochs.items())) if epoch > before]
 
 
 def _measure_costs(events: Events) -> dict[str, Any]:
@@ -59,6 +97,7 @@ def _measure_costs(events: Events) -> dict[str, Any]:
         "shares": starts[0].get("shares"),
         "working_groups": max(sum(map(bool, commit["by"].values())) for commit in select(events, "commit")),
         "throughput_without_one": states[0]["throughput_without_one"],
+        "repeated_passes": states[-1]["repeated_passes"],  # Lightning's first steps are always sequential
     }
 
 
@@ -66,6 +105,9 @@ def _measure_faults(events: Events, step_s: float) -> dict[str, Any]:
     faults = find_faults(events)
     fields = ("step", "bytes", "seconds")
     found: dict[str, Any] = {name: e and {key: e[key] for key in fields if key in e} for name, e in faults.items()}
+    if "restart" in faults:
+        kill = faults["kill"] and {"step": select(events, "checkpoint")[0]["step"] + 1, "pause_s": None}
+        return found | {"heal": None, "kill": kill}
     if kill := faults["kill"]:
         incident = next(each for each in audit(events).incidents if each.group == VICTIM)
         own_s = step_s + median(event["seconds"] for event in select(events, STATE))
@@ -87,9 +129,19 @@ def format_report(report: Mapping[str, Any]) -> str:
 
 
 def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    covered, original = report["coverage"], report["original"]
+    total = f" of {covered['total_steps']}" if covered["total_steps"] else ""
+    ends = f"{pluralize(len(covered['epoch_ends']), 'end')} of an epoch"
+    short = f", with epochs shortened to {covered['epoch_batches']} batches" if covered["epoch_batches"] else ""
+    yield "tested", f"{covered['steps']}{total} steps and {ends}{short}; --steps N tests more"
+    if places := ", ".join(covered["clock_readings"]):
+        yield "untested", f"the clock is read at {places}. If training depends on that, faults change the result"
+    itself = "not compared: both runs are this program's. --original OLD.py compares it with your unported script"
+    yield "original", original["reason"] if original else itself
     if report["saved"]:
         yield "saved", ", ".join(report["saved"])
     yield from (("warning", text) for text in report["warnings"])
+    yield from (("notice", text) for text in report["notices"])
     if kill := report["faults"]["kill"]:
         pause = "" if kill["pause_s"] is None else f"; the other groups lost {_time(kill['pause_s'])}"
         yield "kill", f"g{VICTIM} in step {kill['step']}{pause}"
@@ -98,6 +150,8 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             "heal",
             f"{decimal(heal['bytes'])} in {_time(heal['seconds'])}, {_time(heal['after_kill_s'])} after the kill",
         )
+    if restart := report["faults"].get("restart"):
+        yield "restart", f"loaded step {restart['step']} in {_time(restart['seconds'])}; --groups 2 also tests a heal"
     if stop := report["faults"]["stop"]:
         yield "stop", f"after step {stop['step']}; wrote {decimal(stop['bytes'])} in {_time(stop['seconds'])}"
     if resume := report["faults"]["resume"]:
@@ -112,7 +166,12 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     )
     gpu = f"{decimal(costs['gpu_bytes'])} on the GPU and " if costs["gpu_bytes"] else ""
     yield "memory", f"{gpu}{decimal(costs['host_bytes'])} on the host per rank, at the peak"
+    if costs["groups"] == 1:
+        return
     yield "traffic", f"{decimal(costs['sent_bytes'])} sent per group and step, over TCP"
+    if passes := costs["repeated_passes"]:
+        yield "groups", f"each repeats {pluralize(passes, 'backward pass', 'es')} per step, so that work isn't shared"
+        return
     microbatches = pluralize(costs["microbatches"], "microbatch", "es")
     work = f"{costs['working_groups']} of {costs['groups']} have work, with {microbatches} per step"
     is_idle = costs["working_groups"] < costs["groups"]

@@ -7,6 +7,8 @@ REQUEST = "OUTLAST_REHEARSAL"
 """Environment variable with the request, as JSON."""
 STATE = "rehearsal_state"
 """Kind of the event that describes a group's state after a step or a heal."""
+MESSAGE, CLOCK = "message", "clock"
+"""Kinds of the events in `scratch`: a logged line or a warning, and a line of the program that reads a clock."""
 VICTIM = 0
 """The group that is killed. It is the first leader."""
 
@@ -20,16 +22,24 @@ class RehearsalRequest:
         writable: The directories that the program may change.
         allows_network: Whether it may connect to other hosts.
         last_step: The step after which the groups wait to be ended.
-        kill_after: The step after which a group is killed, or 0.
+        epoch_batches: The number of batches to which epochs are shortened. 0: they aren't. None: the ranks choose it.
+        kill_after: The step after which a group is killed, or 0. A lone group makes two more, and saves the first.
         stop_after: The step after which all groups are stopped, or 0.
+        recorded_samples: If set, optimizer steps are recorded for `--original`, in epochs of so many samples (0: all).
     """
 
     scratch: str
     writable: list[str]
     allows_network: bool
     last_step: int
+    epoch_batches: int | None = 0
     kill_after: int = 0
     stop_after: int = 0
+    recorded_samples: int | None = None
+
+    def record_file(self, step: int) -> Path:
+        """Return the file with the record of an optimizer step."""
+        return Path(self.scratch, f"step{step}.safetensors")
 
     @property
     def run_dir(self) -> Path:

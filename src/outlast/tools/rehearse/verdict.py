@@ -48,27 +48,34 @@ def select(events: Events, kind: str, **fields: Any) -> list[Mapping[str, Any]]:
 def find_faults(events: Events) -> dict[str, Mapping[str, Any] | None]:
     """Return the event that proves each of the kill, the heal, the stop and the resume, or None if there is none.
 
-    A heal or a resume counts only if that process went on to train.
+    A lone group has a restart from a checkpoint instead of the heal. Loading counts only if the process then trained.
     """
 
     def trained(event: Mapping[str, Any]) -> bool:
         return any(commit["t"] >= event["t"] for commit in select(events, "commit", life=event["life"]))
 
-    return {
-        "kill": next(iter(select(events, "died", group=VICTIM, code=-9)), None),
-        "heal": next(filter(trained, select(events, "heal", group=VICTIM, copied=True)), None),
-        "stop": next(iter(select(events, "checkpoint", action="save")), None),
-        "resume": next(filter(trained, select(events, "checkpoint", action="load")), None),
-    }
+    def after(earlier: Mapping[str, Any] | None, action: str) -> Iterator[Mapping[str, Any]]:
+        return (e for e in select(events, "checkpoint", action=action) if not earlier or e["t"] > earlier["t"])
+
+    kill = next(iter(select(events, "died", group=VICTIM, code=-9)), None)
+    stop = next(after(kill, "save"), None)
+    recovery = {"heal": next(filter(trained, select(events, "heal", group=VICTIM, copied=True)), None)}
+    if select(events, "start", groups=1):
+        recovery = {"restart": next(filter(trained, after(kill, "load")), None)}
+    return {"kill": kill, **recovery, "stop": stop, "resume": next(filter(trained, after(stop, "load")), None)}
 
 
 def differing_variables(plain: Events, disturbed: Events) -> dict[str, int]:
-    """Return the first step in which each variable differs between the runs, if the first run's groups agree on it."""
+    """Return the first step in which each variable differs between the runs, if the first run's groups agree on it.
+
+    Weights that only the leader updates, and then saves, are compared between the leaders.
+    """
     found = dict[str, int]()
     for event in select(disturbed, STATE):
-        others = [each["variables"] for each in select(plain, STATE, step=event["step"])]
+        others, weights = select(plain, STATE, step=event["step"]), {*event["weights"]}
         for name, value in event["variables"].items():
-            if len(expected := {each.get(name) for each in others}) == 1 and value not in expected:
+            peers = select(others, STATE, is_leader=True) if event["is_leader"] and name in weights else others
+            if len(expected := {each["variables"].get(name) for each in peers}) == 1 and value not in expected:
                 found.setdefault(name, event["step"])
     return found
 
@@ -80,6 +87,8 @@ def _differences(plain: Events, disturbed: Events) -> Iterator[tuple[int, list[s
             difference.step,
             [] if difference.field == "digest" else ["loss or gradient" if is_computed else difference.field],
         )
+    weights = {name for event in select(disturbed, STATE) for name in event["weights"]}
+    yield from ((step, []) for name, step in differing_variables(plain, disturbed).items() if name in weights)
     expected = dict[int, Mapping[str, Any]]()
     for event in select([*plain, *disturbed], STATE):
         first = expected.setdefault(event["step"], event)
@@ -105,7 +114,7 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     if not first.rounds and (found := min(_differences(plain, disturbed), key=lambda d: d[0], default=None)):
         step, names = found
         variables = [name for name, since in differing_variables(plain, disturbed).items() if since <= step]
-        is_after_fault = any(heal["step"] <= step for heal in select(disturbed, "heal"))
+        is_after_fault = any(e["step"] <= step for e in select(disturbed, "heal") + select(disturbed, "checkpoint"))
         remedy = caveat or (_UNSAVED if is_after_fault else _UNSEEDED)
         return Verdict("different", step, (*variables, *names), remedy)
     if failure:

@@ -1,0 +1,136 @@
+"""Records the first optimizer steps of a script or its port, after giving both the same samples and random numbers."""
+
+import gc
+import itertools
+import json
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import torch
+import xxhash
+from safetensors.torch import save_file
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
+
+from outlast.api import step
+from outlast.api.workload import CustomLoop
+from outlast.data.batch_contents import hash_batch
+from outlast.data.batch_loading import isolated_rng
+from outlast.data.sample_orders import SampleOrders
+from outlast.errors import EXIT_STOPPED
+from outlast.gradients.numerics.rng import RngState, generator_states, global_generators, seed_all
+from outlast.parallel.shards import local
+from outlast.tools.rehearse.request import RehearsalRequest
+from outlast.utils.import_hooks import when_imported
+
+_SAMPLED_ELEMENTS = 4096
+
+
+def tie_randomness(epoch_samples: int) -> None:
+    """Make a script and its port draw alike: loaders leave the global RNGs alone, and outlast doesn't seed them.
+
+    Args:
+        epoch_samples: The number of samples to which every loader is shortened, if it isn't 0.
+    """
+    iterate, length, start = BatchSampler.__iter__, BatchSampler.__len__, DataLoader.__iter__
+    fetch, states = _MapDatasetFetcher.fetch, dict[tuple[int, ...], RngState]()
+
+    def seeded(key: object, function: Callable[..., Any], *args: Any) -> Any:
+        with isolated_rng():
+            seed_all(xxhash.xxh32_intdigest(repr(key).encode()))
+            return function(*args)
+
+    def limit(sampler: BatchSampler) -> int:
+        return max(1, epoch_samples // sampler.batch_size) if epoch_samples else 2**62
+
+    def batches(sampler: BatchSampler) -> Iterator[list[int]]:
+        if isinstance(generator := getattr(sampler.sampler, "generator", None), torch.Generator):
+            generator.manual_seed(0)
+        order = iterate(sampler)
+        return itertools.takewhile(bool, (seeded(i, next, order, None) for i in range(limit(sampler))))
+
+    def rewind(_: CustomLoop, *section: int) -> None:
+        if min(section) >= 0:  # a microbatch, which may be computed again
+            states.setdefault(section, RngState()).restore()
+
+    for owner, name, function in (
+        (BatchSampler, "__iter__", batches),
+        (BatchSampler, "__len__", lambda sampler: min(length(sampler), limit(sampler))),
+        (DistributedSampler, "__iter__", lambda s: iter(RandomSampler(s.dataset) if s.shuffle else range(len(s)))),
+        (DataLoader, "__iter__", lambda loader: seeded(0, start, loader)),
+        (_MapDatasetFetcher, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
+        (SampleOrders, "_builtin_order", SampleOrders._sampled_order),
+        (CustomLoop, "seed", rewind),
+    ):
+        setattr(owner, name, function)
+    when_imported("outlast.lightning.hooks", lambda module: setattr(module, "seed_all", lambda _: None))
+
+
+class StepRecorder:
+    """Writes a sample of the gradients and weights at each optimizer step, and ends the process after the last."""
+
+    def __init__(self, request: RehearsalRequest) -> None:
+        self._request, self._count, self._names = request, 0, dict[int, str]()
+        self._first_layer: nn.Module | None = None
+        self._inputs, self._norms, self._before = set[int](), dict[str, float](), dict[str, Tensor]()
+        for module, name in (nn.utils, "clip_grad_norm_"), (nn.utils, "get_total_norm"), (step, "norm_by_rows"):
+            setattr(module, name, partial(self._note_norm, getattr(module, name)))
+        torch.compiler.set_stance("force_eager")
+        nn.modules.module.register_module_forward_pre_hook(self._before_forward)
+        register_optimizer_step_pre_hook(self._before_step)
+        register_optimizer_step_post_hook(self._after_step)
+
+    def _note_norm(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a function that returns the gradient's norm, and note that, because clipping hides the loss's scale."""
+        self._norms["the gradient's norm before clipping"] = float(norm := function(*args, **kwargs))
+        return norm
+
+    def _before_forward(self, module: nn.Module, args: tuple[Any, ...]) -> None:
+        """Hash each sample that the step's first layer gets, whatever batch it is in and however often."""
+        if self._first_layer is None:
+            self._names = {id(p): name for name, p in module.named_parameters()} | self._names
+        if torch.is_grad_enabled() and args and isinstance(args[0], Tensor) and self._first_layer in (None, module):
+            self._first_layer = module
+            self._inputs.update(map(hash_batch, torch.atleast_1d(args[0].detach())))
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        self._before = {f"before/{i}": _sample(p) for i, p in enumerate(_trained(optimizer))}
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Write the step's file. Only now has a closure, such as Lightning's, computed the gradient."""
+        tensors, parameters = dict(self._before), _trained(optimizer)
+        for i, p in enumerate(parameters):
+            tensors[f"weight/{i}"] = weight = _sample(p)
+            tensors[f"gradient/{i}"] = torch.zeros_like(weight) if p.grad is None else _sample(p.grad)
+        schedulers = (each for each in gc.get_objects() if issubclass(type(each), LRScheduler))
+        positions = [each.last_epoch for each in schedulers if getattr(each, "optimizer", None) is optimizer]
+        settings = {"the scheduler's last_epoch": max(positions)} if positions else {}
+        for i, group in enumerate(optimizer.param_groups):
+            settings |= {f"param_groups[{i}]['{key}']": v for key, v in group.items() if type(v) in (int, float)}
+        ties = {
+            "their initial weights": self._count or hash_batch(self._before),
+            "the step's samples": hash_batch(self._inputs),
+            "their random draws": hash_batch(generator_states(global_generators())),
+        }
+        names = [self._names.get(id(p), f"parameter {i}") for i, p in enumerate(parameters)]
+        epsilon = max((torch.finfo(p.dtype).eps for p in parameters), default=0.0)
+        values = {"settings": settings, "norms": self._norms, "ties": ties, "names": names, "epsilon": epsilon}
+        self._count, self._first_layer, self._inputs, self._norms = self._count + 1, None, set(), {}
+        save_file(tensors, self._request.record_file(self._count), {"values": json.dumps(values)})
+        if self._count == self._request.last_step:
+            os._exit(EXIT_STOPPED)
+
+
+def _trained(optimizer: Optimizer) -> list[Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    elements = local(tensor.detach()).to_dense().real.flatten()
+    return elements[:: len(elements) // _SAMPLED_ELEMENTS | 1].to("cpu", torch.float32, copy=True)
