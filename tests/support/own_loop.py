@@ -52,8 +52,6 @@ with outlast.run("run", model, *objects, **options, allow_change=["steps"]) as r
             x = next(loader)[0] if case == "iterator" else torch.randint(50, (16, 8))
             inject_fault(run.group, step, "unit")
             time.sleep(float(os.environ.get("PACE", 0)))
-            if case == "skips" and step == 3:
-                continue
             if case == "breaks" and step == 3:
                 break
             loss = F.cross_entropy(model(x).flatten(0, 1), (x * 7 + 3).flatten() % 50)

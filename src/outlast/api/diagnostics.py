@@ -69,6 +69,8 @@ def hint_for(error: BaseException, loop: CustomLoop, step: Step | None, phase: i
         )
     if loop.gradients.has_freed_gradients and "NoneType" in str(error):
         return "with accumulate_in_backward=True, p.grad is None until the loop over the microbatches has ended"
+    if isinstance(error, TypeError) and "'Step' object" in str(error):
+        return "pass int(step) where a library expects a number"
     if isinstance(error, NameError) and step is not None and step.settled:
         return (
             "a group may get no microbatch in a step. After the microbatch loop, use step.loss, or list the "

@@ -21,6 +21,7 @@ from outlast.gradients.interface import Accumulator
 from outlast.gradients.microbatch_stats import SPARSE
 from outlast.gradients.norms import norm_by_rows, norm_by_tensors
 from outlast.gradients.numerics.fixed_point_ranges import GradientRanges
+from outlast.gradients.numerics.flat_gradients import scale_
 from outlast.gradients.watcher import Expected
 from outlast.parallel import Ranks
 from outlast.parallel.shards import is_sharded, local
@@ -271,19 +272,23 @@ class GradientManager:
         saves_memory = self.frees or self.mesh or self.accumulator.scatters_in_backward
         return {name: p for name, (p, _) in self._prior_grads.items()} if saves_memory else self._trained
 
-    def assign(self, cleared: Mapping[str, bool]) -> float:
+    def assign(self, cleared: Mapping[str, bool], factor: float = 1.0) -> float:
         """Set each `p.grad` to the step's gradient, plus what it held before the microbatches, as autograd would.
 
         Args:
             cleared: For each parameter whose earlier gradient the script has cleared since, whether it left zeros.
+            factor: Multiplies the step's gradient.
 
         Returns:
             The norm of the result.
         """
         prior, self._prior_grads = self._prior_grads, {}
         earlier = [pair for name, pair in prior.items() if name not in cleared]
-        norm = None if earlier or not self.is_exact else norm_by_rows(self.accumulator.means, self._ranks)
+        has_final_means = self.is_exact and factor == 1 and not earlier
+        norm = norm_by_rows(self.accumulator.means, self._ranks) if has_final_means else None
         self.accumulator.hand_out(reuses_memory=self.frees)
+        if factor != 1:
+            scale_(self.assigned(), factor)
         for p, grad in earlier:
             p.grad = grad if p.grad is None else p.grad + grad if grad.is_sparse else grad + p.grad
         for name, p in self._trained.items():

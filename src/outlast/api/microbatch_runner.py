@@ -31,6 +31,8 @@ FIRST_MICROBATCH_WAIT_S = 1.0
 """How long peers wait for a group that is checking its first microbatch."""
 CLEARED = "outlast.cleared"
 """The key in the first microbatch's `values` that lists the parameters on which it called `zero_grad`."""
+KIND, NO_BATCH, CONTINUED, SUMMED = "outlast.kind", "no batch", "continued", "summed"
+"""The side value that marks a microbatch without a batch, without a backward pass, or with a plain `backward()`."""
 
 Check = bool | Literal["buffers"]
 Result = tuple[float, int, int]
@@ -184,6 +186,7 @@ class MicrobatchRunner:
         )
         if is_empty:
             microbatch.count(0.0, 0)
+            microbatch.records |= {KIND: NO_BATCH} if self._feed else {}
             return microbatch, microbatch.close()
         saved_values = copy.deepcopy(dict(user_values)) if is_repeat else None
         updates = self._count_updates()
@@ -248,7 +251,7 @@ class MicrobatchRunner:
         layout, stream = loop.engine.ranks.layout, loop.rng_stream
         suffix = [self.phase, 0, 0, 0, stream] if stream else [self.phase, 0, 0, 0] if self.phase else []
         loop.seed(microbatch.number, *suffix)
-        records = {hook.key: dict[str, Any]() for hook in self.hooks}
+        records, scaling = {hook.key: dict[str, Any]() for hook in self.hooks}, self._scalings[self.phase]
         if self._feed and loop.accumulator.scatters_in_backward:
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
         microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
@@ -280,7 +283,20 @@ class MicrobatchRunner:
                 losses.clear()
             reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then
             microbatch.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
+            if not (is_marked or layout or loop.accumulator.scatters_in_backward):
+                self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
         microbatch.records |= {key: record for key, record in records.items() if record}
+
+    def _allow_continue(self, microbatch: Microbatch, is_summed: bool) -> None:
+        """Count a microbatch as empty if the script has left it before a backward pass.
+
+        A group that has run no backward pass yet can't know whether the script sums its losses, so the others say so.
+        """
+        if not (microbatch.counted or self._loop.accumulator.has_gradients()):
+            microbatch.count(0.0, 0)
+            microbatch.records[KIND] = CONTINUED
+        elif is_summed and self._loop.microbatches > 1:
+            microbatch.records[KIND] = SUMMED
 
     def _expected(self, slot: int, microbatch: Microbatch, terms: float) -> Expected | None:
         """Return the weight of a microbatch whose backward pass is running, or None if its gradients must stay."""

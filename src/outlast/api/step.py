@@ -1,9 +1,11 @@
 """The objects that a custom loop iterates over: steps, their microbatches, and evaluations."""
 
 import math
+import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -30,6 +32,8 @@ BATCH = "outlast.batch"
 """The key of the side value that `Microbatch.report_batch` sets."""
 OWN_MEAN = "outlast.own_mean"
 """The key of the side value that `Microbatch.report_own_mean` sets."""
+_NUMERIC_LIBRARIES = ("matplotlib", "numpy", "pandas", "scipy", "seaborn")
+"""These take any iterable for a sequence of numbers, and never run a loop over microbatches."""
 
 
 class Scaling:
@@ -272,8 +276,8 @@ class Microbatch:
                 self._gradients.complete_microbatch()
         if not self.counted:
             raise UserError(
-                f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) or "
-                "loss.backward() in every microbatch"
+                f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) or loss.backward() "
+                "in it; only a microbatch without gradients may be left with continue, and not with a sharded model"
             )
         self._is_closed = True
         return (self.factor or 0.0) if self._scale else 0.0
@@ -325,7 +329,8 @@ class Step(int):
     Attributes:
         loss: The step's loss, summed or averaged like its gradient.
         weight: The number of targets.
-        values: The `microbatch.values` of all microbatches, in order, whichever group computed them.
+        values: The `microbatch.values` of all microbatches, in order, whichever group computed them. It omits those
+            without a batch, in an epoch's last step, and those that `continue` has left without values.
         skipped: The reason why this step's update is skipped, or None.
         microbatch: The microbatch that is being computed.
         is_extra: Whether this is an extra step of semi-synchronous training, which makes up for an absent group. It
@@ -348,8 +353,12 @@ class Step(int):
     _calls: Counter[str]
     values: Sequence[dict[str, Any]] = ()
 
-    def __iter__(self) -> Iterator[Any]:
-        return self._iterate(self)
+    @property
+    def __iter__(self) -> Callable[[], Iterator[Any]]:
+        """The loop over the microbatches. It is hidden from libraries to which the step is passed as a number."""
+        if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_LIBRARIES:
+            raise AttributeError("__iter__")
+        return partial(self._iterate, self)
 
     def map(self, function: Callable[[T], R], items: Iterable[T], *, reproducible: bool = True) -> list[R]:
         """Return `[function(item) for item in items]`, computed without gradients and divided among the groups.

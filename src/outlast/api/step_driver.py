@@ -12,7 +12,7 @@ import torch
 import xxhash
 
 from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.microbatch_runner import CLEARED, MicrobatchRunner
+from outlast.api.microbatch_runner import CLEARED, CONTINUED, KIND, NO_BATCH, SUMMED, MicrobatchRunner
 from outlast.api.phases import reduce_phase
 from outlast.api.resume_verification import is_close
 from outlast.api.schedule_hold import ScheduleHold
@@ -232,7 +232,7 @@ class StepDriver:
 
         # Each group computes a new phase alone, so they diverge if it uses what only one group's microbatches left.
         totals = yield from reduce_phase(loop, len(numbers), compute, is_shared=not is_new and not step.is_replaced)
-        self._assign_gradient(step, totals)
+        self._assign_gradient(step, totals, is_first=is_new)
         if step.skipped:
             engine.log(f"step {step}: the update after microbatch loop {runner.phase + 1} is skipped: {step.skipped}")
         self._enter_update(step)
@@ -245,23 +245,34 @@ class StepDriver:
         `totals` is None if this group left the step to its peers, whose state will replace its own.
         """
         if totals:
-            self._assign_gradient(step, totals)
+            self._assign_gradient(step, totals, is_first=step == 1)
         else:  # the script may expect gradients
             self._last_values, step.values, step.is_replaced = self._no_values(), self._no_values(), True
             self._loop.accumulator.clear()  # which lends its memory to the zeros
             self._loop.gradients.assign_zeros()
         self._enter_update(step)
 
-    def _assign_gradient(self, step: Step, totals: Totals) -> None:
+    def _assign_gradient(self, step: Step, totals: Totals, is_first: bool) -> None:
+        """Set the gradients and the step's attributes. `is_first` says that no earlier step had this phase."""
         loop, engine, accumulator, scaling = self._loop, self._engine, self._loop.accumulator, self.runner.loss_scaling
-        self._last_values = step.values = accumulator.side_values()
-        cleared, self._batch_hash = step.values[0].pop(CLEARED, {}), step.values[0].pop(BATCH, None)
+        sent = accumulator.side_values()
+        cleared, self._batch_hash = sent[0].pop(CLEARED, {}), sent[0].pop(BATCH, None)
         for hook in self.runner.hooks:
-            hook.apply([values.pop(hook.key, {}) for values in step.values])
-        step.loss, step.weight, step.norm = totals.loss, totals.tokens, math.nan
+            hook.apply([values.pop(hook.key, {}) for values in sent])
+        kinds = [values.pop(KIND, None) for values in sent]
+        kept = (values for values, kind in zip(sent, kinds, strict=True) if values or kind not in (NO_BATCH, CONTINUED))
+        self._last_values = step.values = [*kept]
+        if is_first and CONTINUED in kinds and not totals.tokens:
+            engine.log(
+                f"warning: a loop over step {step} ran no backward pass. Unless it has skipped its batches on purpose, "
+                "call backward inside `for batch in step`, and pass int(step) where a library expects a number"
+            )
+        # The totals are a mean over the other microbatches, whereas in a sum of losses a skipped one is a zero.
+        factor = totals.tokens / (totals.tokens + kinds.count(CONTINUED)) if SUMMED in kinds else 1.0
+        step.loss, step.weight, step.norm = totals.loss * factor, totals.tokens, math.nan
         if not totals.bad_units:
             accumulator.spread()
-            step.norm = loop.gradients.assign(cleared) / scaling.scale
+            step.norm = loop.gradients.assign(cleared, factor) / scaling.scale
         step.skipped = engine.skip_reason(totals, step.norm)
         if scaling.assign_overflows(is_flagged=bool(totals.bad_units)) or (step.skipped and scaling.is_enabled):
             step.skipped, step.norm, self._overflowed_scale = None, math.inf, scaling.scale

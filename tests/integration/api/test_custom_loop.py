@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 
 import pytest
+import skipping_loop
+import torch
 from forked import Forked, outlast
 from paths import SUPPORT
 
@@ -136,7 +138,6 @@ def test_the_same_script_trains_semi_synchronously(tmp_path: Path) -> None:
     [
         ("iterator", "microbatch 0 was computed twice, as a check, and gave a different loss"),
         ("counter", "expected a pure function of microbatch.number"),
-        ("skips", "microbatch 8 was skipped"),
         ("breaks", "step 3: the loop over its microbatches was left early"),
         ("forgotten", "AdamW has a scheduler that wasn't given"),
     ],
@@ -145,6 +146,16 @@ def test_a_contract_violation_is_reported_in_one_line(tmp_path: Path, case: str,
     code, out = run_alone(tmp_path, case)
     assert code not in (EXIT_OK, None) and "Traceback" not in out
     assert message in out, out
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("flags", [["--groups=2"], ["--groups=2", "--training.accumulation=float"]])
+def test_groups_skip_batches_as_plain_pytorch_does(tmp_path: Path, flags: list[str]) -> None:
+    """The first group's first microbatches are skipped, so it can't know yet that the script sums its losses."""
+    flags = [*flags, "--run-dir=run", "--fault_tolerance.min_replica_size=2"]
+    done = outlast("launch", SUPPORT / "skipping_loop.py", *flags, cwd=tmp_path)
+    assert done.returncode == EXIT_OK, done.stdout + done.stderr
+    torch.testing.assert_close(torch.load(tmp_path / "result.pt"), skipping_loop.train(None, False), atol=1e-12, rtol=0)
 
 
 def test_resume_rejects_different_initial_weights(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ import signal
 
 import loop_shapes
 import pytest
+import skipping_loop
 import torch
 from loop_shapes import SHAPES, setup
 from torch import nn
@@ -142,3 +143,70 @@ def test_porting_mistakes_get_one_line(tmp_path, capsys, body, message):
 )
 def test_bad_arguments_get_one_line(tmp_path, capsys, options, message):
     assert message in rejection(capsys, lambda: outlast.run(tmp_path, nn.Linear(1, 1), **options))
+
+
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_continue_skips_a_batch_as_in_plain_pytorch(tmp_path, capsys, exact, is_weighted):
+    expected = skipping_loop.train(None, is_weighted)
+    assert_same(skipping_loop.train(tmp_path, is_weighted, exact=exact), expected, atol=1e-12)
+    assert "warning" not in "".join(capsys.readouterr())
+
+
+def test_values_of_a_short_step_are_those_of_its_batches(tmp_path):
+    model, found = nn.Linear(1, 1), []
+    with outlast.run(tmp_path, model, data=[1.0, 2.0, 3.0, 4.0, 5.0], epochs=1, microbatches=3) as run:
+        for step in run:
+            for x in step:
+                (model.weight * x).sum().backward()
+                if x != 2:
+                    step.microbatch.values["x"] = x
+            found.append(step.values)
+    assert found == [[{"x": 1.0}, {}, {"x": 3.0}], [{"x": 4.0}, {"x": 5.0}]]
+
+
+def test_gradients_without_a_loss_are_rejected(tmp_path, capsys):
+    def train():
+        with outlast.run(tmp_path, model := nn.Linear(1, 1), steps=1) as run:
+            for step in run:
+                for _ in step:
+                    model.weight.grad = torch.ones(1, 1)
+
+    assert "microbatch 0 was skipped" in rejection(capsys, train)
+
+
+@pytest.mark.full
+def test_libraries_take_the_step_for_a_number(tmp_path, capsys):
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+    model, axes, table = nn.Linear(1, 1), Figure().subplots(), pd.DataFrame(columns=["loss"])
+    with outlast.run(tmp_path, model, steps=2) as run:
+        for step in run:
+            for _ in step:
+                model.weight.sum().backward()
+            assert axes.scatter(step, 0.5).get_offsets().tolist() == [[int(step), 0.5]]
+            assert axes.plot(step, 0.5)[0].get_xydata().tolist() == [[int(step), 0.5]]
+            axes.axvline(step)
+            table.loc[step] = step.loss
+            assert pd.DataFrame([{"step": step}])["step"].tolist() == [int(step)]
+            assert model.weight.grad == 1
+    assert table.index.tolist() == [1, 2] and "warning" not in "".join(capsys.readouterr())
+
+
+@pytest.mark.full
+def test_a_library_that_goes_by_the_type_of_the_step_fails_with_advice(tmp_path):
+    import pandas as pd
+
+    with pytest.raises(TypeError, match=r"pass int\(step\)"), outlast.run(tmp_path, nn.Linear(1, 1), steps=1) as run:
+        for step in run:
+            pd.DataFrame({"step": step}, index=[0])
+
+
+def test_another_consumer_of_the_step_gets_a_warning(tmp_path, capsys):
+    with outlast.run(tmp_path, model := nn.Linear(1, 1), steps=2) as run:
+        for step in run:
+            for _ in step:
+                model.weight.sum().backward()
+            list(step)
+    assert "".join(capsys.readouterr()).count("pass int(step)") == 1
