@@ -73,6 +73,14 @@ def forget_private_generators() -> None:
         module.PrivateGenerators.were_found = False
 
 
+@pytest.fixture(scope="session", autouse=True)
+def seeded() -> None:
+    """Keep the first run in this process from getting the notice for random numbers without a seed."""
+    from outlast.utils.script_seeds import ScriptSeeds
+
+    ScriptSeeds.num_calls, ScriptSeeds.before_first = 1, None
+
+
 @pytest.fixture(autouse=True)
 def forget_accumulation() -> None:
     """Keep the `Accelerator` of an earlier test from scaling a custom loop's loss."""

@@ -9,7 +9,6 @@ import base64
 import sys
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +28,7 @@ from outlast.gradients import side_values
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.numerics.microbatch_check import module_hashes
 from outlast.gradients.numerics.rounding import is_loss_rounding, likely_kernels
+from outlast.utils.user_program import script_text
 
 _calls = Counter[str]()
 
@@ -38,11 +38,8 @@ def command_hash(run_dir: str) -> str:
 
     It covers the script's text and arguments, and the number of earlier calls for the directory in this process.
     """
-    text = ""
-    with suppress(OSError, IndexError):
-        text = Path(getattr(sys.modules.get("__main__"), "__file__", None) or sys.argv[0]).read_text(errors="replace")
     _calls[folder := str(Path(run_dir).resolve())] += 1
-    return xxhash.xxh3_64_hexdigest(ascii([text, sys.argv[1:], [], _calls[folder]]).encode())
+    return xxhash.xxh3_64_hexdigest(ascii([script_text(), sys.argv[1:], [], _calls[folder]]).encode())
 
 
 def is_in_doubt(metadata: Mapping[str, Any], command: str, steps: int, is_pure: bool) -> bool:

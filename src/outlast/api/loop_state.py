@@ -15,9 +15,8 @@ from torch import Tensor
 
 from outlast.api.gradients import GradientManager
 from outlast.api.rank_agreement import describe_split_optimizer
-from outlast.api.reopen import reopen
 from outlast.api.resume_verification import ResumeVerifier
-from outlast.api.unseeded_resume import UnseededResume
+from outlast.api.unseeded_resume import UnseededResume, unseeded_draw_notices
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import StorageError, UserError
@@ -26,7 +25,6 @@ from outlast.parallel.shards import is_sharded, local
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice_digest
 from outlast.state.export_restore import export_state, restore_flags, restore_state
-from outlast.state.fingerprint.allowed_changes import apply_changes
 from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_prefix
 from outlast.state.fingerprint.entries import omitted_settings
 from outlast.state.migration import migrate, read_outer
@@ -76,6 +74,7 @@ class CustomLoopState:
         self._fingerprint = self._make_fingerprint()
         omitted = textwrap.shorten(", ".join(omitted_settings([objects.model, *objects.others])), 300)
         self.notices = [f"{OMITTED_SETTINGS} {omitted}"] if omitted else []
+        self.notices += unseeded_draw_notices()
         self._unseeded = UnseededResume(engine, objects, self._fingerprint, self._make_fingerprint)
         self._is_sharded = is_sharded(objects.model)
         self.gradients = GradientManager(engine, objects, config.fault_tolerance.share_of(microbatches), frees)
@@ -108,7 +107,6 @@ class CustomLoopState:
         if self._is_loaded:
             restore_flags(self.objects, self._captured.structure["frozen"], self._captured.in_eval_mode)
         else:
-            self._unseeded.begin()
             for line in self.notices:
                 self._engine.log(line)
         self._captured = self.objects.capture()
@@ -121,6 +119,7 @@ class CustomLoopState:
         if not self._has_updated:
             self._check_replicas()
             self._has_updated = True
+            self._unseeded.on_first_commit()
             self.objects.completed(self._captured)
             self.objects.extra.unchanged()  # notices a frozen layer whose entries change in every step
         self._engine.sync.check_trained(self._captured.structure["trained"])
@@ -232,6 +231,8 @@ class CustomLoopState:
         if is_initial and incomparable_entries(theirs, engine.fingerprint()):  # which the checkpoint manager skips
             ours = rehashed_like(theirs, engine.fingerprint(), self._make_fingerprint)
             check_changes(theirs, ours, engine.config.checkpoint.allow_change, engine.run_dir, flags=False)
+        if is_initial:
+            self._unseeded.on_first_load()
         with self.tracker.program.loading():
             self.load_objects(stored)
         self.tracker.load(stored)
@@ -247,8 +248,11 @@ class CustomLoopState:
             changed = {key: (old, new) for step, key, old, new in metadata["changes"] if step == metadata["step"]}
             if layout := self._ranks.layout:
                 changed |= {key.removeprefix(stage_prefix(layout.stage)): pair for key, pair in changed.items()}
-            plain = apply_changes(metadata["plain"], self._captured.plain, changed) if changed else metadata["plain"]
-            stored = replace(stored, facts={**metadata, "plain": plain})
+            if changed:
+                from outlast.state.fingerprint.allowed_changes import apply_changes  # few resumes change anything
+
+                plain = apply_changes(metadata["plain"], self._captured.plain, changed)
+                stored = replace(stored, facts={**metadata, "plain": plain})
         if outer:
             read_outer(stored, outer)
         self._captured = restore_state(self.objects, stored, skipped=outer.keys())
@@ -283,6 +287,8 @@ class CustomLoopState:
 
     def _reopen(self, metadata: Mapping[str, Any]) -> bool:
         """Return whether to continue training from a checkpoint whose run was stopped early by `run.end()`."""
+        from outlast.api.reopen import reopen  # few runs end early
+
         engine, ranks = self._engine, self._ranks
         is_open = ranks.first(ranks.rank == 0 and reopen(engine.config, metadata, self._may_reopen, engine.log))
         if is_open:

@@ -1,16 +1,32 @@
-"""Decides whether a single process may resume with other initial weights; see `fingerprint.random_init`."""
+"""Decides whether a process may continue a run that began with other initial weights; see `fingerprint.random_init`."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
+from outlast.config.launch_context import launch_context
+from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.data.open_source import stored_metadata
 from outlast.engine.core import Engine
+from outlast.state.fingerprint.random_init import RandomInit, changed_constants, first_seed, read_record
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.storage.run_identity import INITIAL_STATE, is_allowed, rehashed_like
+from outlast.state.tracking.ownership import summarize
+from outlast.utils.script_seeds import ScriptSeeds, drawn_seed
+
+
+def unseeded_draw_notices() -> list[str]:
+    """Return the notice for a process's first run, if its script has drawn numbers that a restart wouldn't repeat."""
+    seed = ScriptSeeds.before_first if ScriptSeeds.num_calls else drawn_seed()
+    if seed is None or seed < MIN_RANDOM_SEED or UnseededResume.has_run or launch_context.is_launched:
+        return []
+    return [
+        "outlast: the script has drawn random numbers without a seed. If they chose data or frozen weights, resuming "
+        f"this run needs torch.manual_seed({seed}) above them; to avoid that, seed first, or use `outlast launch`"
+    ]
 
 
 class UnseededResume:
-    """Waives the check of the initial weights for a script that has set no seed. All ranks construct it together.
+    """Waives the check of the initial weights if they are only another random draw. All ranks construct it together.
 
     Args:
         engine: The run's engine.
@@ -19,7 +35,7 @@ class UnseededResume:
         rehash: Computes it with a given hash function; see `rehashed_like`.
 
     Attributes:
-        is_waived: Whether the run resumes although this process drew other initial weights.
+        is_waived: Whether the run continues although this process drew other initial weights.
     """
 
     has_run: ClassVar[bool] = False
@@ -28,45 +44,67 @@ class UnseededResume:
     def __init__(
         self, engine: Engine, objects: StatefulObjects, fingerprint: dict[str, Any], rehash: Callable[[bool], Any]
     ) -> None:
-        self._engine, self._digest, self.is_waived = engine, fingerprint.get(INITIAL_STATE), False
-        is_eligible = self._digest and not engine.config.fault_tolerance.enable and not UnseededResume.has_run
-        is_eligible, hashes_data = is_eligible and not engine.ranks.layout, objects.front_end.hashes_data
-        self._init = None
-        if is_eligible:
-            from outlast.state.fingerprint.random_init import RandomInit  # only a single process needs it
-
-            self._init = RandomInit.of(objects.model, objects.others, hashes_data)
+        self._engine, self._constants, self._init, self.is_waived = engine, objects.constants.hashes, None, False
+        if (digest := fingerprint.get(INITIAL_STATE)) and not UnseededResume.has_run and not engine.ranks.layout:
+            self._init = RandomInit.of(objects.model, objects.others, objects.front_end.hashes_data)
         UnseededResume.has_run = True
-        theirs = engine.ranks.first((stored_metadata(engine.run_dir) or {}).get("trajectory", {}) if self._init else {})
+        theirs = engine.ranks.first(self._stored_fingerprint() if self._init else {})
         ours = rehashed_like(theirs, fingerprint, rehash)
         stored = engine.ranks.first(self._stored_digest(theirs, ours.get(INITIAL_STATE)))
         if stored and self._init:
             self._init.adopt(engine.run_dir)
             fingerprint[INITIAL_STATE], self.is_waived = stored, True
+        elif self._init and digest and engine.ranks.rank == 0 and (self._init.is_seeded or not theirs):
+            self._init.prepare_record(digest, self._constants)
 
-    def begin(self) -> None:
-        """Record the initial weights of a new run. Call it before the first step, with the directory locked."""
-        if self._init and self._digest and self._engine.ranks.rank == 0 and self._engine.config.checkpoint.enable:
-            self._init.record(self._engine.run_dir, self._digest)
+    def on_first_commit(self) -> None:
+        """Record the initial weights, now that the run has accepted them."""
+        config, is_read_only = self._engine.config, self._engine.checkpoints.is_read_only
+        if self._init and (config.checkpoint.enable or config.fault_tolerance.enable) and not is_read_only:
+            self._init.record(self._engine.run_dir)
+
+    def on_first_load(self) -> None:
+        """Log that a checkpoint or a peer's state replaces the initial weights, if those differ from the run's."""
+        if self.is_waived and self._init:
+            reason = "drew other random numbers than at its first start" if self._init.is_seeded else "set no seed"
+            self._engine.log(
+                f"notice: the script {reason}, so the run's state replaces its initial weights{self._hint()}"
+            )
 
     def for_data_check(self, metadata: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a checkpoint's metadata, as if from another command after a waiver: the data may be random too."""
-        origin = metadata.get("origin")
-        return {**metadata, "origin": {**origin, "command": ""}} if self.is_waived and origin else metadata
+        origin, is_unseeded = metadata.get("origin"), self._init and not self._init.is_seeded
+        return (
+            {**metadata, "origin": {**origin, "command": ""}} if self.is_waived and is_unseeded and origin else metadata
+        )
+
+    def _stored_fingerprint(self) -> Mapping[str, Any]:
+        """Return the fingerprint of the run's checkpoint. Before the first one, peers may have the run's state."""
+        if metadata := stored_metadata(self._engine.run_dir):
+            return metadata.get("trajectory", {})
+        has_peers = self._engine.config.fault_tolerance.enable
+        return {INITIAL_STATE: read_record(self._engine.run_dir).get("digest")} if has_peers else {}
 
     def _stored_digest(self, stored: Mapping[str, Any], digest: str | None) -> str | None:
-        """Return the digest of the stored run's initial state if it differs and may be waived, and log the decision."""
-        engine = self._engine
-        if not self._init or is_allowed(INITIAL_STATE, engine.config.checkpoint.allow_change):
+        """Return the digest of the stored run's initial state if it differs and may be waived, or else log why not."""
+        engine, is_same = self._engine, stored.get(INITIAL_STATE) in (None, digest)
+        if not self._init or is_same or is_allowed(INITIAL_STATE, engine.config.checkpoint.allow_change):
             return None
-        if stored.get(INITIAL_STATE) in (None, digest):
-            return None
-        from outlast.state.fingerprint.random_init import first_seed
+        if names := changed_constants(engine.run_dir, self._constants):
+            engine.log(
+                f"notice: {summarize(names)} had other values at the run's first start, and checkpoints omit frozen "
+                f"weights: load them from a file, or seed right before creating them{self._hint()}"
+            )
+        elif self._init.matches(engine.run_dir, stored):
+            return stored[INITIAL_STATE]
+        elif not self._init.is_seeded:
+            engine.log(
+                f"notice: the script set no seed, and more than its random trainable weights may differ{self._hint()}"
+            )
+        return None
 
-        is_waived, seed = self._init.matches(engine.run_dir, stored), first_seed(engine.run_dir)
-        hint = f"; torch.manual_seed({seed}) at its top repeats the first start's random numbers" if seed else ""
-        if is_waived:
-            engine.log(f"notice: the script set no seed, so the checkpoint replaces its random initial weights{hint}")
-        else:
-            engine.log(f"notice: the script set no seed, and more than its random trainable weights may differ{hint}")
-        return stored[INITIAL_STATE] if is_waived else None
+    def _hint(self) -> str:
+        seed = first_seed(self._engine.run_dir)
+        return (
+            f"; torch.manual_seed({seed}) at the script's top repeats the first start's random numbers" if seed else ""
+        )

@@ -48,11 +48,14 @@ class ConstantTensors:
 
     Args:
         tensors: The frozen parameters and non-persistent buffers, with their initial values.
+
+    Attributes:
+        hashes: The hash of each one's initial content.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         self._on_gpu = any(t.is_cuda for t in tensors.values()) or None  # a model that moves later is stored
-        self._hashes = content_hashes(tensors, self._on_gpu)
+        self.hashes = content_hashes(tensors, self._on_gpu)
         self._caches = set[str]()
         self._before_forward: dict[str, tuple[int, int]] | None = None
 
@@ -80,7 +83,7 @@ class ConstantTensors:
         """
         if not frozen:
             return {}
-        local_names = [name for name, h in content_hashes(frozen, self._on_gpu).items() if h != self._hashes.get(name)]
+        local_names = [name for name, h in content_hashes(frozen, self._on_gpu).items() if h != self.hashes.get(name)]
         changed = {name for rank_names in _gather(local_names, ranks) for name in rank_names}
         return {name: p for name, p in frozen.items() if name in changed}
 
@@ -90,7 +93,7 @@ class ConstantTensors:
         All ranks call this together.
         """
         hashes = content_hashes({name: t for name, t in buffers.items() if name not in self._caches}, self._on_gpu)
-        changed = agreed({name: h for name, h in hashes.items() if h != self._hashes.get(name)}, ranks)
+        changed = agreed({name: h for name, h in hashes.items() if h != self.hashes.get(name)}, ranks)
         return {name: buffers[name] for name in changed}
 
 

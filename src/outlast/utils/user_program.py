@@ -162,6 +162,13 @@ def running_program() -> tuple[Program | None, str]:
     return Program(str(file), args), directory
 
 
+def script_text() -> str:
+    """Return the source of the running script, or "" if it has no file."""
+    with suppress(OSError, IndexError):
+        return Path(getattr(sys.modules.get("__main__"), "__file__", None) or sys.argv[0]).read_text(errors="replace")
+    return ""
+
+
 def split_program(
     args: Sequence[str], *, is_first: bool = True
 ) -> tuple[Program | None, list[str], tuple[str, ...] | None]:

@@ -158,6 +158,38 @@ def test_groups_skip_batches_as_plain_pytorch_does(tmp_path: Path, flags: list[s
     torch.testing.assert_close(torch.load(tmp_path / "result.pt"), skipping_loop.train(None, False), atol=1e-12, rtol=0)
 
 
+DRAWS_ONCE = """
+import os, torch, outlast
+torch.manual_seed(0)
+group = os.environ.get("OUTLAST_GROUP", "0")
+if not os.path.exists(f"cache{group}"):
+    torch.save(torch.randn(8), f"cache{group}")
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+with outlast.run("run", model, optimizer, steps=60, microbatches=2) as run:
+    for step in run:
+        for _ in step:
+            model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == 5 and group == "1" and not os.path.exists("killed"):
+            open("killed", "w").close()
+            os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.full
+def test_a_restarted_group_that_draws_other_initial_weights_heals(tmp_path: Path) -> None:
+    (script := tmp_path / "train.py").write_text(DRAWS_ONCE)
+    flags = ["--run-dir=run", "--groups=2", "--fault_tolerance.min_replica_size=2"]
+    done = outlast("launch", script, *flags, cwd=tmp_path)
+    out = done.stdout + done.stderr
+    assert done.returncode == EXIT_OK and "drew other random numbers" in out and "healed from" in out, out
+    (alone := tmp_path / "alone").mkdir()
+    assert Forked([str(script)], alone / "out.txt", None, dict(os.environ), alone).wait(120.0) == EXIT_OK
+    assert digest(tmp_path / "run") == digest(alone / "run")
+
+
 def test_resume_rejects_different_initial_weights(tmp_path: Path) -> None:
     run_alone(tmp_path, "sigterm")
     code, out = run_alone(tmp_path, "unseeded")

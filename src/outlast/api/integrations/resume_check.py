@@ -15,6 +15,7 @@ from outlast.data.open_source import stored_metadata
 from outlast.events import event_files, first_event, newest_event
 from outlast.parallel.shards import is_sharded
 from outlast.state.fingerprint.custom_loop import HOST_ENTRIES, experiment_fingerprint
+from outlast.state.fingerprint.random_init import RandomInit
 from outlast.state.front_end import INTEGRATION
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_identity import INITIAL_STATE, differences, is_allowed, rehashed_like
@@ -47,12 +48,7 @@ class Experiment:
         self._fingerprint, self._rehashed = make(), cache(make)
         for on_gpu in (False, True) if is_sharded(model) else ():  # a single rank may call `differences`
             self._rehashed(on_gpu)
-        is_eligible = not launch_context.is_launched and not UnseededResume.has_run
-        self._random_init = None
-        if is_eligible:
-            from outlast.state.fingerprint.random_init import RandomInit  # only a single process needs it
-
-            self._random_init = RandomInit.of(model, others, INTEGRATION.hashes_data)
+        self._random_init = None if UnseededResume.has_run else RandomInit.of(model, others, INTEGRATION.hashes_data)
         self._allowed = {*config.checkpoint.allow_change, *allow_change, *HOST_ENTRIES}
 
     def differences(self, run_dir: str | Path) -> dict[str, list[Any]] | None:

@@ -1,16 +1,16 @@
-"""Lets a single process resume a script that sets no seed, whose initial weights differ at each start.
+"""Lets a process continue a run although its script has drawn other initial weights.
 
-Only the random draw of the trainable weights may differ, because a checkpoint replaces them. The run's first start
-records what later starts need to verify that:
+That happens without a seed, or if only the first start draws numbers for a cache. Only the draw of the trainable
+weights may differ, because the run's state replaces them. The first start records what later ones need to verify that:
 
-    RUN/random_init.safetensors     the initial weights of a custom loop, or samples of a trainer's
-
-A launcher seeds the script instead, so its runs never need this.
+    RUN/random_init.safetensors     the initial weights of an unseeded custom loop, or else samples of them
 """
 
+import json
 import math
 import os
 import sys
+import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,30 +20,23 @@ import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
-from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from outlast.config.launch_context import launch_context
 from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.parallel.shards import is_sharded
 from outlast.state.fingerprint.entries import FingerprintEntries
+from outlast.state.fingerprint.hyperparameters import short_hash
 from outlast.state.storage.checkpoint_files import done_marker
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.atomic_fs import sync
+from outlast.utils.script_seeds import ScriptSeeds
+from outlast.utils.user_program import LAUNCHED_AT, script_text
 
 FILE = "random_init.safetensors"
 SAMPLES = 256
 """The number of elements of a tensor that are compared."""
 MIN_SAMPLES = 64
 """The number of differing elements below which their statistics show nothing."""
-_parameter_seed: int | None = None
-"""PyTorch's seed when a module last got a parameter. None if the model was built before this module was imported."""
-
-
-def _record_seed(*_: object) -> None:
-    global _parameter_seed
-    _parameter_seed = torch.initial_seed()
-
-
-register_module_parameter_registration_hook(_record_seed)
 
 
 def is_redraw(old: Tensor, new: Tensor) -> bool:
@@ -63,19 +56,28 @@ def is_redraw(old: Tensor, new: Tensor) -> bool:
 
 
 class RandomInit:
-    """The initial weights of a script that has set no seed.
+    """The initial weights of a script.
 
     Args:
         modules: The model and the other modules, before training.
-        hashes_data: Whether a trainer runs the loop, and hashes its data. A custom loop's is checked by
+        hashes_data: Whether a trainer runs the loop, and hashes its data. An unseeded custom loop's is checked by
             recomputing the first step, which needs all the first start's weights.
-        may_be_seeded: Whether the seed of these weights is unknown. They then match no finished run, which may be the
-            previous one of a sweep over seeds.
+        seed: The seed of these weights, or None if that is unknown. Those of an unknown seed match no finished run,
+            which may be the previous one of a sweep over seeds.
+
+    Attributes:
+        is_seeded: Whether the script or the launcher has set a seed. The weights then match only those of the same
+            script, arguments and seeds, because anything else may be a change on purpose.
     """
 
-    def __init__(self, modules: Sequence[nn.Module], hashes_data: bool, may_be_seeded: bool) -> None:
-        self._may_be_seeded = may_be_seeded
-        self._hashes_data, self._seed = hashes_data, torch.initial_seed()
+    def __init__(self, modules: Sequence[nn.Module], hashes_data: bool, seed: int | None) -> None:
+        is_managed = launch_context.is_launched or launch_context.config.fault_tolerance.enable
+        self.is_seeded = is_managed or (seed is not None and seed < MIN_RANDOM_SEED)
+        seeds = [each for each in (seed, ScriptSeeds.last_replaced) if each is not None and each < MIN_RANDOM_SEED]
+        self._start = short_hash([ascii([script_text(), sys.argv[1:], seeds])]) if self.is_seeded else ""
+        self._may_be_seeded, self._seed = self.is_seeded or seed is None, seed or torch.initial_seed()
+        self._is_sampled = hashes_data or self.is_seeded
+        self._record: tuple[dict[str, Tensor], dict[str, str]] | None = None
         self._tensors: dict[str, Tensor] = {}
         unsaved: dict[str, Any] = {}
         for i, module in enumerate(modules):
@@ -89,46 +91,55 @@ class RandomInit:
 
     @classmethod
     def of(cls, model: nn.Module, others: Sequence[Any], hashes_data: bool) -> "RandomInit | None":
-        """Return the initial weights of the objects for `outlast.run`, or None if the script has set a seed."""
+        """Return the initial weights of the objects for `outlast.run`, or None if they can't be compared."""
         # A transformers trainer sets a seed when it is constructed, which is after the model was.
-        seed = _parameter_seed if hashes_data and "transformers.trainer" in sys.modules else torch.initial_seed()
-        if (seed is not None and seed < MIN_RANDOM_SEED) or is_sharded(model):
-            return None
-        return cls([model, *(o for o in others if isinstance(o, nn.Module))], hashes_data, seed is None)
+        is_reseeded = hashes_data and "transformers.trainer" in sys.modules
+        seed = ScriptSeeds.last_replaced if is_reseeded else torch.initial_seed()
+        modules = [model, *(o for o in others if isinstance(o, nn.Module))]
+        with suppress(RuntimeError, TypeError):  # a tensor without plain contents, such as one on the meta device
+            return None if any(map(is_sharded, modules)) else cls(modules, hashes_data, seed)
+        return None
 
-    def record(self, run_dir: Path, digest: str) -> None:
-        """Store these weights as those with which the run began, and whose fingerprint entry is `digest`."""
-        values = {name: _sample(t) if self._hashes_data else t for name, t in self._dense().items()}
-        copies = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in values.items()}
-        metadata, staged = {"digest": digest, "unsaved": self._unsaved, "seed": str(self._seed)}, run_dir / f".{FILE}"
-        with suppress(OSError, SafetensorError, KeyError, ValueError):  # a resume is then checked as if seeded
-            save_file(copies, staged, metadata)
-            sync(staged)
-            os.replace(staged, run_dir / FILE)  # noqa: PTH105
+    def prepare_record(self, digest: str, constants: Mapping[str, str]) -> None:
+        """Copy these weights for `record`, with their fingerprint entry and the hashes of the frozen ones."""
+        metadata = {"digest": digest, "unsaved": self._unsaved, "seed": str(self._seed), "start": self._start}
+        with suppress(RuntimeError, TypeError):
+            values = {name: _sample(t) if self._is_sampled else t for name, t in self._dense().items()}
+            copies = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in values.items()}
+            self._record = copies, metadata | {"constants": json.dumps(constants)}
+
+    def record(self, run_dir: Path) -> None:
+        """Store the weights that `prepare_record` has copied, if any, as those with which the run began."""
+        (record, self._record), staged = (self._record, None), run_dir / f".{FILE}.{uuid.uuid4().hex}"
+        with suppress(OSError, SafetensorError, KeyError, ValueError):  # a restart then needs equal weights
+            if record:
+                save_file(record[0], staged, record[1])
+                sync(staged)
+                os.replace(staged, run_dir / FILE)  # noqa: PTH105
 
     def matches(self, run_dir: Path, stored: Mapping[str, Any]) -> bool:
-        """Return whether the run with the fingerprint `stored` began unseeded, with another draw of these weights."""
-        if self._may_be_seeded and done_marker(run_dir):
+        """Return whether the run with the fingerprint `stored` began with another draw of these weights."""
+        done, recorded, tensors = done_marker(run_dir), read_record(run_dir), self._dense()
+        if self._may_be_seeded and done and done.get("time_s", 0) < float(os.environ.get(LAUNCHED_AT, "inf")):
+            return False  # no further step would verify the data
+        expected = [stored.get(INITIAL_STATE), self._unsaved, self._start]
+        if [recorded.get(key, "") for key in ("digest", "unsaved", "start")] != expected:
             return False
-        tensors = self._dense()
         with suppress(OSError, SafetensorError), safe_open(run_dir / FILE, "pt") as file:
-            recorded = file.metadata() or {}
-            if (recorded.get("digest"), recorded.get("unsaved")) != (stored.get(INITIAL_STATE), self._unsaved):
-                return False
-            return {*file.keys()} == tensors.keys() and all(
-                self._fits(file.get_tensor(k), t) for k, t in tensors.items()
-            )
+            if {*file.keys()} == tensors.keys() and all(self._fits(file.get_tensor(k), t) for k, t in tensors.items()):
+                drawn = ((file.get_tensor(k), _sample(t)) for k, t in tensors.items() if t.requires_grad)
+                return not self.is_seeded or any((new != old).any() and (new != new[0]).any() for old, new in drawn)
         return False
 
     def adopt(self, run_dir: Path) -> None:
-        """Give a custom loop's modules the weights with which the run began, which `matches` has accepted."""
-        if not self._hashes_data:
+        """Give an unseeded custom loop's modules the weights with which the run began, which `matches` has accepted."""
+        if not self._is_sampled:
             with safe_open(run_dir / FILE, "pt") as file, torch.no_grad():
                 for name, tensor in self._dense().items():
                     tensor.copy_(file.get_tensor(name))
 
     def _fits(self, old: Tensor, new: Tensor) -> bool:
-        shape = _sample(new).shape if self._hashes_data else new.shape
+        shape = _sample(new).shape if self._is_sampled else new.shape
         if old.shape != shape or old.dtype != new.dtype:
             return False
         return not new.is_floating_point() or is_redraw(_sample(old), _sample(new))
@@ -139,12 +150,23 @@ class RandomInit:
         }
 
 
+def read_record(run_dir: Path) -> dict[str, str]:
+    """Return the metadata that the run's first start has recorded, or an empty dictionary."""
+    with suppress(OSError, SafetensorError), safe_open(run_dir / FILE, "pt") as file:
+        return file.metadata() or {}
+    return {}
+
+
+def changed_constants(run_dir: Path, hashes: Mapping[str, str]) -> list[str]:
+    """Return the names of the frozen parameters and non-persistent buffers that had other hashes at the first start."""
+    recorded = json.loads(read_record(run_dir).get("constants", "{}"))
+    return [name for name, value in hashes.items() if recorded.get(name, value) != value]
+
+
 def first_seed(run_dir: Path) -> int | None:
     """Return the random seed with which PyTorch started in an unseeded run's first process, if it is known."""
-    with suppress(OSError, SafetensorError, KeyError, ValueError), safe_open(run_dir / FILE, "pt") as file:
-        seed = int((file.metadata() or {})["seed"])
-        return seed if seed >= MIN_RANDOM_SEED else None
-    return None
+    seed = read_record(run_dir).get("seed", "")
+    return int(seed) if seed.isdecimal() and int(seed) >= MIN_RANDOM_SEED else None
 
 
 def _is_constant(name: str, value: object) -> bool:

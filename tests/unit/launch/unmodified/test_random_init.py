@@ -1,7 +1,12 @@
-"""A single process resumes an unseeded script only if nothing but the draw of its trainable weights differs."""
+"""A script resumes with other initial weights only if nothing but the draw of the trainable ones differs."""
 
+import os
+import re
+import signal
+import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -10,7 +15,11 @@ from torch import nn
 
 import outlast
 from outlast.api.unseeded_resume import UnseededResume
+from outlast.gradients.numerics.mismatch_message import describe_difference
+from outlast.launch.unmodified.default_seed import use_default_seed
 from outlast.state.fingerprint.random_init import RandomInit
+from outlast.state.storage.run_identity import INITIAL_STATE
+from outlast.utils.script_seeds import ScriptSeeds
 
 Train = Callable[..., nn.Linear]
 FIRST, SECOND = 2**60 + 1, 2**60 + 2
@@ -93,4 +102,107 @@ def test_seed_of_the_model_counts_and_not_that_of_its_trainer(monkeypatch: pytes
     torch.manual_seed(seed)
     model = nn.Linear(2, 2)
     torch.manual_seed(42)
-    assert (RandomInit.of(model, [], hashes_data=True) is None) == (seed == 1)
+    init = RandomInit.of(model, [], hashes_data=True)
+    assert init and init.is_seeded == (seed == 1)
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
+    """Return a function that starts a seeded script anew, which draws some numbers before it builds its model."""
+
+    def start(draws: int, stop: int = 0, change: Callable[[nn.Linear], object] = id, seed: int = 0) -> nn.Linear:
+        monkeypatch.setattr(UnseededResume, "has_run", False)
+        monkeypatch.setattr(ScriptSeeds, "last_replaced", None)
+        torch.default_generator.manual_seed(seed)
+        torch.rand(draws)
+        model = nn.Linear(32, 8)
+        with torch.no_grad():
+            change(model)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with outlast.run(str(tmp_path / "run"), model, optimizer, steps=4, seed=0) as run:
+            for step in run:
+                for _ in step:
+                    model(torch.randn(4, 32)).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if step == stop:
+                    os.kill(os.getpid(), signal.SIGTERM)
+        return model
+
+    return start
+
+
+def test_seeded_script_resumes_after_its_first_start_drew_more(
+    start: Train, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    expected = start(100).weight
+    (tmp_path / "run").rename(tmp_path / "uninterrupted")
+    for draws, stop in ((100, 1), (0, 2)):
+        with pytest.raises(SystemExit, match="143"):
+            start(draws, stop)
+    assert torch.equal(start(7).weight, expected)
+    assert capsys.readouterr().out.count("drew other random numbers") == 2
+
+
+@pytest.mark.parametrize("case", ["frozen", "seed", "arguments", "pretrained", "constant", "finished"])
+def test_seeded_script_is_rejected_if_more_than_the_draw_differs(
+    start: Train, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], case: str
+) -> None:
+    biases = iter((0.0, 1.0))
+    change = {
+        "frozen": lambda model: model.bias.requires_grad_(False),
+        "pretrained": pretrained,
+        "constant": lambda model: model.bias.fill_(next(biases)),
+    }.get(case, id)
+    with suppress(SystemExit):
+        start(100, 0 if case == "finished" else 2, change)
+    if case == "arguments":
+        monkeypatch.setattr(sys, "argv", [*sys.argv, "--init=other"])
+    with pytest.raises(SystemExit, match=r"^2$"):
+        start(100 if case == "constant" else 0, 0, change, seed=int(case == "seed"))
+    out, err = capsys.readouterr()
+    assert "different initial weights" in err and ("model.bias had other values" in out) == (case == "frozen")
+
+
+def test_a_group_that_starts_with_other_weights_gets_words_instead_of_hashes() -> None:
+    message = describe_difference({INITIAL_STATE: "0123"}, {INITIAL_STATE: "4567"})
+    assert "different initial weights" in message and "0123" not in message
+
+
+SPLIT = """
+import os, sys, torch, outlast
+if sys.argv[1:]:
+    torch.manual_seed(int(sys.argv[1]))
+rows, _ = torch.utils.data.random_split(torch.arange(96.0).view(-1, 1) / 96, [64, 32])
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+with outlast.run("run", model, data=torch.utils.data.DataLoader(rows, 8), epochs=1) as run:
+    for step in run:
+        for x in step:
+            model(x).mean().backward()
+        if step == 2 and not sys.argv[1:]:
+            os.kill(os.getpid(), 15)
+"""
+
+
+@pytest.mark.full
+def test_first_start_reports_a_split_before_the_seed_and_how_to_resume_it(tmp_path: Path) -> None:
+    def run(*args: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-c", SPLIT, *args]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+
+    (seed,) = re.findall(r"without a seed.*torch\.manual_seed\((\d+)\)", run().stdout)
+    resumed = run(seed)
+    assert resumed.returncode == 0 and "verified the resume" in resumed.stdout, resumed.stderr
+    (tmp_path / "run").rename(tmp_path / "unseeded")
+    seeded = run("0")
+    assert seeded.returncode == 0 and "seed" not in seeded.stdout + seeded.stderr
+
+
+@pytest.mark.parametrize("is_seeded", [False, True])
+def test_setting_the_default_seed_counts_as_setting_one(capsys: pytest.CaptureFixture[str], is_seeded: bool) -> None:
+    use_default_seed(0, announces=True)
+    if is_seeded:
+        torch.manual_seed(0)
+    nn.Linear(1, 1)
+    assert ("sets no seed" in capsys.readouterr().out) != is_seeded
