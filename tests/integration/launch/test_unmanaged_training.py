@@ -79,3 +79,19 @@ def test_child_may_warm_up_and_keeps_its_sitecustomize(tmp_path: Path) -> None:
     call = """subprocess.check_call(child("optimizer.step(); sys.modules['sitecustomize'].is_users")); loop()"""
     code, out = launch(tmp_path, call, PYTHONPATH=str(tmp_path))
     assert code == EXIT_OK and "Unless this is a warm-up" in out, out
+
+
+def test_learning_rate_finder_is_not_reported(tmp_path: Path) -> None:
+    call = """
+import lightning as L
+class Model(L.LightningModule):
+    lr = 0.1
+    def __init__(self): super().__init__(); self.layer = torch.nn.Linear(1, 1)
+    def training_step(self, x): return self.layer(x).square().sum()
+    def configure_optimizers(self): return torch.optim.SGD(self.parameters(), self.lr)
+model, data, fitter = Model(), torch.utils.data.DataLoader(torch.ones(8, 1)), L.Trainer(max_steps=2, logger=False)
+L.pytorch.tuner.Tuner(fitter).lr_find(model, data, num_training=4, update_attr=False)
+fitter.fit(model, data)
+"""
+    code, out = launch(tmp_path, call)
+    assert code == EXIT_OK and "each group trains its own model" not in out, out

@@ -35,6 +35,8 @@ TRAINER_MODULES = {
 _CONTEXT_MODULE = "outlast.config.launch_context"
 """Importing it would slow down the processes that never train."""
 _FABRIC_OPTIMIZERS = {"lightning.fabric.wrappers", "lightning_fabric.wrappers"}
+_TUNERS = {"lightning.pytorch.tuner.tuning", "pytorch_lightning.tuner.tuning"}
+"""Modules that undo the steps of their trials."""
 _WRAP = "wrap the loop in `with outlast.run(…) as run:`, as `outlast docs own-loop` shows"
 _TIMEOUT_S = 30.0
 _rank_pid = 0
@@ -107,7 +109,7 @@ def _on_step(*_: object) -> None:
         _report_child("framework")
     elif callers & _FABRIC_OPTIMIZERS:
         _report("framework", f"a Fabric optimizer made a step, so each group would train its own model: {_WRAP}")
-    else:
+    elif not callers & _TUNERS:
         _report("step", "")
 
 
