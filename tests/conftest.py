@@ -6,6 +6,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -79,6 +80,15 @@ def seeded() -> None:
     from outlast.utils.script_seeds import ScriptSeeds
 
     ScriptSeeds.num_calls, ScriptSeeds.before_first = 1, None
+
+
+@pytest.fixture(autouse=True)
+def each_run_is_a_restart() -> Iterator[None]:
+    """Let a test's next trainer stand for a new process, which hasn't finished any run."""
+    from outlast.config.launch_context import launch_context
+
+    with mock.patch.object(launch_context, "finished_dirs", mock.MagicMock()):
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -41,7 +41,7 @@ from outlast.api.rank_agreement import broadcast_weights, check_unsharded_optimi
 from outlast.api.training_run import Run
 from outlast.api.workload import CustomLoop
 from outlast.config import Settings, with_run_dir
-from outlast.config.launch_context import launch_context
+from outlast.config.launch_context import launch_context, training_location, training_suffix
 from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
@@ -188,7 +188,7 @@ def run(
             checkpoint=replace(
                 config.checkpoint,
                 interval_s=checkpoint_interval_s(checkpoint_every_s, config.checkpoint.interval_s),
-                store=store or config.checkpoint.store,
+                store=training_location(store or config.checkpoint.store, launch_context.training),
                 allow_change=tuple(allow_change),
                 load_step=config.checkpoint.load_step if load_step is None else load_step,
             ),
@@ -230,19 +230,24 @@ def _process_config(run_dir: str, settings: ExitStack) -> tuple[Settings, str]:
     if launch_context.before_run:
         launch_context.before_run()
     if launch_context.is_launched:
-        if launch_context.has_begun:
+        if launch_context.is_between_trainings and launch_context.on_next_training:
+            launch_context.on_next_training()
+        elif launch_context.has_begun:
             raise ConfigError(
-                "outlast.run was called twice: expected one run in a script that `outlast launch` starts; launch each "
-                "with its own --run-dir, or if the first was a trainer that only warms up, use --no-survive"
+                "a second training begins: expected it after the first has finished, and with one launcher that has "
+                "checkpoints enabled and its own lighthouse; launch each training with its own --run-dir, or if the "
+                "first was a trainer that only warms up, use --no-survive"
             )
-        incarnation = launch_context.incarnation
+        incarnation = launch_context.incarnation + training_suffix(launch_context.training)
     else:
         settings.callback(torch.set_num_threads, torch.get_num_threads())
         torch.set_num_threads(standalone_thread_count())
         retain_freed_memory()
         incarnation = uuid.uuid4().hex[:8]
     launch_context.has_begun, config = True, launch_context.config
-    return config if config.job.run_dir else with_run_dir(config, run_dir), incarnation
+    if launch_context.training > 1:  # the flag names a step of the first
+        config = replace(config, checkpoint=replace(config.checkpoint, load_step=-1))
+    return with_run_dir(config, str(launch_context.run_dir or run_dir)), incarnation
 
 
 def _open_events(config: Settings, incarnation: str, ranks: Ranks) -> EventLog:

@@ -337,6 +337,7 @@ class Run:
         if code == EXIT_OK and launch_context.choose_final_leader:
             self._leads_after_end = launch_context.choose_final_leader(engine, self.is_leader_group)
         if code == EXIT_OK:
+            launch_context.finished_dirs.add(engine.run_dir.resolve())
             follow_leader(engine, self.is_leader_group)
         if kind is None and isinstance(error, Ended):
             raise error

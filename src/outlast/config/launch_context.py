@@ -9,6 +9,16 @@ from outlast.config.settings import Settings
 from outlast.utils.batch_multiplier import data_parallel
 
 
+def training_location(first: str | Path, number: int) -> str:
+    """Return the run directory or store of a program's training, given that of its first. No store stays ""."""
+    return f"{str(first).rstrip('/')}/trainings/{number}" if first and number > 1 else str(first)
+
+
+def training_suffix(number: int) -> str:
+    """Return what a training adds to a process's incarnation id, by which the lighthouse keeps trainings apart."""
+    return f"-{number}" if number > 1 else ""
+
+
 @dataclass
 class LaunchContext:
     """The context in which this process trains. The defaults describe a process that plain `python` has started.
@@ -37,10 +47,18 @@ class LaunchContext:
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
     choose_final_leader: Callable[[Any, bool], bool] | None = None
     """Given the engine and whether this group led the finished run, returns whether it leads the rest of the script."""
+    on_next_training: Callable[[], None] | None = None
+    """Called when a launched program that has finished a training calls `outlast.run` again."""
     has_begun: bool = False
     """Whether this process has called `outlast.run`."""
     has_finished: bool = False
-    """Whether that call has finished training."""
+    """Whether the last call has finished the program's training, as far as is known."""
+    training: int = 1
+    """The number of a launched program's current training, or between two, of the next."""
+    is_between_trainings: bool = False
+    """Whether a launched program has finished a training, and may begin another."""
+    finished_dirs: set[Path] = field(default_factory=set)
+    """The resolved directories of the runs that this process has finished, or has found finished."""
 
     @property
     def is_launched(self) -> bool:
@@ -49,8 +67,8 @@ class LaunchContext:
 
     @property
     def run_dir(self) -> Path | None:
-        """The run directory that the launcher has named, if any."""
-        return Path(self.config.job.run_dir) if self.config.job.run_dir else None
+        """The run directory of the current or next training, if the launcher has named one."""
+        return Path(training_location(self.config.job.run_dir, self.training)) if self.config.job.run_dir else None
 
     @property
     def group(self) -> int:

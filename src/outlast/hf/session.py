@@ -4,16 +4,19 @@ import copy
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
 import torch
+import transformers.trainer
 from torch.utils.data import DataLoader
 
 from outlast.api.integrations.interface import IntegrationRun, is_extra
+from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.api.step import Step, clip_by_rows
-from outlast.config.launch_context import launch_context
+from outlast.config.launch_context import launch_context, training_location
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.data.prepared_loader import PreparedLoader
@@ -69,7 +72,8 @@ class Session:
         stack.enter_context(assigned(trainer.args, "gradient_accumulation_steps", accumulation))
         self.ranks = Ranks(RankEnv.from_env(), trainer.args.device) if torch.distributed.is_initialized() else Ranks()
         trainer.args.seed = self.ranks.first(trainer.args.seed)
-        self._store = trainer._run_options.get("store") or launch_context.config.checkpoint.store
+        store = trainer._run_options.get("store") or launch_context.config.checkpoint.store
+        self._store = training_location(store, launch_context.training)
         trl.keep_base_weights(trainer, stack)
         trl.close_abandoned_updates(trainer, stack)
 
@@ -126,7 +130,13 @@ class Session:
         broadcast_weights([t.model], self.ranks)  # before `BestWeights` copies them
         objects = self._stateful_objects()
         find_obstacle = partial(gradient_access.find_obstacle, t, t.accelerator.backward)
-        run = IntegrationRun.open(self._starting_point.run_dir, t.model, objects, self._run_options(), find_obstacle)
+        run_dir, options = self._starting_point.run_dir, self._run_options()
+        # On a restart, a script may ask to resume both trainings. Otherwise, that continues the first one's run.
+        is_separate = not self._resumes or Path(training_location(run_dir, 2)).exists()
+        if is_separate and not self._starting_point.checkpoint:
+            experiment = cache(partial(Experiment, t.model, *objects, **options))
+            run_dir = skip_finished_runs(run_dir, options, lambda path: experiment().differences(path))
+        run = IntegrationRun.open(run_dir, t.model, objects, options, find_obstacle)
         self._attributes.attach(run.tracker)  # first, because a resume already looks for changes
         self.run = self.microbatches.run = self._run_context.enter_context(run)
         self._stack.callback(run.tracker.close)
@@ -153,6 +163,7 @@ class Session:
         self._counters = TrainerCounters(t, self.microbatches, counted)
         self._fresh_callbacks = copy.deepcopy(self._counters.state_dict()["callbacks"])
         history = LogHistory(t)
+        self._replace(transformers.trainer, "speed_metrics", history.speed_metrics)
         self._epochs = EpochHooks(t, self.steps, self._attributes, [self._counters, history], self._notify)
         objects = [t.optimizer, t.lr_scheduler, self._counters, history, entries]
         if t.args.load_best_model_at_end:

@@ -1,12 +1,14 @@
 """A trainer's counters, log history and best weights, as stateful objects for `outlast.run`."""
 
 import json
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from transformers.trainer_callback import ExportableState, TrainerControl
+from transformers.trainer_utils import speed_metrics
 
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
@@ -74,6 +76,11 @@ class LogHistory(SummarizedState):
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._entries = trainer, list[Any]()
+        self._began_at, self._earlier_s = time.time(), 0.0
+
+    def speed_metrics(self, split: str, start_time: float, *args: Any, **kwargs: Any) -> dict[str, float]:
+        """Call transformers' function, with the time that earlier processes have spent on the steps that it counts."""
+        return speed_metrics(split, start_time - self._earlier_s * (split == "train"), *args, **kwargs)
 
     def summary(self) -> dict[str, Any]:
         """Return the history's length, and the current step's entries as JSON text."""
@@ -81,6 +88,7 @@ class LogHistory(SummarizedState):
         self._entries = entries = state.log_history
         return {
             "length": len(entries),
+            "runtime_s": time.time() - self._began_at + self._earlier_s,
             "step": state.global_step,
             "recent": json.dumps(entries[_first_of_step(entries, state.global_step) :], default=_as_json),
             "best_model_checkpoint": state.best_model_checkpoint,
@@ -93,6 +101,7 @@ class LogHistory(SummarizedState):
         text = f"[{', '.join(json.dumps(block, default=_as_json)[1:-1] for block in blocks)}]"
         return {
             "log_history": text,
+            "runtime_s": summary["runtime_s"],
             "best_model_checkpoint": summary["best_model_checkpoint"],
             "callback arguments": {name: _arguments(c) for name, c in self._callbacks().items()},
         }
@@ -101,6 +110,8 @@ class LogHistory(SummarizedState):
         """Restore the history, or replace the entries of a replayed step with those in a peer's summary."""
         state = self._trainer.state
         state.best_model_checkpoint = values["best_model_checkpoint"]
+        if "runtime_s" in values:  # earlier releases didn't store it
+            self._earlier_s = values["runtime_s"] - (time.time() - self._began_at)
         if "log_history" in values:
             state.log_history = json.loads(values["log_history"])
         else:

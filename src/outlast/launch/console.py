@@ -1,6 +1,7 @@
 """The launcher's console: output lines, and a status line computed from the event files."""
 
 import math
+import re
 import sys
 import textwrap
 import time
@@ -89,6 +90,12 @@ class Progress:
         self._rounds: deque[dict[str, Any]] = deque(maxlen=10_000)
         """Recent commit events in semi-synchronous mode."""
 
+    def for_next_training(self) -> "Progress":
+        """Return an empty progress with the same groups, for the program's next training."""
+        new = Progress(self._log)
+        new.groups, new._local_groups, new.store = self.groups, self._local_groups, self.store
+        return new
+
     def add(self, event: dict[str, Any]) -> None:
         """Update the progress with an event."""
         kind = event["kind"]
@@ -118,7 +125,8 @@ class Progress:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}
         elif kind == "checkpoint" and event["action"] == "store":
-            self.stored_step, self.store = event["step"], event["path"].rpartition("/checkpoints/")[0]
+            self.stored_step, store = event["step"], event["path"].rpartition("/checkpoints/")[0]
+            self.store = re.sub(r"/trainings/\d+$", "", store)
         elif kind == "undo":
             self.step = min(self.step, event["step"])
             self.previous_launch_step = min(self.previous_launch_step, event["step"])

@@ -6,10 +6,11 @@ import selectors
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from outlast.config.launch_context import training_location, training_suffix
 from outlast.events import EventLog, EventTail
 from outlast.events.checks import DamageReporter, EventChecker
 from outlast.launch.console import Progress, Screen
@@ -43,8 +44,26 @@ class EventLoop:
         if in_main_thread():
             self._install_signal_handlers()
         self.events = EventLog(run_dir, f"launch.{secrets.token_hex(4)}")  # process ids repeat across hosts
-        self.tail = EventTail(run_dir, past=False, on_damaged=DamageReporter(self.log), check=EventChecker().check)
-        """Reads the groups' events. The launcher's own reach `progress` through `emit`."""
+        self.training = 1
+        """The number of the latest training that a group has begun in this launch, which `progress` describes."""
+        self._tails = {path: self._new_tail(path, past=False) for path in (run_dir, *run_dir.glob("trainings/*"))}
+
+    @property
+    def training_dir(self) -> Path:
+        """The run directory of that training."""
+        return Path(training_location(self.run_dir, self.training))
+
+    @property
+    def tail(self) -> EventTail:
+        """The reader of the groups' events in it. The launcher's own reach `progress` through `emit`."""
+        return self._tails[self.training_dir]
+
+    def member(self, name: str, incarnation: str) -> str:
+        """Return the name under which a group's process takes part in that training."""
+        return f"{name}:{incarnation}{training_suffix(self.training)}"
+
+    def _new_tail(self, run_dir: Path, past: bool) -> EventTail:
+        return EventTail(run_dir, past=past, on_damaged=DamageReporter(self.log), check=EventChecker().check)
 
     def watch(self, fd: int, action: Callable[[], None]) -> None:
         """Call `action` whenever `fd` is readable."""
@@ -74,9 +93,19 @@ class EventLoop:
     def read_events(self) -> None:
         """Read the run's new events, and update the tracked progress with them."""
         self._read_at = time.monotonic()
-        for event in self.tail.stream():
-            if event["kind"] not in PER_LAUNCHER_EVENTS:
-                self.progress.add(event)
+        self._add(self.tail.stream())
+        while (path := Path(training_location(self.run_dir, self.training + 1))).is_dir():
+            if not (events := self._tails.setdefault(path, self._new_tail(path, past=True)).read()):
+                return
+            self.training, self.progress = self.training + 1, self.progress.for_next_training()
+            self.log(f"training {self.training} of the program has its own run in {path}")
+            self._add(events)
+
+    def _add(self, events: Iterable[dict[str, Any]]) -> None:
+        for event in (each for each in events if each["kind"] not in PER_LAUNCHER_EVENTS):
+            if self.training > 1 and isinstance(event.get("life"), str):
+                event["life"] = event["life"].removesuffix(training_suffix(self.training))
+            self.progress.add(event)
 
     def _install_signal_handlers(self) -> None:
         """Make stop signals wake the loop, until `close`."""

@@ -320,7 +320,9 @@ class ReplicaPool:
         is_last = all(m is member or m.state == "out" for m in group.members)
         if is_last or grace_s is not None:
             # Do this first, because the other groups are waiting for this one.
-            self._exit_notifier.notify(f"{group.name}:{group.incarnation}", restart_policy.describe_exit(code))
+            self._exit_notifier.notify(
+                self._loop.member(group.name, group.incarnation), restart_policy.describe_exit(code)
+            )
         self._release_rank(member)
         group.mark_running_if_forked()
         if not (group.survivors_killed and code == -signal.SIGKILL):
@@ -356,11 +358,11 @@ class ReplicaPool:
 
     def _finish_events(self, group: ReplicaGroup) -> None:
         self._loop.read_events()  # everything that the group logged before it exited
-        self._loop.tail.mark_finished(f"{group.name}.{group.incarnation}")
+        self._loop.tail.mark_finished(self._loop.member(group.name, group.incarnation).replace(":", "."))
 
     def _count_failure(self, group: ReplicaGroup, code: int) -> None:
         progress = self._loop.progress
-        timed_out = longest_killed_s(self._run_dir.path, f"{group.name}:{group.incarnation}") > 0
+        timed_out = longest_killed_s(self._loop.training_dir, self._loop.member(group.name, group.incarnation)) > 0
         step, commits = progress.reached.get(group.incarnation, 0) + 1, progress.committed[group.incarnation]
         group.failures = group.failures.add(restart_policy.Failure(code, step, commits, timed_out))
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 
-from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
@@ -34,7 +33,7 @@ from outlast.launch.rank_setup import (
     uses_nccl,
 )
 from outlast.launch.unmodified.after_training import AfterTraining
-from outlast.launch.unmodified.supervision import prepare_script
+from outlast.launch.unmodified.supervision import has_started, prepare_script
 from outlast.parallel import first_line
 from outlast.parallel.determinism import nondeterminism_message
 from outlast.parallel.devices import pick_device, restrict_visible_gpu
@@ -100,7 +99,7 @@ def run_program(config: Settings, incarnation: str, program: Program, prepare: C
         if (
             not (launch_context.has_begun or is_explained)
             and config.job.run_dir
-            and stored_fingerprint(Path(config.job.run_dir))
+            and has_started(Path(config.job.run_dir))
         ):
             logger.warning(
                 f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
@@ -124,6 +123,8 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
     try:
         run_with_threads(program)
     except SystemExit as e:
+        if not (after_training.is_chosen or e.code):
+            after_training.finish()
         if not after_training.is_chosen or e.code == EXIT_STOPPED:
             raise
         if isinstance(e.code, str):
@@ -147,7 +148,7 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
         code = EXIT_FAILED_AFTER_TRAINING
     if after_training.is_chosen:
         shut_down(code, grace_s)  # first, so that another group takes over if this one dies while a thread saves
-        after_training.finish()
+    after_training.finish()
     return code
 
 

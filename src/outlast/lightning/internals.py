@@ -37,6 +37,7 @@ PRIVATE_NAMES: Mapping[str, tuple[str, ...]] = {
     "core.module": ("_current_fx_name",),
     "callbacks.timer": ("_duration", "_offset", "_start_time"),
     "plugins.precision.precision": ("_after_closure",),
+    "loggers.csv_logs": ("_experiment", "ExperimentWriter"),
     "loggers.utilities": ("_log_hyperparams",),
     "utilities.data": ("extract_batch_size",),
 }

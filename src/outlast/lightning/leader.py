@@ -15,11 +15,10 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from outlast.api.training_run import Run
 from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
-from outlast.lightning.internals import import_for
+from outlast.lightning.internals import import_for, package_of
+from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, share_versions, switch_version
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
-
-_LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 
 
 class StrategyMixin(ABC):  # noqa: B024 - Lightning's strategies are ABCs, and `__class__` assignment needs the same base
@@ -63,10 +62,11 @@ class LeaderRole:
         """Context manager for `trainer.fit`. No group logs until the leader is known, or each would start a new log."""
         loggers = self._trainer.loggers
         if not launch_context.is_launched:
-            local = {i: Path(logger.log_dir) for i, logger in enumerate(loggers) if inherits(logger, _LOCAL_LOGGERS)}
+            local = {i: Path(logger.log_dir) for i, logger in enumerate(loggers) if inherits(logger, LOCAL_LOGGERS)}
             self._new_dirs = {i: log_dir for i, log_dir in local.items() if not log_dir.exists()}
             yield
             return
+        share_versions(loggers)
         with ExitStack() as stack:
             for logger in loggers:
                 stack.enter_context(replaced(logger, "log_metrics", self._buffering(logger.log_metrics)))
@@ -99,13 +99,13 @@ class LeaderRole:
             if str(i) not in values:
                 continue
             is_other = logger.version != values[str(i)] if "_version" in vars(logger) else False
-            if is_other and self._is_leader and not launch_context.is_launched and inherits(logger, _LOCAL_LOGGERS):
+            if is_other and self._is_leader and not launch_context.is_launched and inherits(logger, LOCAL_LOGGERS):
                 logger.finalize("success")
                 if log_dir := self._new_dirs.pop(i, None):  # it holds only the hyperparameters
                     shutil.rmtree(log_dir, ignore_errors=True)
-                logger._version, logger._experiment = values[str(i)], None
-                _continue_csv(logger)
-            logger._version = values[str(i)]
+                switch_version(logger, values[str(i)])
+                continue_csv(package_of(self._trainer), logger)
+            switch_version(logger, values[str(i)])
 
     def _set_leader(self, is_leader: bool) -> None:
         self._is_leader = self._trainer.strategy.is_leader = is_leader
@@ -128,7 +128,7 @@ class LeaderRole:
             self._set_leader(run.is_leader)
         if run.is_leader and not was_leader:
             for logger in self._trainer.loggers:
-                _continue_csv(logger)
+                continue_csv(package_of(self._trainer), logger)
             import_for(self._trainer, "loggers.utilities")._log_hyperparams(self._trainer)
             self._save_cli_config()
             for log in self._buffered:
@@ -163,16 +163,3 @@ def _replace_rank_zero_warn() -> None:
     for module in [*sys.modules.values()]:
         if (members := getattr(module, "__dict__", {})).get("rank_zero_warn") is original:
             members["rank_zero_warn"] = _rank_zero_warn
-
-
-def _continue_csv(logger: Any) -> None:
-    """Make a CSVLogger append to its existing file, which it would otherwise overwrite."""
-    if not inherits(logger, ["CSVLogger"]):
-        return
-    file = Path(logger.log_dir) / "metrics.csv"
-    before = file.read_text() if file.is_file() else ""
-    logger._experiment = None
-    writer = logger.experiment  # this empties the directory
-    if before:
-        file.write_text(before)
-        writer.metrics_keys = before.partition("\n")[0].strip().split(",")

@@ -4,14 +4,14 @@ import contextlib
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
 from fsspec.core import url_to_fs
 
-from outlast.api.integrations.resume_check import Experiment, stored_fingerprint
+from outlast.api.integrations.resume_check import Experiment, skip_finished_runs, stored_fingerprint
 from outlast.api.integrations.starting_point import copied_checkpoint, first_values, run_dir_in
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_on_user_error
@@ -120,7 +120,7 @@ def _record_start(trainer: Any) -> None:
         first_values(file, {"checkpoint": path}, copy=copy if path else None)
 
 
-def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, Any]) -> tuple[Path, Callable[[], None]]:
+def choose_run_dir(trainer: Any, objects: Sequence[Any], options: dict[str, Any]) -> tuple[Path, Callable[[], None]]:
     """Return this experiment's run directory, and a function to call once the run has been opened there.
 
     In Lightning's default directory, and after a checkpoint or an earlier `fit`, each experiment has a separate run.
@@ -134,13 +134,20 @@ def choose_run_dir(trainer: Any, objects: Sequence[Any], options: Mapping[str, A
     if launch_context.is_launched:
         return run_dir, partial(_record_start, trainer)
     program = _program_entries(trainer)
+    experiment = cache(partial(Experiment, trainer.lightning_module, *objects, **options))
     if first_step or trainer.ckpt_path or root.resolve() == Path.cwd():
-        run_dir = _find_run_dir(run_dir, Experiment(trainer.lightning_module, *objects, **options), program, options)
-    elif (found := _program_differences(run_dir, program, options)) and _is_complete(run_dir, options["steps"]):
-        raise ConfigError(
-            f"{run_dir} was trained with {describe_differences(found)}; use the same settings and code, or another "
-            "default_root_dir"
+        run_dir = _find_run_dir(run_dir, experiment(), program, options)
+    else:
+        run_dir = skip_finished_runs(
+            run_dir,
+            options,
+            lambda path: _program_differences(path, program, options) or experiment().differences(path),
         )
+        if (found := _program_differences(run_dir, program, options)) and _is_complete(run_dir, options["steps"]):
+            raise ConfigError(
+                f"{run_dir} was trained with {describe_differences(found)}; use the same settings and code, or another "
+                "default_root_dir"
+            )
 
     def record_program() -> None:
         if found := _program_differences(run_dir, program, options):

@@ -5,12 +5,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from outlast.config.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
 from outlast.state.outputs.selection import APPENDED, FINISHED, PARTIAL
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, explain_read_errors
+from outlast.utils.background import run_briefly
 from outlast.utils.cli_args import Parser
 from outlast.utils.formatting import pluralize
 from outlast.utils.log import logger
@@ -33,6 +35,8 @@ def download_command(args: Sequence[str]) -> int:
         steps, stored = store.valid_steps(), {name.removeprefix("outputs/") for name in remote.files("outputs")}
     if not (steps or stored):
         raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
+    if wants_weights and run_briefly(CheckpointStore(later := training_location(store.address, 2)).valid_steps):
+        logger.warning(f"warning: these are the weights of the program's first training; its second is in {later}")
     newest = max(steps, default=0)
     is_finished = f"{FINISHED}{newest}" in stored
     try:

@@ -1,6 +1,6 @@
 """Comparing an experiment with the run in a directory, before `outlast.run` is called."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from outlast.api.unseeded_resume import UnseededResume
-from outlast.config.launch_context import launch_context
+from outlast.config.launch_context import launch_context, training_location
 from outlast.data.open_source import stored_metadata
 from outlast.events import event_files, first_event, newest_event
 from outlast.parallel.shards import is_sharded
@@ -65,6 +65,28 @@ class Experiment:
         if may_resume and self._random_init and self._random_init.matches(Path(run_dir), stored):
             del found[INITIAL_STATE]
         return {key: values for key, values in found.items() if not is_allowed(key, self._allowed)}
+
+
+def skip_finished_runs(first: Path, options: dict[str, Any], differences_in: Callable[[Path], object]) -> Path:
+    """Return the run directory of a trainer that may share its output directory with this process's earlier ones.
+
+    Only a run that this process has passed through is skipped, so a changed script is still rejected.
+
+    Args:
+        first: The first run directory in the output directory.
+        options: The arguments of `outlast.run`. Their `store` is changed to that of the returned run.
+        differences_in: Returns how a directory's run differs from this one, as `Experiment.differences` does.
+    """
+    number, run_dir = 1, first
+    while not launch_context.is_launched and run_dir.resolve() in launch_context.finished_dirs:
+        following = Path(training_location(first, number + 1))
+        is_longer = checkpoint_files.newest_unverified_step(run_dir) > options["steps"] and "load_step" not in options
+        if not (is_longer or differences_in(run_dir) or differences_in(following) == {}):
+            break
+        number, run_dir = number + 1, following
+    if number > 1:
+        options["store"] = training_location(options.get("store", ""), number)
+    return run_dir
 
 
 def stored_fingerprint(run_dir: Path) -> Mapping[str, Any] | None:

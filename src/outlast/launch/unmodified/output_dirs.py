@@ -15,7 +15,7 @@ from typing import Any
 
 import xxhash
 
-from outlast.config.launch_context import launch_context
+from outlast.config.launch_context import launch_context, training_suffix
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.state.storage.script_start import first_value
 from outlast.utils.log import logger
@@ -36,13 +36,12 @@ class OutputDirs:
 
     def share(self, trainer: Any) -> None:
         """Point a trainer, its loggers and checkpoint callbacks, and the script's paths to the first directories."""
-        os.mkdir = self._mkdir
         places = [(owner, name) for owner, name in _places(trainer) if isinstance(getattr(owner, name, 0), str | Path)]
         # Other arguments or an edited script may name another directory on purpose.
         command = xxhash.xxh3_64(json.dumps([sys.argv, str(self._cwd), [name for _, name in places]]).encode())
         with suppress(OSError):
             command.update((self._cwd / sys.argv[0]).read_bytes())
-        key, own = f"output-{command.hexdigest()}", [*_directories(trainer)]
+        key, own = f"output-{command.hexdigest()}{training_suffix(launch_context.training)}", [*_directories(trainer)]
         values = [str(getattr(owner, name)) for owner, name in places]
         callbacks = [each for each in getattr(trainer, "checkpoint_callbacks", ()) if getattr(each, "filename", None)]
         # One record, so that all names come from one process. Earlier versions stored only the values.
@@ -87,7 +86,8 @@ class OutputDirs:
         while caller.f_back and caller.f_globals.get("__name__", "").partition(".")[0] in ("os", "pathlib"):
             caller, may_exist = caller.f_back, may_exist or caller.f_locals.get("exist_ok")
         is_temporary = caller.f_globals.get("__name__") == "tempfile"  # which can't remove a link
-        if launch_context.has_begun or dir_fd is not None or is_temporary:
+        is_training = launch_context.has_begun and not launch_context.is_between_trainings
+        if is_training or dir_fd is not None or is_temporary:
             return self._mkdir(path, mode, dir_fd=dir_fd)
         with suppress(OSError):
             if not directory.exists():
@@ -96,7 +96,8 @@ class OutputDirs:
             return self._mkdir(path, mode)
         except FileExistsError:
             is_library = is_installed(Path(caller.f_code.co_filename).absolute())
-            if may_exist or is_library or not self._marker(directory).exists() or imports_outlast():
+            is_own = self._marker(directory).exists() and (launch_context.is_unmodified or not imports_outlast())
+            if may_exist or is_library or not is_own:
                 raise
             logger.info(f"outlast: {directory} exists, because another process of this run has created it; continuing")
 

@@ -7,13 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from outlast.api.integrations.callback_setup import RECORDS, initialize_once
-from outlast.api.integrations.resume_check import stored_fingerprint
 from outlast.api.wandb_runs import share_runs
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.config.torchtitan_args import is_torchtitan_train
-from outlast.launch.unmodified.after_training import AfterTraining, choose_host
+from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.default_seed import use_default_seed
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.output_dirs import OutputDirs
@@ -33,7 +32,10 @@ def prepare_script(program: Program, config: Settings, options: ScriptOptions) -
     """
     after_training = AfterTraining(float(os.environ.get(LAUNCHED_AT, time.time())))
     is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
-    launch_context.choose_final_leader = lambda engine, is_leader: bool(choose_host(engine, is_leader))
+    launch_context.choose_final_leader, launch_context.on_next_training = (
+        after_training.choose,
+        after_training.begin_next,
+    )
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
     arguments = options.survive_arguments()
@@ -56,11 +58,17 @@ def prepare_script(program: Program, config: Settings, options: ScriptOptions) -
                 "outlast: without --job.run_dir, the run is kept in the trainer's output directory, whose name must "
                 "not change between starts"
             )
-        if is_replicated:
-            launch_context.choose_final_leader = after_training.choose
+        after_training.is_exclusive = is_replicated
 
     TrainerHooks(config, arguments, announces, before_training).install()
     if launch_context.config.fault_tolerance.enable:  # not in a replay
         run_dir = Path(config.job.run_dir).absolute()
-        supervise_training(may_warm_up=lambda: imports_outlast() or bool(stored_fingerprint(run_dir)))
+        supervise_training(may_warm_up=lambda: imports_outlast() or has_started(run_dir))
     return after_training
+
+
+def has_started(run_dir: Path) -> bool:
+    """Return whether any process has begun to train in a run directory."""
+    from outlast.api.integrations.resume_check import stored_fingerprint  # a custom loop rarely needs it
+
+    return bool(stored_fingerprint(run_dir))

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -28,7 +28,7 @@ _LIBRARY_OPTIONS = (
 
 
 class TrainerHooks:
-    """Calls `survive` on the first trainer that trains, unless the script has imported outlast itself.
+    """Calls `survive` on each trainer that trains, unless the script has imported outlast itself.
 
     Args:
         config: This process's config.
@@ -37,7 +37,7 @@ class TrainerHooks:
         before_training: Called with the trainer just before `survive`.
 
     Attributes:
-        trainer: The trainer on which `survive` was called, if any.
+        trainer: The last trainer on which `survive` was called, if any.
     """
 
     def __init__(
@@ -46,6 +46,8 @@ class TrainerHooks:
         self._before_training = before_training
         self._config, self._arguments, self._announces = config, arguments, announces
         self._wrappers: set[Callable[..., Any]] = set()
+        self._patches = ExitStack()
+        """Holds what stays replaced for the life of the process."""
         self._titan_builds = TitanBuilds(config)
         self.trainer: Any = None
 
@@ -61,6 +63,7 @@ class TrainerHooks:
         if integration == _LIGHTNING:
             root = module.__name__.removesuffix(".trainer.trainer")
             import_module(f"{_LIGHTNING}.device_setup").watch_new_trainers(root)
+            self._patches.enter_context(import_module(f"{_LIGHTNING}.local_logs").keeping_csv_files(root))
 
         def wrap_methods(cls: Any) -> None:
             for name in _TRAINING_METHODS[integration]:
@@ -93,17 +96,14 @@ class TrainerHooks:
         """Call `survive` on a trainer whose method `name` was called, or exit if the launch doesn't suit it."""
         label = f"{type(trainer).__name__}.{name}"
         arguments = {**self._titan_builds.survive_arguments(trainer), **self._arguments}
-        if self.trainer is not None and launch_context.is_launched:
-            message = f"{label} was called on a second trainer: expected one run per launch; launch each by itself"
-            raise exit_for_error(ConfigError(message))
         for option, owner, library in _LIBRARY_OPTIONS:
             if option in arguments and integration != owner:
                 raise exit_for_error(ConfigError(f"--survive {option}=… applies only to {library}: remove it"))
         if interval := self._config.checkpoint.interval:  # otherwise save_steps would win
             arguments["checkpoint_every"] = interval
-        self.trainer, launch_context.is_unmodified = trainer, True
-        if self._announces:
+        if self._announces and self.trainer is None:
             logger.info(f"{SURVIVE_APPLIED} to make {label} fault-tolerant; --no-survive turns that off")
+        self.trainer, launch_context.is_unmodified = trainer, True
         with exit_on_user_error():
             self._before_training(trainer)
         import_module(integration).survive(trainer, **arguments)

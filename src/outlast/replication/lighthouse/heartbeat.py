@@ -61,7 +61,7 @@ def watchdog_action(
 
 
 class _SharedState(ctypes.Structure):
-    """Memory shared by the trainer and the watchdog. Each field has a single writer."""
+    """Memory shared by the trainer and the watchdog. Each field has a single writer, except `over`."""
 
     _fields_: ClassVar = [
         ("until", ctypes.c_double),  # monotonic deadline of the current phase
@@ -75,7 +75,7 @@ class _SharedState(ctypes.Structure):
         ("beats", ctypes.c_uint64),  # heartbeats that the lighthouse acknowledged
         ("ready", ctypes.c_bool),  # the trainer is ready to take part as `name`
         ("name", ctypes.c_char * 200),
-        ("over", ctypes.c_bool),  # the group has left permanently
+        ("over", ctypes.c_bool),  # the member `name` is leaving permanently; the watchdog clears it
         ("away", ctypes.c_char * 200),
         ("away_from", ctypes.c_double),  # monotonic
     ]
@@ -120,22 +120,25 @@ class Heartbeat:
 
     def start(self, name: str) -> None:
         """Start sending heartbeats to the lighthouse under the replica group name `name`."""
+        self.wait_beats(1, 2 * self._times.heartbeat, lambda: not self._shared.over)  # or it would leave by that name
         self._shared.name = name.encode()
         self._shared.ready = True
         os.eventfd_write(self._wake, 1)
 
     def stop(self, reason: str = "exited") -> None:
-        """Stop the watchdog and report that this group has left permanently, so that peers stop waiting for it."""
-        if not self._pid:
+        """Report that this member has left permanently, so that peers stop waiting for it.
+
+        The watchdog then idles until the program's next training, because forking another would be unsafe by then.
+        """
+        shared, until = self._shared, time.monotonic() + 2 * self._times.heartbeat
+        if not (self._pid and shared.ready):
             return
-        self._shared.away = reason.encode()[:199]
-        self._shared.over = True
+        shared.away = reason.encode()[:199]
+        shared.ready, shared.over = False, True
         os.eventfd_write(self._wake, 1)
-        until = time.monotonic() + 2 * self._times.heartbeat
-        while not self._has_exited():
-            if time.monotonic() > until:
-                os.kill(self._pid, signal.SIGKILL)
+        while shared.over and not self._has_exited() and time.monotonic() < until:
             time.sleep(0.002)
+        shared.away = b""
 
     @contextmanager
     def phase(self, seconds: float, stuck: float = math.inf) -> Iterator[None]:
@@ -301,7 +304,7 @@ class _Watchdog:
         signal.pause()  # this process dies with its parent
 
     def run(self, client: LighthouseClient, is_sender: bool) -> NoReturn:
-        """Send heartbeats and watch the trainer until it leaves or exits."""
+        """Send heartbeats and watch the trainer while it takes part in a training."""
         shared, beat, late_s, reported = self._shared, self._times.heartbeat_interval, 0.0, ""
         checked_at = time.monotonic()
         supports_leave = True  # torchft's lighthouse has no leave call; there the watchdog just goes silent
@@ -319,13 +322,18 @@ class _Watchdog:
                 return False
             return True
 
-        while not shared.over:
+        while True:
             slept = time.monotonic()
             woken, _, _ = select.select([self._wake], [], [], beat)
             paused_s = max(0.0, time.monotonic() - slept - 2 * beat)
             if woken:
                 os.eventfd_read(self._wake)
+            if shared.over:
+                if is_sender:
+                    leave(shared.away.decode(errors="replace"), gone=True)
+                shared.over, late_s, reported = False, 0.0, ""
             if not shared.ready:
+                checked_at = time.monotonic()
                 continue
             stuck = shared.stuck  # read before `until`, so an expired deadline never meets a newer, shorter limit
             trainer = state(self._trainer)
@@ -354,6 +362,3 @@ class _Watchdog:
                 with contextlib.suppress(LighthouseError):  # it may be restarting; the trainer will notice
                     client.heartbeat(shared.name.decode(), self._times.heartbeat)
                     shared.beats += 1
-        if is_sender and shared.ready:
-            leave(shared.away.decode(errors="replace"), gone=True)
-        os._exit(0)

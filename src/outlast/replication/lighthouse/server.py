@@ -32,6 +32,8 @@ MAX_CONNECTIONS = 20_000
 CHECK_S = 5.0
 """The interval between checks for idle and dead connections."""
 _KEY = re.compile(r"[0-9a-f]{64}|")
+_LATER_TRAINING = re.compile(r"g[0-9]+:[0-9a-f]{8}(-[0-9]+)")
+"""A member's name in a program's second or later training, which is a separate job; see `training_suffix`."""
 _EMPTY = encode_message(b"")
 
 
@@ -334,10 +336,10 @@ class LighthouseServer:
         """
         if not 0 < len(name) <= MAX_NAME:
             raise RejectedError(f"replica_id has {len(name)} characters: expected 1 to {MAX_NAME}")
-        key = call.headers.get(messages.JOB, "")
-        if entry := self.jobs.get(key):
+        given, later = call.headers.get(messages.JOB, ""), _LATER_TRAINING.fullmatch(name)
+        if entry := self.jobs.get(key := given + (later[1] if later else "")):
             return entry
-        if not _KEY.fullmatch(key):
+        if not _KEY.fullmatch(given):
             raise RejectedError(
                 f"the gRPC metadata {messages.JOB} is malformed: expected a job key of 64 hexadecimal digits"
             )

@@ -17,13 +17,14 @@ Start = Callable[[], Callable[[object], None]]
 @pytest.fixture
 def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     """Return a function that starts as a new process would. Its result starts to train into a directory."""
-    monkeypatch.setattr(os, "mkdir", os.mkdir)
+    monkeypatch.setattr(os, "mkdir", mkdir := os.mkdir)
     monkeypatch.setattr(launch_context, "has_begun", False)
     monkeypatch.setattr("outlast.launch.unmodified.output_dirs.imports_outlast", lambda: False)
     (tmp_path / "run/start").mkdir(parents=True)
 
     def start() -> Callable[[object], None]:
         monkeypatch.chdir(tmp_path)
+        os.mkdir = mkdir
         dirs = OutputDirs(tmp_path / "run")
         return lambda out: dirs.share(SimpleNamespace(args=SimpleNamespace(output_dir=str(out))))
 
