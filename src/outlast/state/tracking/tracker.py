@@ -198,7 +198,8 @@ class StateTracker:
                 if name not in earlier and (handle := program.library_handle(change)):  # as an image that has loaded
                     self._guards |= {other.name: name for other in new if handle in other.entry.owners}
             elif entry.kind is not Kind.ARRAY and change.key != "training" and len(summary) < _MAX_COMPARED:
-                may_differ = name in program.clocks.names or program.is_per_group(name)
+                is_log = change.action == "append" and program.library_owner(change)  # such as episodes' durations
+                may_differ = is_log or name in program.clocks.names or program.is_per_group(name)
                 digest, is_new = "" if may_differ else digests[name], earlier.get(name) != digests[name]
                 summary[name] = [digest, type(change.value).__name__, is_new, record.is_optional]
         self.report(
