@@ -27,6 +27,7 @@ from torch.distributed.elastic.rendezvous.api import RendezvousError
 from outlast.config.parser import last_value, take_config_file, value_in_file
 from outlast.config.settings import CheckpointSettings
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, EXIT_STOPPED, UserError
+from outlast.parallel.torch_versions import configure_torchrun
 from outlast.utils import bounded_json
 from outlast.utils.rank_env import STORE
 from outlast.utils.safe_stdout import fast_exit, ignore_output_errors
@@ -41,14 +42,14 @@ def main(args: Sequence[str]) -> int:
         if name.startswith("torch.distributed"):  # LOGLEVEL=INFO shows torchrun's own logs
             logging.getLogger(name).setLevel(os.environ.get("LOGLEVEL", "CRITICAL"))
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(_stop_grace_s(args) + AFTER_GRACE_S)))
     store = serve_store(socket.create_server(("127.0.0.1", 0)))
     os.environ[STORE] = f"127.0.0.1:{store.port}"
     handle_stop_signals(_make_stop_handler())
     with tempfile.TemporaryDirectory(prefix="outlast-torchrun-") as temp_dir:
         local = ["--rdzv-backend=c10d", f"--rdzv-endpoint={temp_dir}/rendezvous", "--rdzv-conf=store_type=file"]
         local += ["--local-addr=127.0.0.1", f"--log-dir={temp_dir}"]
-        local += ["--signals-to-handle="]  # torchrun's own handler would abandon the ranks at the second signal
+        # torchrun's own handler would abandon the ranks at the second signal.
+        local += configure_torchrun(shutdown_timeout_s=math.ceil(_stop_grace_s(args) + AFTER_GRACE_S))
         try:
             torchrun.run(torchrun.parse_args([*local, *args]))
         except ChildFailedError as e:

@@ -88,7 +88,7 @@ def run_program(config: Settings, incarnation: str, program: Program, prepare: C
         elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
             device = pick_device("auto", rank_env.local_rank, count=num_gpus)
             if device.type == "cuda" and num_gpus > 1:
-                from outlast.parallel.nccl import bind_current_gpu_by_default
+                from outlast.parallel.torch_versions import bind_current_gpu_by_default
 
                 bind_current_gpu_by_default()
         _set_up_rendezvous(rank_env, config)

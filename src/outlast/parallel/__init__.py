@@ -75,7 +75,7 @@ class Ranks:
 
         backend, device_id = "gloo", None
         if self.device.type == "cuda":
-            from outlast.parallel.nccl import has_nccl2
+            from outlast.parallel.torch_versions import has_nccl2
 
             backend, device_id = "cpu:gloo,cuda:nccl", self.device if has_nccl2() else None
         try:

@@ -59,6 +59,9 @@ class DirectReduceScatter(_BufferAllocator):
     ) -> None:
         """Run the reduce-scatter synchronously, without modifying the input."""
         assert op == dist.ReduceOp.SUM, op
+        if group.size() == 1:
+            output_tensor.copy_(input_tensor)
+            return
         chunks = list(input_tensor.chunk(group.size()))
         parts = [torch.empty_like(output_tensor) for _ in chunks]
         parts[group.rank()] = chunks[group.rank()]
@@ -84,7 +87,10 @@ class WeightedReduceScatter(DirectReduceScatter):
     ) -> None:
         """Run the reduce-scatter. On a GPU it is the backend's, as without outlast."""
         self._weight(input_tensor)
-        reduce_scatter = super().__call__ if input_tensor.is_cpu else dist.reduce_scatter_single
+        if input_tensor.is_cpu:
+            reduce_scatter = super().__call__
+        else:
+            from outlast.parallel.torch_versions import reduce_scatter_single as reduce_scatter
         reduce_scatter(output_tensor, input_tensor, group=group, op=dist.ReduceOp.SUM)
 
 

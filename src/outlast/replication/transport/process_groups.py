@@ -120,7 +120,7 @@ class Nccl:
         return torch.cuda.stream(self._wait_stream) if self._wait_stream else nullcontext()
 
     def _make(self, store: Store, rank: int, size: int) -> Any:
-        from outlast.parallel.nccl import create_backend
+        from outlast.parallel.torch_versions import create_backend
 
         return create_backend(store, rank, size, self._device, self.timeout)
 

@@ -1,0 +1,64 @@
+"""What differs between the supported versions of torch. A rank imports this only if it may use NCCL.
+
+From 2.15 the default NCCL backend is `nccl2`. It binds a GPU when it is created, whereas the older one takes that of
+its first tensor. Both can be aborted without ending the process, and have no watchdog if their waits are blocking.
+"""
+
+# pyright: reportPrivateImportUsage=false, reportAttributeAccessIssue=false
+
+import os
+import signal
+from datetime import timedelta
+from functools import partialmethod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from outlast.utils.patching import replaced
+
+reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+"""The reduce-scatter of one tensor. Releases that have the first name warn about the second."""
+
+
+def has_nccl2() -> bool:
+    """Return whether `nccl2` is the default. torch 2.14 has an early version, which lacks this option."""
+    return dist.is_nccl_available() and hasattr(dist.ProcessGroupNCCL.Options, "lazy_init")
+
+
+def bind_current_gpu_by_default() -> None:
+    """Make a script's process groups that have no `device_id` bind the current GPU, instead of `LOCAL_RANK`."""
+    if has_nccl2():  # only that choice looks the function up in this module
+        dist.distributed_c10d.get_node_local_rank = torch.cuda.current_device
+
+
+def create_backend(store: dist.Store, rank: int, size: int, device: torch.device, timeout: timedelta) -> Any:
+    """Return an unconnected NCCL backend that is independent of torch.distributed's default group."""
+    options = dist.ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    options.config.blocking = 0  # otherwise a rendezvous with a missing member can't be aborted
+    if has_nccl2():
+        options.lazy_init = True
+        return dist.ProcessGroupNCCL2(store, rank, size, options, device)
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(timeout.total_seconds())))
+    return dist.ProcessGroupNCCL(store, rank, size, options)
+
+
+def configure_torchrun(shutdown_timeout_s: int) -> list[str]:
+    """Make torchrun keep this process's signal handlers and wait this long for stopping ranks. Return its options."""
+    from torch.distributed.elastic.multiprocessing.api import PContext
+    from torch.distributed.run import parse_args
+
+    known, start = vars(parse_args(["script"])), PContext.start
+    timeout_s = int(os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(shutdown_timeout_s)))
+    if "shutdown_timeout" not in known:
+        PContext.close = partialmethod(PContext.close, timeout=timeout_s)
+    if "signals_to_handle" in known:
+        return ["--signals-to-handle="]
+
+    def start_without_handlers(self: PContext) -> None:
+        with replaced(signal, "signal", lambda *_: None):
+            start(self)
+
+    PContext.start = start_without_handlers
+    return []
