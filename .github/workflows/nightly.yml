@@ -18,12 +18,16 @@ jobs:
       - uses: ./.github/actions/setup
       # Without root, the tests that need network namespaces or mounts would be skipped.
       - run: sudo --preserve-env env "PATH=$PATH" HOME=/root scripts/check --full --shard ${{ matrix.shard }}/8
-  newest:
+  versions:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [oldest, newest]
     steps:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
-      - run: scripts/newest
+      - run: scripts/${{ matrix.script }}
         env:
           UV_TORCH_BACKEND: cpu

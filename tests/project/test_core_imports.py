@@ -8,6 +8,8 @@ import venv
 from importlib.metadata import distribution
 from pathlib import Path
 
+import pytest
+from manual import minimal_requirements
 from packaging.requirements import Requirement
 from paths import ROOT
 from readme import converted_loop
@@ -15,7 +17,7 @@ from readme import converted_loop
 from outlast.audit import audit
 from outlast.events import read_events
 
-LIBRARIES = ("torch", "numpy", "safetensors", "xxhash", "tyro", "rich", "grpcio", "protobuf", "h2")
+LIBRARIES = [Requirement(line).name for line in minimal_requirements()]
 MAX_LINES = 36_000
 """The most lines of outlast that a rank may import."""
 UNUSED = re.compile(
@@ -67,10 +69,11 @@ def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Pa
     python = minimal_python(tmp_path / "venv")
     assert subprocess.run([python, "-c", "import pyarrow"], capture_output=True).returncode
     (tmp_path / "train.py").write_text(SCRIPT.format(loop=converted_loop()))
-    launch = ["-m", "outlast.cli", "launch", "train.py", "--run-dir=launched", "--groups=2", "--page=off"]
+    launch = ["-m", "outlast.cli", "launch", "train.py", "--run-dir=launched", "--groups=2"]
     for words in (["train.py"], [*launch, "--fault_tolerance.min_replica_size=2"]):  # so the killed group must heal
         done = subprocess.run([python, *words], cwd=tmp_path, capture_output=True, text=True, timeout=300)
         assert done.returncode == 0, done.stdout + done.stderr
+    assert "the dashboard needs plotly, which isn't installed" in done.stdout and "Traceback" not in done.stdout
     plain, launched = (audit(read_events(tmp_path / name)) for name in ("runs/mine", "launched"))
     assert (tmp_path / "killed").exists() and launched.finished and launched.final_digest == plain.final_digest
 
@@ -78,3 +81,28 @@ def test_the_readmes_loop_survives_a_kill_in_a_minimal_installation(tmp_path: Pa
         files = json.loads((tmp_path / f"modules-{group}.json").read_text())
         assert "outlast.replication.coordinator" in files and not [*filter(UNUSED.match, files)]
         assert sum(Path(file).read_text().count("\n") for file in {*files.values()}) <= MAX_LINES
+
+
+@pytest.mark.full
+def test_other_commands_say_in_one_line_what_a_minimal_installation_lacks(tmp_path: Path) -> None:
+    python = minimal_python(tmp_path / "venv")
+    (tmp_path / "run/events").mkdir(parents=True)
+    (tmp_path / "text.txt").write_text("Some text. " * 100)
+    (tmp_path / "text.parquet").write_bytes(b"PAR1")
+    (tmp_path / "text.txt.zst").write_bytes(b"\x28\xb5\x2f\xfd")
+    for words, library in {
+        "train": "grain",
+        "launch --groups 2": "grain",
+        "demo": "grain",
+        "prepare --out corpus --vocab-size 300 text.txt": "tokenizers",
+        "prepare --out corpus text.parquet": "pyarrow",
+        "prepare --out corpus text.txt.zst": "pyarrow",
+        "import some/model --to config.toml": "huggingface_hub",
+        "export run --to model": "huggingface_hub",
+        "plot run": "matplotlib",
+        "watch run": "plotly",
+    }.items():
+        command = [python, "-m", "outlast.cli", *words.split()]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+        expected = rf"outlast: .* needs {library}, which isn't installed: pip install '{library}>=.*'\n"
+        assert done.returncode == 2 and re.fullmatch(expected, done.stderr), (words, done.stdout + done.stderr)

@@ -68,7 +68,7 @@ def test_torchft_is_an_extra_that_applies_where_it_has_wheels(python: str, machi
     assert {"torch", "numpy", "grain"} <= needed and not {"torchft", "opentelemetry-sdk"} & needed
 
 
-@pytest.mark.skipif(f"torch=={TORCH}\n" in (ROOT / "constraints.txt").read_text(), reason="for scripts/newest")
+@pytest.mark.skipif(f"torch=={TORCH}\n" in (ROOT / "constraints.txt").read_text(), reason="the pinned torch")
 def test_a_launch_prints_no_python_warning_and_no_leak_report(tmp_path: Path) -> None:
     """Leaks are reported when an interpreter shuts down, so the launcher isn't forked."""
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -13,13 +13,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from manual import minimal_requirements
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 from paths import ROOT
 from runs import Shell, reference, same_bits, settings
 
 from outlast.audit import audit, compare
 from outlast.events import read_events
+from outlast.utils.libraries import FIRST_UNSUPPORTED, OLDEST_TESTED
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
@@ -40,7 +43,9 @@ PINS = parse_pins((ROOT / "constraints.txt").read_text())
 
 
 def lower_bound(requirement: Requirement) -> str | None:
-    return next((clause.version for clause in requirement.specifier if clause.operator == ">="), None)
+    """Return the oldest release that either the installer or `require_library` accepts."""
+    declared = (clause.version for clause in requirement.specifier if clause.operator == ">=")
+    return next(declared, OLDEST_TESTED.get(requirement.name))
 
 
 def run(*args: str | Path, cwd: Path) -> str:
@@ -52,9 +57,19 @@ def run(*args: str | Path, cwd: Path) -> str:
 
 
 def test_every_dependency_has_a_lower_bound_and_a_pin_that_satisfies_it() -> None:
-    assert not [r.name for r in RUNTIME if not lower_bound(r)]
+    assert [r.name for r in RUNTIME if not lower_bound(r)] == ["absl-py"]  # any that grain accepts
     pins = parse_pins((ROOT / "scripts/titan-0.3.txt").read_text()) | PINS
     assert not [r.name for r in RUNTIME if pins[canonicalize_name(r.name)] not in r.specifier]
+    assert not [
+        name for name, oldest in OLDEST_TESTED.items() if Version(pins[canonicalize_name(name)]) < Version(oldest)
+    ]
+
+
+def test_only_the_minimal_installation_has_lower_bounds_that_move_a_users_versions() -> None:
+    minimal = [*map(Requirement, minimal_requirements())]
+    assert minimal == [r for r in BASE if r.name not in (*OLDEST_TESTED, "absl-py")]
+    others = {r.name: str(r.specifier) for r in BASE if r not in minimal and r.specifier}
+    assert others == {name: f"<{version}" for name, version in FIRST_UNSUPPORTED.items()}
 
 
 def test_imported_packages_are_declared_and_torchft_is_not_among_them() -> None:
@@ -123,6 +138,36 @@ def test_pins_resolve_with_the_default_torch_wheel_and_all_are_needed() -> None:
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(
+    ("framework", "extra", "moved"),
+    [
+        ("llamafactory", "[hf]", set()),
+        ("axolotl", "[trl]", set()),
+        ("ms-swift", "[hf]", set()),
+        ("unsloth", "[trl]", set()),
+        ("lerobot", "", set()),
+        ("ultralytics", "", set()),
+        # It admits tokenizers 1.0, and only a huggingface_hub for which datasets needs an older fsspec.
+        ("litgpt", "[lightning]", {"tokenizers", "fsspec"}),
+    ],
+)
+def test_outlast_keeps_the_versions_that_a_frameworks_current_release_chose(
+    framework: str, extra: str, moved: set[str], tmp_path: Path
+) -> None:
+    uv = pytest.importorskip("uv").find_uv_bin()
+
+    def resolve(*requirements: str) -> dict[str, str]:
+        """Return the resolved versions. Like pip with installed packages, uv prefers those in its output file."""
+        (tmp_path / "in.txt").write_text("\n".join((framework, *requirements)))
+        flags = "--python-version 3.12 --python-platform x86_64-manylinux_2_28"
+        return parse_pins(run(uv, *f"pip compile in.txt -o out.txt {flags}".split(), cwd=tmp_path))
+
+    chosen = resolve().items()
+    assert chosen <= resolve(*minimal_requirements()).items()
+    assert {name for name, _ in chosen - resolve(f"{ROOT}{extra}").items()} <= moved
+
+
+@pytest.mark.full
 def test_groups_survive_a_kill_without_torchft(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['torchft'] = None")
     args = ["outlast", "launch", "--groups=2", "--chaos=kill g1 at step 5", "--run-dir=run", *settings()]
@@ -158,7 +203,8 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
     if versions == "lower-bounds":
         if not platform.python_version().startswith(f"{PYTHONS[0]}."):
             pytest.skip("old releases have no wheels for new Python versions")
-        pins = [f"{r.name}=={lower_bound(r)}" for r in BASE if not r.marker or r.marker.evaluate()]
+        pins = [f"{r.name}=={lower_bound(r)}" for r in BASE if lower_bound(r)]
+        pins = [pin for pin in pins if not pin.startswith("protobuf")]  # grain needs a newer one
     run(venv / "pip", "install", "--quiet", build_wheel(venv / "pip", tmp_path), *pins, cwd=tmp_path)
 
     def outlast(*args: str) -> str:

@@ -42,6 +42,9 @@ def check_store(name: str, address: str) -> None:
         )
     from fsspec.registry import known_implementations, registry
 
+    from outlast.utils.libraries import require_library
+
+    require_library("fsspec", f'{name} = "{address}"', oldest="2024.12")  # the first with conditional writes
     protocol = address.partition("://")[0]
     if protocol in registry:
         return

@@ -12,6 +12,7 @@ from outlast.config import host_port
 from outlast.errors import ConfigError
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.helper_process import start_helper
+from outlast.utils.libraries import require_library
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.sockets import family_of, is_loopback
 
@@ -45,7 +46,10 @@ def listen_at(at: str) -> tuple[socket.socket, str, str]:
 
     Raises:
         OSError: The address doesn't belong to this host.
+        ConfigError: A library of the dashboard is missing or too old.
     """
+    for library in ("plotly", "werkzeug"):
+        require_library(library, "the dashboard")
     host, port = parse_address(at)
     try:
         listener = socket.create_server((host, port), family=family_of(host))
@@ -83,6 +87,9 @@ class DashboardListener:
             return
         try:
             self._listener, self._token, address = listen_at(self._at)
+        except ConfigError as e:
+            self._loop.log(str(e))
+            return
         except OSError as e:
             self._loop.log(f"the dashboard is disabled: cannot listen at {self._at}: {e.strerror or e}")
             return

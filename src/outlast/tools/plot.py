@@ -18,6 +18,7 @@ from outlast.config import MAX_LEASED, is_folder
 from outlast.errors import DataError, StorageError, UserError
 from outlast.events import to_spans
 from outlast.utils.cli_args import Parser
+from outlast.utils.libraries import require_library
 from outlast.utils.plain_text import single_line
 
 if TYPE_CHECKING:
@@ -251,6 +252,7 @@ def plot_command(args: Sequence[str]) -> int:
     parser.add_argument("runs", metavar="RUN", nargs="+", help="run directory")
     parser.add_argument("--to", metavar="FILE", help="PNG, SVG or PDF file (default: plot.png in the first RUN)")
     options = parser.parse_args(args)
+    require_library("matplotlib", "`outlast plot`")
     plots = [_read_plot_data(run) for run in options.runs]
     for run, data in zip(options.runs, plots, strict=True):
         if not data.loss:

@@ -6,6 +6,7 @@ import numpy as np
 import xxhash
 
 from outlast.trainer.corpus.sampler import MAX_SORTED_SEQUENCES, Samples
+from outlast.utils.libraries import require_library
 
 
 class _IndexCorpus:
@@ -36,6 +37,7 @@ REFERENCE_DATA_ORDER = ("0.2.18", "a6e8f76c6f356cbb")
 
 
 def _equivalent_grain_version() -> str:
+    require_library("grain", "the built-in trainer")
     known, order = REFERENCE_DATA_ORDER
     found = version("grain")
     return known if found == known or data_order_hash() == order else found

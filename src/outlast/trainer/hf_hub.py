@@ -14,6 +14,7 @@ from outlast.errors import ConfigError, UnavailableError
 from outlast.trainer.config import Config
 from outlast.trainer.config.hub_ids import is_hub_id
 from outlast.utils import bounded_json
+from outlast.utils.libraries import require_library
 from outlast.utils.log import STDERR, logger
 
 C = TypeVar("C", bound=Config)
@@ -40,6 +41,7 @@ def local_path(given: str | Path, weights: bool = True) -> Path:
     """
     if not is_hub_id(given):
         return Path(given).expanduser()
+    require_library("huggingface_hub", f"{given} is no local path, and downloading it")
     name, _, revision = str(given).partition("@")
     directory = _fetch(name, revision or "main", _METADATA_FILES)
     if weights:

@@ -14,12 +14,13 @@ NEWEST_TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "t
 def warn_if_untested(library: str, version: str) -> None:
     """Warn, once per process, if a library's major or minor version is newer than any that was tested."""
     tested = NEWEST_TESTED[library]
-    if _major_minor(version) > _major_minor(tested):
+    if release_numbers(version)[:2] > release_numbers(tested):
         logger.warning(
             f"{UNTESTED_VERSION} {library} up to {tested}, but {version} is installed: compare a short run with one "
             f"without outlast, or run `pip install '{library}=={tested}.*'`"
         )
 
 
-def _major_minor(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+def release_numbers(version: str) -> list[int]:
+    """Return the numbers in a version, by which releases are ordered."""
+    return [int(number) for number in re.findall(r"\d+", version)]

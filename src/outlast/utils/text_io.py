@@ -1,7 +1,7 @@
 """Reading of user-supplied files as text or bytes, handling compression, byte-order marks and UTF-16.
 
-All user files are opened here: texts, tables, configs and tokenizers. Imports only the standard library, and pyarrow
-for Zstandard and LZ4.
+All user files are opened here: texts, tables, configs and tokenizers. Only Zstandard and LZ4 need a
+library, pyarrow.
 """
 
 import bz2
@@ -101,6 +101,9 @@ def _open_decompressor(stored: "io.BufferedReader[Any]", name: str) -> IO[bytes]
     codec = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}.get(head[:4])
     if codec is None:
         return None
+    from outlast.utils.libraries import require_library
+
+    require_library("pyarrow", f"reading {name}")
     import pyarrow
 
     return pyarrow.CompressedInputStream(pyarrow.PythonFile(stored, "r"), codec)

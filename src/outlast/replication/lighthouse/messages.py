@@ -6,7 +6,7 @@ The classes are built from a table of fields, because generated code would be ti
 
 from typing import Any
 
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, timestamp_pb2
+from google.protobuf import descriptor_pb2, message_factory, timestamp_pb2
 
 QUORUM = "/torchft.LighthouseService/Quorum"
 HEARTBEAT = "/torchft.LighthouseService/Heartbeat"
@@ -95,8 +95,7 @@ _MESSAGES: dict[str, dict[str, tuple[int, str]]] = {
 
 
 def _build_classes() -> dict[str, Any]:
-    pool = descriptor_pool.DescriptorPool()
-    pool.AddSerializedFile(timestamp_pb2.DESCRIPTOR.serialized_pb)
+    files = [descriptor_pb2.FileDescriptorProto.FromString(timestamp_pb2.DESCRIPTOR.serialized_pb)]
     for package in ("torchft", "outlast"):
         file = descriptor_pb2.FileDescriptorProto(name=f"{package}.proto", package=package, syntax="proto3")
         file.dependency.append("google/protobuf/timestamp.proto")
@@ -112,8 +111,9 @@ def _build_classes() -> dict[str, Any]:
                     descriptor.type, descriptor.type_name = _TYPES.TYPE_MESSAGE, f".{kind}"
                 else:
                     descriptor.type = _TYPES.Type.Value(f"TYPE_{kind.upper()}")
-        pool.AddSerializedFile(file.SerializeToString())
-    return {name: message_factory.GetMessageClass(pool.FindMessageTypeByName(name)) for name in _MESSAGES}
+        files.append(file)
+    classes = message_factory.GetMessages(files)  # in a pool that is separate from torchft's generated messages
+    return {name: classes[name] for name in _MESSAGES}
 
 
 _classes = _build_classes()

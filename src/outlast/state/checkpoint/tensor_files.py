@@ -129,5 +129,9 @@ def _header(tensors: Mapping[str, TensorWriteData]) -> bytes:
 @cache
 def _dtype_code(dtype: torch.dtype) -> str:
     """Return safetensors' name for a dtype. Asking the library also rejects a dtype that it couldn't read back."""
+    if dtype.is_complex:
+        from outlast.utils.libraries import require_library
+
+        require_library("safetensors", "saving a complex tensor", oldest="0.7")
     file = safetensors.torch.save({"t": torch.empty(1, dtype=dtype, device="cpu")})
     return json.loads(file[_LENGTH_BYTES : -dtype.itemsize])["t"]["dtype"]

@@ -198,13 +198,13 @@ class RemoteFS:
         self._call(remove)
 
     def _open(self) -> tuple[Any, str]:
-        import fsspec
+        import fsspec.core
 
         if is_folder(self.address):
             return fsspec.filesystem("file", auto_mkdir=True), str(Path(self.address).expanduser().absolute())
         # s3fs reports an object as missing if a cached listing lacks it.
         options = {"use_listings_cache": False} if self.address.startswith("s3") else {}
-        return fsspec.url_to_fs(self.address, **options)
+        return fsspec.core.url_to_fs(self.address, **options)
 
     def _call(self, operation: Callable[[Any, str, _Progress], T]) -> T:
         """Run `operation(fs, root, progress)`. If the credentials are rejected, reload them and run it once more."""

@@ -15,7 +15,6 @@ from outlast.state.checkpoint.download import cached_run_dir
 from outlast.state.storage.event_sync import source_of
 from outlast.tools.dashboard.other_sites import remove_stale_copies
 from outlast.tools.dashboard.run_model import POLL_INTERVAL_S, RunFollower
-from outlast.tools.dashboard.server import DashboardApp, serve
 from outlast.tools.dashboard.status import run_status
 from outlast.utils.cli_args import Parser
 from outlast.utils.formatting import format_duration, pluralize
@@ -99,6 +98,8 @@ def watch_command(args: Sequence[str]) -> int:
         listener, token, address = listen_at(options.at)
     except OSError as e:
         raise ConfigError(f"--at {options.at}: {e.strerror or e}; expected an address of this host") from None
+    from outlast.tools.dashboard.server import DashboardApp, serve  # `listen_at` has checked its libraries
+
     app = DashboardApp(run_dir, token, store)
     server = serve(app, listener)
     threading.Thread(target=server.serve_forever, name="page", daemon=True).start()

@@ -20,7 +20,6 @@ from werkzeug.serving import BaseWSGIServer, WSGIRequestHandler, make_server
 from werkzeug.utils import redirect, send_file
 from werkzeug.wrappers import Request, Response
 
-from outlast.errors import ConfigError
 from outlast.tools.dashboard.chart_data import RunView, StepRange
 from outlast.tools.dashboard.run_model import RunFollower
 
@@ -38,16 +37,10 @@ HEADERS = {
 
 
 def chart_library() -> Path:
-    """Return the path of the JavaScript bundle in the plotly package, without the slow import of plotly.
-
-    Raises:
-        ConfigError: plotly is not installed.
-    """
+    """Return the path of the JavaScript bundle in the plotly package, without the slow import of plotly."""
     found = importlib.util.find_spec("plotly")
-    file = Path(found.origin).parent / "package_data" / "plotly.min.js" if found and found.origin else None
-    if file is None or not file.is_file():
-        raise ConfigError("the dashboard requires plotly, which isn't installed: pip install plotly")
-    return file
+    assert found and found.origin
+    return Path(found.origin).parent / "package_data" / "plotly.min.js"
 
 
 class DashboardApp:

@@ -8,7 +8,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 import torch
-from huggingface_hub import save_torch_state_dict
 from torch import Tensor
 
 from outlast.errors import ConfigError, DataError, UserError
@@ -24,6 +23,7 @@ from outlast.trainer.models.hf_weights import CONFIG_FILE, HFWeights, read_json
 from outlast.trainer.models.state_dict_adapter import PretrainedWeights, args_from_hf, to_hf_config, to_hf_state_dict
 from outlast.utils.atomic_fs import staging_dir, sync
 from outlast.utils.cli_args import Parser
+from outlast.utils.libraries import require_library
 
 ADAPTER_CONFIG = "adapter_config.json"
 """The config file that peft stores beside an adapter's weights."""
@@ -124,6 +124,8 @@ def _exists_error(out: Path) -> ConfigError:
 
 
 def _write_llama(model: Llama, directory: Path, run: RunModel, dtype: str, shard_bytes: int) -> None:
+    from huggingface_hub import save_torch_state_dict
+
     rows = run.config.model.vocab_size or run.corpus.vocab_size
     state = {name: w.to(_DTYPES[dtype]) for name, w in to_hf_state_dict(model).items()}
     for name in {"model.embed_tokens.weight", "lm_head.weight"} & state.keys():
@@ -253,6 +255,8 @@ def export_command(args: Sequence[str]) -> int:
     )
     parser.add_argument("--adapter", action="store_true", help="export only the LoRA adapter, in peft's format")
     options = parser.parse_args(args)
+    for library in ("huggingface_hub", "tokenizers"):
+        require_library(library, "`outlast export`")
     result = export(options.run, options.to, options.step, options.dtype, adapter=options.adapter)
     rounded = ", with both models' weights rounded" if options.dtype != "float32" else ""
     difference = f"logits differ by at most {result.difference:.1e} (largest logit: {result.largest:.2g}){rounded}"

@@ -2,7 +2,6 @@
 
 import dataclasses
 import difflib
-import importlib.util
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from outlast.errors import ConfigError, UserError
 from outlast.state.storage.run_identity import is_fixed
 from outlast.trainer.config.default_lr import starts_from_weights
 from outlast.trainer.config.sections import Config, LoRA, Model, trajectory_fields
+from outlast.utils.libraries import require_library
 
 _BOUNDS: Mapping[Bound, Sequence[str]] = {
     POSITIVE: (
@@ -72,8 +72,11 @@ def check_config(c: Config, ranks: int = 1) -> None:
             f"profiling.first_step = {c.profiling.first_step} is after the last step (training.steps = {t.steps}), so "
             "nothing would be profiled; choose an earlier step"
         )
-    if c.metrics.enable_wandb and not _is_installed("wandb"):
-        raise ConfigError("metrics.enable_wandb needs wandb, which isn't installed: pip install wandb")
+    require_library("grain", "the built-in trainer")
+    if c.metrics.enable_tensorboard:
+        require_library("tensorboard", "metrics.enable_tensorboard")
+    if c.metrics.enable_wandb:
+        require_library("wandb", "metrics.enable_wandb")
     check_model(c.model)
     if c.model.block_attention and c.compile.enable:
         raise ConfigError(
@@ -135,11 +138,6 @@ def _check_round_size(c: Config, ranks: int) -> None:
         )
 
 
-def _is_installed(module: str) -> bool:
-    found = importlib.util.find_spec(module)
-    return found is not None and found.origin is not None  # a plain directory of that name has no origin
-
-
 def check_model(m: Model) -> None:
     """Check that `[model]` has the settings that its family needs, and none of another family.
 
@@ -156,8 +154,7 @@ def check_model(m: Model) -> None:
         raise ConfigError(
             'model.name = "hf" needs model.path: a config.json, a directory with one, or a Hugging Face Hub id'
         )
-    if not _is_installed("transformers"):
-        raise ConfigError('model.name = "hf" needs transformers, which isn\'t installed: pip install transformers')
+    require_library("transformers", 'model.name = "hf"')
     for f, _ in changed_fields(m):
         if f.name not in ("name", "path"):
             raise ConfigError(
@@ -194,8 +191,7 @@ def check_lora(lora: LoRA, m: Model) -> None:
 
 def check_peft() -> None:
     """Raise ConfigError if peft, which LoRA requires, isn't installed."""
-    if not _is_installed("peft"):
-        raise ConfigError("lora.rank needs peft, which isn't installed: pip install peft")
+    require_library("peft", "lora.rank")
 
 
 def check_section(c: Config, name: str) -> None:

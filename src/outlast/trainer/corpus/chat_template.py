@@ -16,6 +16,7 @@ from typing import Any
 from outlast.errors import DataError
 from outlast.trainer.corpus.chat_messages import REASONING_FIELDS, Message
 from outlast.trainer.corpus.tokenizer.special_tokens import CHAT_TEMPLATE_FILE, TOKENIZER_CONFIG, read_json_object
+from outlast.utils.libraries import require_library
 
 DEFAULT_DATE = "2024-07-26"
 """The date that templates see as today, fixed so that a corpus doesn't depend on when it is prepared. It is also the
@@ -53,15 +54,14 @@ class ChatTemplate:
         adaptation: Description of the latest change that `adapt_messages` had to make to a chat, or "".
 
     Raises:
-        DataError: There is no template, or transformers is missing or can't load it.
+        DataError: There is no template, or transformers can't load it.
     """
 
     def __init__(self, directory: Path, vocab_size: int, date: str = DEFAULT_DATE) -> None:
-        try:
-            from transformers import PreTrainedTokenizerFast
-            from transformers.utils import logging
-        except ImportError:
-            raise DataError("rendering chats requires transformers: pip install transformers") from None
+        require_library("transformers", "rendering chats")
+        from transformers import PreTrainedTokenizerFast
+        from transformers.utils import logging
+
         logging.set_verbosity_error()
         try:
             # Not the class named in the config, which may tokenize differently from tokenizer.json.

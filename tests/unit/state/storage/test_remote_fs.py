@@ -489,6 +489,6 @@ def test_a_transfer_raises_the_errors_of_s3fs(s3: S3Server, tmp_path: Path):
     ],
 )
 def test_a_name_before_the_at_sign_is_not_a_secret(address: str, has_secret: bool, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("importlib.util.find_spec", lambda _: True)  # as if the drivers were installed
+    monkeypatch.setattr("importlib.util.find_spec", lambda _: os.__spec__)  # as if the drivers were installed
     with pytest.raises(ConfigError, match="password or signature") if has_secret else nullcontext():
         check_store("checkpoint.store", address)

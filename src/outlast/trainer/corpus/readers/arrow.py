@@ -11,6 +11,7 @@ from outlast.errors import DataError
 from outlast.trainer.corpus.readers.expansion import MAX_RATIO, check_ratio
 from outlast.trainer.corpus.readers.json_csv import format_extension
 from outlast.trainer.corpus.readers.row_schemas import EXPECTED_COLUMNS, Row, wanted_columns
+from outlast.utils.libraries import require_library
 from outlast.utils.text_io import open_bytes
 
 _BUFFER_BYTES = 1 << 20
@@ -28,6 +29,7 @@ def table_rows(file: Path, column: str) -> Iterator[tuple[Row, str]]:
     Raises:
         DataError: The file is corrupt, has none of the columns, or contains invalid UTF-8.
     """
+    require_library("pyarrow", f"reading {file}")
     import pyarrow
 
     try:

@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType
 
 from outlast.errors import DataError
 from outlast.trainer.corpus.readers.json_csv import ARROW_EXTENSIONS, ROW_EXTENSIONS, format_extension
+from outlast.utils.libraries import require_library
 
 CODE_EXTENSION = re.compile(
     r"\.(py|js|mjs|cjs|jsx|ts|tsx|vue|svelte|c|h|cc|cpp|cxx|hpp|hh|cu|m|mm|java|kt|scala|groovy|go|rs|rb|php|cs|fs|vb|swift"
@@ -126,9 +128,7 @@ def _card_lists_files(directory: Path) -> bool:
 
 def _saved_splits(directory: Path, split: str) -> dict[str, list[Path]]:
     """Return the files by split of a `save_to_disk` directory. A single unnamed split is returned as `split`."""
-    import datasets
-
-    with _translate_errors(directory):
+    with _using_datasets(directory) as datasets:
         dataset = datasets.load_from_disk(str(directory))
         parts = dataset if isinstance(dataset, datasets.DatasetDict) else {split: dataset}
         return {str(name): [Path(f["filename"]) for f in part.cache_files] for name, part in parts.items()}
@@ -142,10 +142,9 @@ def _group_by_split(directory: Path, files: Sequence[Path], card_lists_files: bo
     Returns:
         The files of each split; empty if the names indicate no splits.
     """
-    import datasets
-    from datasets import data_files
+    with _using_datasets(directory) as datasets, tempfile.TemporaryDirectory() as scratch:
+        from datasets import data_files
 
-    with _translate_errors(directory), tempfile.TemporaryDirectory() as scratch:
         base = Path(scratch).resolve() / "files"
         for file in [*files, directory / "README.md"] if card_lists_files else files:
             link = base / file.relative_to(directory)
@@ -164,13 +163,14 @@ def _group_by_split(directory: Path, files: Sequence[Path], card_lists_files: bo
 
 
 @contextmanager
-def _translate_errors(directory: Path) -> Iterator[None]:
-    """Convert any exception raised by `datasets` into a one-line `DataError`."""
+def _using_datasets(directory: Path) -> Iterator[ModuleType]:
+    """Yield the `datasets` library, and convert any exception that it raises into a one-line `DataError`."""
+    require_library("datasets", f"reading {directory}")
     import datasets
 
     datasets.logging.set_verbosity_error()
     try:
-        yield
+        yield datasets
     except Exception as e:
         reason = " ".join(str(e).split())[:300]
         raise DataError(

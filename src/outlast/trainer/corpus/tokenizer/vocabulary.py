@@ -23,6 +23,7 @@ from outlast.trainer.corpus.tokenizer.special_tokens import (
     resolve_special_tokens,
 )
 from outlast.utils import bounded_json
+from outlast.utils.libraries import require_library
 
 MAX_VOCAB_SIZE = 1 << 20
 """Maximum vocabulary size for `train_tokenizer`."""
@@ -103,6 +104,7 @@ class HFVocabulary:
     """
 
     def __init__(self, content: bytes, file: Path, settings: TokenizerSettings | None = None) -> None:
+        require_library("tokenizers", f"reading {file}")
         import tokenizers
 
         try:
@@ -245,6 +247,7 @@ def train_tokenizer(texts: Iterable[str], vocab_size: int) -> bytes:
     Raises:
         DataError: `vocab_size` is too small to hold the bytes, or too large.
     """
+    require_library("tokenizers", "training a tokenizer")
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, trainers
 
     alphabet = pre_tokenizers.ByteLevel.alphabet()

@@ -1,0 +1,56 @@
+"""The check of a library on its first use."""
+
+from pathlib import Path
+
+import pytest
+
+from outlast.errors import ConfigError
+from outlast.utils.libraries import FIRST_UNSUPPORTED, OLDEST_TESTED, require_library
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a directory of installed packages, with an empty one for a library of which 0.9 to 0.x are supported."""
+    monkeypatch.setitem(OLDEST_TESTED, "library", "0.9")
+    monkeypatch.setitem(FIRST_UNSUPPORTED, "library", "1")
+    (tmp_path / "library").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    return tmp_path
+
+
+def install(site: Path, package: str, version: str) -> None:
+    (site / "library/__init__.py").write_text("raise AssertionError('the check imported the library')")
+    (metadata := site / f"{package}-{version}.dist-info").mkdir()
+    (metadata / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
+
+
+@pytest.mark.parametrize("version", ["0.9", "0.9.0+cpu", "0.10.1", "0.23.0.dev0"])
+def test_a_supported_release_is_accepted(version: str, site: Path) -> None:
+    install(site, "library", version)
+    require_library("library", "the feature")
+
+
+@pytest.mark.parametrize("version", ["0.8.11", "1.0.0", "1.0rc1", "10.2"])
+def test_another_release_is_named_with_the_remedy(version: str, site: Path) -> None:
+    install(site, "library", version)
+    with pytest.raises(ConfigError) as raised:
+        require_library("library", "the feature")
+    expected = f"the feature needs library>=0.9,<1, but {version} is installed: pip install 'library>=0.9,<1'"
+    assert str(raised.value) == expected
+
+
+def test_a_feature_may_need_a_later_release(site: Path) -> None:
+    install(site, "library", "0.9.1")
+    with pytest.raises(ConfigError, match=r"needs library>=0.10,<1, but 0.9.1 is installed"):
+        require_library("library", "the feature", oldest="0.10")
+
+
+@pytest.mark.usefixtures("site")
+def test_a_directory_of_the_same_name_is_not_the_library() -> None:
+    with pytest.raises(ConfigError, match="the feature needs library, which isn't installed: pip install 'library>="):
+        require_library("library", "the feature")
+
+
+def test_a_package_of_another_name_may_provide_the_module(site: Path) -> None:
+    install(site, "library_nightly", "0.1")
+    require_library("library", "the feature")
