@@ -9,7 +9,7 @@ import threading
 import types
 import warnings
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any, ClassVar, TypeVar
@@ -87,6 +87,13 @@ class PrivateGenerators:
             return function()
         finally:
             load_generator_states(generators, states)
+
+
+def reseed_unseeded(generators: Iterable[Any]) -> None:
+    """Give new random seeds to the generators that the operating system has seeded, as another process would have."""
+    for generator in generators:
+        if not isinstance(generator, torch.Generator) and _user_seed(generator) is None:
+            _seed(generator, random.SystemRandom().getrandbits(63))
 
 
 def _seed(generator: Any, seed: int) -> None:

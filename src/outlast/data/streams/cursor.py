@@ -14,6 +14,8 @@ from outlast.data.streams.reader import StreamReader
 from outlast.data.streams.replay_progress import replaying
 from outlast.errors import EXIT_FAILED, DataError
 
+CHECK_WAIT_S = 3.0
+"""How long the end of a short run waits for `StreamReader.start_check`."""
 REMEDY = (
     "expected the same batches in every process; give shuffle() and the dataset's own generators a fixed seed, sort "
     "lists of files, and don't split the data by rank, because outlast divides the batches itself"
@@ -48,7 +50,7 @@ class StreamCursor:
         self._index, self._hash = 0, 0  # of the window's start
         self._window = deque[Entry]()
         self._end_hash, self._has_ended = 0, False
-        self._first_hashes = dict[int, int]()
+        self._first_hashes, self._check = dict[int, int](), None
 
     def look(self, at: StreamPosition, count: int) -> list[Entry]:
         """Return the `count` batches after a position, or fewer if the epoch ends.
@@ -109,6 +111,8 @@ class StreamCursor:
         """End the current pass, and stop the worker processes."""
         self._close_pass()
         self._reader.close()
+        if self._check:
+            self._check.join(CHECK_WAIT_S)
 
     @property
     def _requests(self) -> int:
@@ -124,6 +128,8 @@ class StreamCursor:
             self._drop()
         if self._is_at(at):
             return True
+        if self._marked_epoch < 0 and not (at.epoch or at.index):
+            self._check = self._check or self._reader.start_check()
         if self._marked_epoch < 0 or (at.epoch > self._marked_epoch and not self._reader.can_carry_over):
             self._close_pass()
             self._reader.mark()

@@ -1,17 +1,19 @@
 """Passes over a stream, in this process or in a loader's workers, isolated from the script's random numbers."""
 
+import threading
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from copy import deepcopy
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from outlast.config.launch_context import launch_context
 from outlast.data.batch_loading import CPU, identity, isolated_rng
 from outlast.data.loader_workers import process_options, start_workers
 from outlast.data.sample_orders import derive_seed
-from outlast.data.streams import is_hf_stream
+from outlast.data.streams import is_hf_stream, repeatability
 from outlast.data.streams.hidden_state import reachable
 from outlast.data.streams.worker import (
     Stream,
@@ -23,6 +25,7 @@ from outlast.data.streams.worker import (
 )
 from outlast.gradients.numerics.rng import generator_states, global_generators, load_generator_states, seed_all
 from outlast.utils.log import logger
+from outlast.utils.rank_env import RankEnv
 from outlast.utils.signals import shield_loader_workers
 
 
@@ -34,6 +37,9 @@ class StreamReader:
         seed: The seed of the global generators, as the dataset and the collate function see them.
         options: The `DataLoader` arguments that configure worker processes.
     """
+
+    has_checked: ClassVar[bool] = False
+    """Whether this process has started the check of a stream, which only its first one gets."""
 
     def __init__(self, stream: Stream, seed: int, options: Mapping[str, Any]) -> None:
         self._stream, self._seed, dataset = stream, seed, stream.dataset
@@ -90,6 +96,13 @@ class StreamReader:
                 if output.problem:
                     self.warn_of_replay(f"can't be saved ({output.problem})")
                 yield output.batch, before
+
+    def start_check(self) -> threading.Thread | None:
+        """Start to check that a restart would get the same batches. Several groups compare theirs instead."""
+        is_due, StreamReader.has_checked = not StreamReader.has_checked, True
+        if not is_due or launch_context.num_groups > 1 or RankEnv.from_env().rank:
+            return None
+        return repeatability.start_check(self._stream, self._options)
 
     def mark(self) -> None:
         """Remember the state of the dataset and of its generators, for `reset`."""
