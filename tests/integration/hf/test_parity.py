@@ -332,7 +332,9 @@ def test_a_layerwise_optimizer_trains_unchecked_in_one_process_but_does_not_resu
     assert "can't resume from step 1" in capfd.readouterr().err
 
 
-def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them() -> None:
+def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outlast.hf.state.time", SimpleNamespace(time=lambda: 0.0))
+
     def history(source: str) -> tuple[list[Any], LogHistory]:
         entries = [{"step": step, "source": source} for step in (*range(1000), 999)]
         state = SimpleNamespace(log_history=entries, global_step=999, best_model_checkpoint=source)
@@ -346,6 +348,7 @@ def test_a_step_captures_only_its_own_log_entries_and_a_checkpoint_all_of_them()
     assert len(json.dumps(summary)) < 300
     assert donor.expand(summary) == {
         "log_history": committed,
+        "runtime_s": 0.0,
         "best_model_checkpoint": "donor",
         "callback arguments": {},
     }
