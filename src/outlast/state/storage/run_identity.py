@@ -194,7 +194,7 @@ def _format_value(key: str, value: Any) -> str:
     if key == "steps" and isinstance(value, int) and (epochs := value - OPEN_ENDED_STEPS) >= 0:
         return pluralize(epochs, "epoch") if epochs <= MAX_EPOCHS else "no limit"
     is_repr = isinstance(value, str) and re.fullmatch(r"True|False|None|-?\d+(\.\d+)?(e[-+]\d+)?|['\[].*", value)
-    return value if is_repr else repr(value)
+    return str(value) if is_repr else repr(value)
 
 
 def fingerprint_at(metadata: Metadata, step: int = 0) -> dict[str, Any]:
