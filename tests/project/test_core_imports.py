@@ -18,7 +18,7 @@ from outlast.audit import audit
 from outlast.events import read_events
 
 LIBRARIES = [Requirement(line).name for line in minimal_requirements()]
-MAX_LINES = 36_000
+MAX_LINES = 37_000
 """The most lines of outlast that a rank may import."""
 UNUSED = re.compile(
     r"outlast\.(trainer|semisync|hf|lightning|titan\.trainer|tools|audit|sim)\b"

@@ -7,7 +7,7 @@ from transformers import PretrainedConfig, PreTrainedModel, Trainer, TrainerCont
 
 from outlast.api.integrations.subclasses import is_tracked_attribute
 from outlast.state.earlier_attributes import EarlierFormat
-from outlast.state.fingerprint.hyperparameters import unique_labels
+from outlast.state.object_keys import unique_labels
 from outlast.state.tracking.tracker import StateTracker
 
 

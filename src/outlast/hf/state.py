@@ -12,8 +12,8 @@ from transformers.trainer_utils import speed_metrics
 
 from outlast.hf.microbatches import MicrobatchRunner
 from outlast.hf.trl import TrlMetrics
-from outlast.state.fingerprint.hyperparameters import unique_labels
 from outlast.state.forward_buffers import running_statistics
+from outlast.state.object_keys import unique_labels
 from outlast.state.stateful_objects import SummarizedState
 
 _BLOCK = 1000

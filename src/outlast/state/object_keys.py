@@ -1,5 +1,6 @@
 """The keys under which checkpoints and fingerprints store stateful objects, such as `0.AdamW`."""
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,6 +14,15 @@ def object_label(obj: object) -> str:
     renaming them doesn't change the checkpoint format. A declared label must never change.
     """
     return vars(type(obj)).get("_outlast_label", type(obj).__name__)
+
+
+def unique_labels(class_names: Sequence[str]) -> list[str]:
+    """Make class names unique by numbering all but the last occurrence of each: `SGD#1`, `SGD#2`, `SGD`."""
+    total, seen, out = Counter(class_names), Counter[str](), list[str]()
+    for name in class_names:
+        seen[name] += 1
+        out.append(name if seen[name] == total[name] else f"{name}#{seen[name]}")
+    return out
 
 
 def object_key(position: int, obj: object) -> str:

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from outlast.api import wandb_runs
 from outlast.errors import StorageError
-from outlast.state.fingerprint.hyperparameters import unique_labels
+from outlast.state.object_keys import unique_labels
 from outlast.state.storage.script_start import first_value
 from outlast.utils.patching import replaced
 

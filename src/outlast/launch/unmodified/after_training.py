@@ -69,7 +69,8 @@ class AfterTraining:
         # A group without the final weights waits too, because its exit would end a launch that has more to train.
         if not self.is_exclusive and (has_weights or not may_continue):
             launch_context.has_finished = not (may_continue and engine.ranks.first(self._outcome(False)) == "continued")
-            self._leads = bool(choose_host(engine, is_leader)) and launch_context.has_finished
+            is_behind_peers = not launch_context.has_finished and launch_context.num_groups > 1  # who have newer files
+            self._leads = bool(choose_host(engine, is_leader)) and not is_behind_peers
             return self._leads
 
         def wait() -> str:

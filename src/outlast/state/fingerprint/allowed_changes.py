@@ -6,7 +6,7 @@ A checkpoint holds the `state_dict()` of optimizers and schedulers, so loading i
 from collections.abc import Mapping
 from typing import Any
 
-from outlast.state.fingerprint.hyperparameters import unique_labels
+from outlast.state.object_keys import unique_labels
 
 Changes = Mapping[str, tuple[Any, Any]]
 """Name of a fingerprint entry -> the `repr` of its old and of its new initial value."""

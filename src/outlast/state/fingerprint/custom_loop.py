@@ -25,11 +25,10 @@ from outlast.state.fingerprint.hyperparameters import (
     is_volatile,
     module_entries,
     short_hash,
-    unique_labels,
 )
 from outlast.state.fingerprint.initial_state import initial_digests, leaves, parameter_groups_digest, wrapped_digests
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
-from outlast.state.object_keys import object_label
+from outlast.state.object_keys import object_label, unique_labels
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.storage.run_identity import (
     BATCH_KEYS,

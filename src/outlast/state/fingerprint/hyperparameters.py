@@ -82,15 +82,6 @@ def class_name(value: object) -> str:
     return re.sub(r"^FSDP(?=[A-Z])", "", type(value).__name__)
 
 
-def unique_labels(class_names: Sequence[str]) -> list[str]:
-    """Make class names unique by numbering all but the last occurrence of each: `SGD#1`, `SGD#2`, `SGD`."""
-    total, seen, out = Counter(class_names), Counter[str](), list[str]()
-    for name in class_names:
-        seen[name] += 1
-        out.append(name if seen[name] == total[name] else f"{name}#{seen[name]}")
-    return out
-
-
 def describe(value: Any, depth: int = 0) -> str | None:
     """Return a plain value, or a sequence or set of them, as process-independent text; None for other values."""
     match value:

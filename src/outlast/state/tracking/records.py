@@ -134,19 +134,13 @@ class RecordWriter(_References, Encoder):
         saved: The objects of the training state, by name.
         clocks: Recognizes readings of the process's clocks.
         at: A later snapshot whose contents are stored instead of the present ones.
-        verified: The results of earlier round trips, by name and types. New ones are added.
     """
 
     def __init__(
-        self,
-        snapshot: Snapshot,
-        saved: Mapping[str, Any],
-        clocks: ClockReadings,
-        at: Snapshot | None = None,
-        verified: dict[Any, str] | None = None,
+        self, snapshot: Snapshot, saved: Mapping[str, Any], clocks: ClockReadings, at: Snapshot | None = None
     ) -> None:
         super().__init__(snapshot, saved)
-        self._at, self._clocks, self._verified = at, clocks, {} if verified is None else verified
+        self._at, self._clocks = at, clocks
         self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         self._originals: dict[tuple[str, int], Any] = {}
         self._num_mentioned = Counter[str]()
@@ -193,18 +187,8 @@ class RecordWriter(_References, Encoder):
         return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
 
     def _round_trip(self, change: Change, text: str) -> str:
-        """Decode a value whose name has new types, as a restarted process would. Return what is wrong, if anything."""
-        name = change.entry.name if change.entry.kind is Kind.DICT else self._name
-        if (key := (name, frozenset(type(value) for value, *_ in self._seen.values()))) not in self._verified:
-            lost = self._trial.first_lost(change, json.loads(text)[2], self.tensors)
-            self._verified[key] = "" if lost is MISSING else f"holds an object of type {type(lost).__name__}"
-        return self._verified[key]
-
-    @cached_property
-    def _trial(self) -> Any:
-        from outlast.state.tracking.round_trip import TrialReader
-
-        return TrialReader(self._snapshot, self._saved, self._originals)
+        """Return why an encoded value wouldn't come back, or "". `round_trip.CheckedWriter` finds that out."""
+        return ""
 
     def _is_resource(self, value: Any, depth: int = 2) -> bool:
         """Return whether a value belongs to the process, or is a collection of such values."""

@@ -1,16 +1,42 @@
 """Shows that a recorded value would come back, by decoding it in the process that has encoded it."""
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from outlast.state.tracking.objects import MISSING
-from outlast.state.tracking.records import RecordReader
+from outlast.state.tracking.objects import MISSING, Kind
+from outlast.state.tracking.records import RecordReader, RecordWriter
 from outlast.state.tracking.snapshot import Change, Snapshot
 from outlast.state.value_encoding import Decoder, UnsupportedValue
+
+
+class CheckedWriter(RecordWriter):
+    """A writer that decodes each value whose name has new types, as a restarted process would.
+
+    Args:
+        verified: The results of earlier round trips, by name and types. New ones are added.
+        args: The arguments of `RecordWriter`.
+    """
+
+    def __init__(self, verified: dict[Any, str], *args: Any) -> None:
+        super().__init__(*args)
+        self._verified = verified
+
+    def _round_trip(self, change: Change, text: str) -> str:
+        name = change.entry.name if change.entry.kind is Kind.DICT else self._name
+        if (key := (name, frozenset(type(value) for value, *_ in self._seen.values()))) not in self._verified:
+            lost = self._trial.first_lost(change, json.loads(text)[2], self.tensors)
+            self._verified[key] = "" if lost is MISSING else f"holds an object of type {type(lost).__name__}"
+        return self._verified[key]
+
+    @cached_property
+    def _trial(self) -> "TrialReader":
+        return TrialReader(self._snapshot, self._saved, self._originals)
 
 
 class TrialReader(RecordReader):

@@ -20,6 +20,7 @@ from outlast.events import read_events
 from outlast.trainer.commands.terminal_plot import loss_curve
 from outlast.utils.cli_args import Parser
 from outlast.utils.cpu_cores import usable_cores
+from outlast.utils.libraries import require_library
 
 CONFIG = Path(__file__).with_name("demo.toml")
 GROUPS = 3
@@ -49,6 +50,7 @@ def demo_command(args: Sequence[str]) -> int:
     demo_dir = Path(p.parse_args(args).run_dir or new_run_dir(CONFIG))
     if demo_dir.exists() and any(demo_dir.iterdir()):
         raise ConfigError(f"--run-dir {demo_dir} isn't empty; choose a new directory")
+    require_library("grain", "the built-in trainer")
     console = Console(highlight=False, soft_wrap=True)
     started = time.monotonic()
     threads = max(1, usable_cores() // GROUPS)
