@@ -26,6 +26,9 @@ from torch.distributed.tensor import parallel as tp
 
 import outlast
 
+if torch.__version__ < (2, 10):  # its stages greet each other with unequal dtypes, which Gloo rejects
+    PipelineStage._get_init_p2p_neighbors_ops = lambda _: []
+
 STEPS, MICROBATCHES, ROWS, CLIP = int(os.environ.get("STEPS", "4")), 3, 8, 0.1
 TP_PLAN = {  # gives Shard(0), Shard(1), Replicate and plain parameters, and Partial gradients
     "0": lambda: tp.PrepareModuleOutput(output_layouts=Replicate(), desired_output_layouts=Shard(1)),

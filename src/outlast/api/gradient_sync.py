@@ -66,13 +66,13 @@ def checking_pipeline_scale(has_read_scale: Callable[[], bool]) -> Iterator[None
 
     original = PipelineStage.scale_grads
 
-    def scale_grads(stage: Any, factor: int) -> None:
-        if factor != 1 and has_read_scale():
+    def scale_grads(stage: Any, grad_scale_factor: int) -> None:
+        if grad_scale_factor != 1 and has_read_scale():
             raise UserError(
                 f"the loss is multiplied by microbatch.scale, and the pipeline schedule divides its gradient by "
-                f"{factor}: expected one of the two; pass scale_grads=False to the schedule"
+                f"{grad_scale_factor}: expected one of the two; pass scale_grads=False to the schedule"
             )
-        original(stage, factor)
+        original(stage, grad_scale_factor)
 
     with replaced(PipelineStage, "scale_grads", scale_grads):
         yield

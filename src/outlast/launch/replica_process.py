@@ -105,7 +105,8 @@ class ProcessOutput:
     def _show(self, lines: list[str]) -> None:
         if self._print_line:
             for line in lines:
-                if line not in self._notices:
+                # torch 2.9 announces each of Gloo's connections, which the log still has.
+                if line not in self._notices and "number of connected peer ranks" not in line:
                     self._print_line(f"[{self.name}] {line}")
                 if is_startup_notice(line):
                     self._notices.add(line)

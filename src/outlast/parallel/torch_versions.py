@@ -15,7 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from outlast.utils.patching import replaced
+from outlast.utils.signals import STOP_SIGNALS
 
 reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 """The reduce-scatter of one tensor. Releases that have the first name warn about the second."""
@@ -57,8 +57,10 @@ def configure_torchrun(shutdown_timeout_s: int) -> list[str]:
         return ["--signals-to-handle="]
 
     def start_without_handlers(self: PContext) -> None:
-        with replaced(signal, "signal", lambda *_: None):
-            start(self)
+        handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+        start(self)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
     PContext.start = start_without_handlers
     return []
