@@ -7,7 +7,7 @@ from outlast.errors import ConfigError
 from outlast.utils.tested_versions import release_numbers
 
 OLDEST_TESTED = {
-    "datasets": "2.21",
+    "datasets": "4.0",
     "grain": "0.2.13",
     "huggingface_hub": "0.25",
     "matplotlib": "3.6",
