@@ -34,6 +34,7 @@ def main():
     optimizer, loader, others = torch.optim.SGD(model.parameters(), 0.05, 0.5), DataLoader(dataset, 2), []
 {setup}
     with outlast.run(FOLDER, model, optimizer, *others, data=loader, epochs=3, **OPTIONS) as run:
+{entered}
         for epoch in run.epochs():
 {head}
             for i, step in epoch.steps():
@@ -50,7 +51,7 @@ def main():
 {tail}
     return repr([[p.tolist() for p in model.parameters()], {result}])
 """
-DEPTHS = {"setup": 1, "head": 3, "top": 4, "microbatch": 5, "update": 4, "tail": 3, "result": 0}
+DEPTHS = {"setup": 1, "entered": 2, "head": 3, "top": 4, "microbatch": 5, "update": 4, "tail": 3, "result": 0}
 
 
 def train(folder: Path, lines: dict[str, str], stop: int = 0, **options: Any) -> str:

@@ -140,6 +140,7 @@ class MicrobatchRunner:
         trials of a process keep each `p.grad`.
         """
         loop = self._loop
+        unset = [(p, name) for p in loop.gradients.params for name, value in vars(p).items() if value is None]
         with loop.accumulator.trial(keeps_gradients=is_first):
             loop.accumulator.start_hash()
             microbatch, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
@@ -150,6 +151,8 @@ class MicrobatchRunner:
             result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             is_wrong = not loop.gradients.verify_folding() and loop.gradients.frees and not is_first
             self._engine.clear_gradients()
+        for p, name in unset:  # hooks may collect gradients of their own there, as Opacus does in `p.grad_sample`
+            setattr(p, name, None)
         return (yield from self.trial(slot, number, before)) if is_wrong else result
 
     def compute(

@@ -256,6 +256,27 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
     assert train(tmp_path / "resumed", RESTORED[name]) == expected, "a finished run restores its last values"
 
 
+def test_a_reference_that_is_copied_inside_the_run_keeps_the_initial_weights(tmp_path, capsys):
+    copying = "reference = copy.deepcopy(model).requires_grad_(False)"
+    lines = {"microbatch": "loss = loss + (model(x) - reference(x)).square().mean()"}
+    expected = train(tmp_path / "before", lines | {"setup": copying})
+    assert "reference" not in capsys.readouterr().out, "an earlier copy is the same in each process, so it isn't stored"
+    for stop in (4, 6):
+        train_until(tmp_path / "inside", lines | {"entered": copying}, stop)
+    assert train(tmp_path / "inside", lines | {"entered": copying}) == expected
+
+
+def test_checks_add_nothing_to_gradients_that_a_script_collects_on_its_parameters(tmp_path):
+    lines = {
+        "setup": "bias, counts = model[0].bias, []; bias.grad_sample = None",
+        "microbatch": "bias.grad_sample = [*(bias.grad_sample or ()), x]",
+        "update": "counts.append(len(bias.grad_sample)); bias.grad_sample = None",
+        "result": "counts",
+    }
+    train_until(tmp_path, lines, 6)
+    assert train(tmp_path, lines).endswith(f"{[1] * 12}]")
+
+
 def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_value(tmp_path, capsys):
     lines = {"setup": "seen, token, extra = 0, '', itertools.cycle('abc')", "microbatch": "seen += len(x)"}
     train_until(tmp_path, lines | {"update": "token = 'hunter2'; next(extra)"}, 1)

@@ -21,7 +21,7 @@ from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_res
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.state.tracking.records import ITERATOR, Record, RecordReader
 from outlast.state.tracking.round_trip import CheckedWriter
-from outlast.state.tracking.snapshot import Change, Entry, Snapshot, array_hash, is_readable
+from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash, is_readable
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_DATASET_BYTES = 256 << 20
@@ -69,6 +69,15 @@ class TrackedProgram:
         """Drop the references to the program's frames and earlier values."""
         self.frames, self.initial = Frames(self.scope), Snapshot({}, self.scope)
         self._before_load: dict[int, Entry] = {}
+        self._older_tensors: dict[int, Tensor] | None = None
+
+    def note_existing_tensors(self) -> None:
+        """Remember which tensors the script has before its code can see a checkpoint's weights."""
+        if "*" not in self.untracked:
+            (frames := Frames(self.scope)).read(())
+            roots, limits = self.roots | frames.mirrors | frames.globals, Limits(length=100_000, hashed_bytes=None)
+            found = Snapshot(roots, self.scope, limits, lambda v: Entry(v, Kind.OPAQUE) if _is_tensor(v) else None)
+            self._older_tensors = {key: entry.value for key, entry in found.entries.items() if _is_tensor(entry.value)}
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -90,6 +99,19 @@ class TrackedProgram:
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
         self.initial.compare_large_arrays()
+        self._include_copied_weights()
+
+    def _include_copied_weights(self) -> None:
+        """Count a copy of the weights as changed if it was made after the point at which a checkpoint is loaded.
+
+        A restarted process would copy other values, so that a reference model would follow the trained one.
+        """
+        older, self._older_tensors = self._older_tensors, None
+        arrays = (e for e in self.initial.entries.values() if e.kind is Kind.ARRAY and _is_tensor(e.value))
+        if new := [e for e in arrays if older is not None and id(e.value) not in older and e.signature]:
+            weights = {array_hash(p, 0) for p in self._objects.parameters().values() if p.requires_grad}
+            for entry in (entry for entry in new if array_hash(entry.value, 0) in weights):
+                entry.signature = MISSING
 
     def look_deeply(self) -> None:
         """Make `changes` include what is slow to find: a few elements of a large array, or an unsaved optimizer."""
@@ -240,6 +262,10 @@ class TrackedProgram:
         for key, optimizer in objects.named_optimizers.items():
             saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}
         return {unwrapped_name(name): value for name, value in saved.items()}
+
+
+def _is_tensor(value: Any) -> bool:
+    return issubclass(type(value), Tensor)  # `isinstance` could call a user's `__class__`
 
 
 def _may_omit_state(o: Any) -> bool:
