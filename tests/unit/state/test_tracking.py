@@ -14,10 +14,12 @@ import torch
 from tracked_scripts import train, train_until
 
 import outlast
+from outlast.api.epochs import Epoch
+from outlast.api.step import Step
 from outlast.state.tracking.objects import Scope, attributes
 from outlast.state.tracking.ownership import ClockReadings, Comparison
 from outlast.state.tracking.records import RecordReader, RecordWriter
-from outlast.state.tracking.snapshot import Snapshot
+from outlast.state.tracking.snapshot import Snapshot, is_same
 
 LIBRARY = """
 import collections, threading
@@ -275,6 +277,11 @@ def test_checks_add_nothing_to_gradients_that_a_script_collects_on_its_parameter
     }
     train_until(tmp_path, lines, 6)
     assert train(tmp_path, lines).endswith(f"{[1] * 12}]")
+
+
+def test_an_earlier_trainings_epoch_equals_the_int_that_a_restart_restores() -> None:
+    assert is_same(2, Epoch(2)) and is_same(Step(2), 2)
+    assert not (is_same(2, Epoch(3)) or is_same(1, True) or is_same(2.0, Step(2)))
 
 
 def test_the_log_names_what_is_saved_accumulated_and_unrestorable_but_shows_no_value(tmp_path, capsys):

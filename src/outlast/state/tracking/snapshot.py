@@ -351,8 +351,10 @@ def member(entry: Entry, key: Any) -> Any:
 
 def is_same(a: Any, b: Any) -> bool:
     """Return whether two values are the same object, or equal and immutable."""
-    if a is b or type(a) is not type(b):
-        return a is b
+    if a is b:
+        return True
+    if type(a) is not type(b):  # an earlier training's step or epoch is restored as a plain int
+        return all(cls is int or str(cls.__module__).startswith("outlast.api.") for cls in map(type, (a, b))) and a == b
     if type(a) is functools.partial:
         return is_same(*((each.func, each.args, *each.keywords.items()) for each in (a, b)))
     if type(a) is tuple:

@@ -14,6 +14,7 @@ from outlast.tools.rehearse.verdict import Verdict
 
 TOLERANCE = 0.02
 """The relative difference that is taken for rounding, which may be that of bfloat16."""
+_SEVERAL = "if a second training follows, give the first at least three epochs in both scripts"
 Record = Mapping[str, Any]
 
 
@@ -38,8 +39,9 @@ def compare_steps(original: Sequence[Record], port: Sequence[Record], failure: s
             return Verdict("inconclusive" if untied else "different", step, (name,), text)
     if not port or len(original) != len(port):
         counts = f"The port made {len(port)} steps of a torch.optim optimizer, and the original {len(original)}"
-        return Verdict("inconclusive", len(port), reason=f"{counts}: {failure}" if failure else counts)
-    return Verdict("identical", len(port), reason=f"{len(port)} optimizer steps match, with each script in one process")
+        return Verdict("inconclusive", len(port), reason=f"{counts}: {failure or _SEVERAL}")
+    reason = f"{len(port)} optimizer steps match, with each script in one process"
+    return Verdict("identical", len(port), reason=f"{reason}. Other state, such as an EMA, isn't compared")
 
 
 def _unequal(old: Mapping[str, float], new: Mapping[str, float], tolerance: float) -> Iterator[tuple[str, str]]:

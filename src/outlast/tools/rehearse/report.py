@@ -134,6 +134,7 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     ends = f"{pluralize(len(covered['epoch_ends']), 'end')} of an epoch"
     short = f", with epochs shortened to {covered['epoch_batches']} batches" if covered["epoch_batches"] else ""
     yield "tested", f"{covered['steps']}{total} steps and {ends}{short}; --steps N tests more"
+    yield "untested", "the code after the loop, including any further training"
     if places := ", ".join(covered["clock_readings"]):
         yield "untested", f"the clock is read at {places}. If training depends on that, faults change the result"
     itself = "not compared: both runs are this program's. --original OLD.py compares it with your unported script"
