@@ -621,7 +621,13 @@ def test_an_all_reduce_is_interrupted_for_a_peer_from_another_lighthouse(
     job("moved").ask("a").result(30)
     monkeypatch.setenv("OUTLAST_TOKEN", "moved")
     is_interrupted, is_in_all_reduce, attend = threading.Event(), threading.Event(), LighthouseClient.attend
-    monkeypatch.setattr(LighthouseClient, "attend", lambda *args: attend(*args) if is_in_all_reduce.is_set() else ())
+
+    def attend_frozen_lighthouse(*_: object) -> None:
+        is_in_all_reduce.wait(30)
+        monkeypatch.setattr(LighthouseClient, "attend", attend)
+        raise LighthouseError("the lighthouse has moved")
+
+    monkeypatch.setattr(LighthouseClient, "attend", attend_frozen_lighthouse)
     watcher = MembershipWatcher(server.url, "a", "", 0.1, lambda gone: is_interrupted.set())
     watcher.on_quorum(1, {"frozen": "127.0.0.1:1"})
     assert watcher.missing(["a", "frozen"]) == ""
