@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 import torch
-from torch.utils.data._utils import worker as torch_worker
 
 from outlast.data.batch_contents import hash_batch
 from outlast.data.private_generators import reseed_unseeded
@@ -91,8 +90,7 @@ def _first_hash(stream: Stream, options: Mapping[str, Any]) -> bytes:
     seed_all(0)
     reseed_unseeded(stream.generators().values())
     if num_workers := options.get("num_workers"):
-        torch_worker._worker_info = torch_worker.WorkerInfo(
-            id=0, num_workers=num_workers, seed=0, dataset=stream.dataset
-        )
+        worker: Any = sys.modules[torch.utils.data.get_worker_info.__module__]
+        worker._worker_info = worker.WorkerInfo(id=0, num_workers=num_workers, seed=0, dataset=stream.dataset)
         (options["worker_init_fn"] or id)(0)
     return str(hash_batch(next(read_pass(stream, 0, WorkerState())).batch)).encode()

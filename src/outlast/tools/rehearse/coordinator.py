@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.engine.core import Engine
@@ -17,6 +16,7 @@ from outlast.errors import EXIT_STOPPED
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.protocol import effects
 from outlast.state.checkpoint.state_dict import fast_digest
+from outlast.state.fingerprint.initial_state import leaves
 from outlast.state.stateful_objects import display_name
 from outlast.state.tracking.snapshot import Change
 from outlast.tools.rehearse.epochs import EpochShortener
@@ -147,7 +147,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
 
 def _holds_weights(change: Change, shapes: set[torch.Size]) -> bool:
     """Return whether a change is to a model, an optimizer's state, or a tensor with a parameter's shape."""
-    parts = [*tree_leaves(change.value), change.entry.value]
+    parts = [*(leaf for _, leaf in leaves(change.value, "")), change.entry.value]
     tensors = [part for part in parts if issubclass(type(part), torch.Tensor) and not part.is_nested]
     is_owned = any(issubclass(type(owner.value), torch.optim.Optimizer) for owner in change.entry.owners)
     is_weight = any(is_owned or isinstance(t, torch.nn.Parameter) or t.shape in shapes for t in tensors)

@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -16,7 +17,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
-from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from outlast.api import step
 from outlast.api.workload import CustomLoop
@@ -39,7 +39,8 @@ def tie_randomness(epoch_samples: int) -> None:
         epoch_samples: The number of samples to which every loader is shortened, if it isn't 0.
     """
     iterate, length, start = BatchSampler.__iter__, BatchSampler.__len__, DataLoader.__iter__
-    fetch, states = _MapDatasetFetcher.fetch, dict[tuple[int, ...], RngState]()
+    fetcher_class = import_module("torch.utils.data._utils.fetch")._MapDatasetFetcher  # only `--original` depends on it
+    fetch, states = fetcher_class.fetch, dict[tuple[int, ...], RngState]()
 
     def seeded(key: object, function: Callable[..., Any], *args: Any) -> Any:
         with isolated_rng():
@@ -64,7 +65,7 @@ def tie_randomness(epoch_samples: int) -> None:
         (BatchSampler, "__len__", lambda sampler: min(length(sampler), limit(sampler))),
         (DistributedSampler, "__iter__", lambda s: iter(RandomSampler(s.dataset) if s.shuffle else range(len(s)))),
         (DataLoader, "__iter__", lambda loader: seeded(0, start, loader)),
-        (_MapDatasetFetcher, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
+        (fetcher_class, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
         (SampleOrders, "_builtin_order", SampleOrders._sampled_order),
         (CustomLoop, "seed", rewind),
     ):
