@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import torch
@@ -353,12 +353,18 @@ class Step(int):
     _calls: Counter[str]
     values: Sequence[dict[str, Any]] = ()
 
-    @property
-    def __iter__(self) -> Callable[[], Iterator[Any]]:
-        """The loop over the microbatches. It is hidden from libraries to which the step is passed as a number."""
-        if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_LIBRARIES:
-            raise AttributeError("__iter__")
-        return partial(self._iterate, self)
+    if TYPE_CHECKING:
+
+        def __iter__(self) -> Iterator[Any]: ...
+
+    else:
+
+        @property
+        def __iter__(self) -> Callable[[], Iterator[Any]]:
+            """The loop over the microbatches. It is hidden from libraries that get the step as a number."""
+            if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _NUMERIC_LIBRARIES:
+                raise AttributeError("__iter__")
+            return partial(self._iterate, self)
 
     def map(self, function: Callable[[T], R], items: Iterable[T], *, reproducible: bool = True) -> list[R]:
         """Return `[function(item) for item in items]`, computed without gradients and divided among the groups.

@@ -21,6 +21,7 @@ from outlast.parallel.mesh import SAMPLE_DIMS
 from outlast.state.forward_buffers import running_statistics
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.side_effects import SideEffects
+from outlast.utils.log import logger
 
 
 def _rng_stream(ranks: Ranks) -> int:
@@ -88,7 +89,7 @@ class CustomLoop(Workload):
         self.rng_stream = _rng_stream(ranks)
         """Part of each microbatch's seed, which tells the ranks of a mesh apart."""
         self.engine = Engine(config, events, ranks, make_coordinator)
-        self.log_once = functools.cache(functools.partial(self.engine.log, is_warning=True))
+        self.log_once = functools.cache(lambda text: logger.warning(text) if ranks.rank == 0 else None)
         self.state = CustomLoopState(self.engine, objects, microbatches, seed, may_reopen, frees)
         self.gradients, self.tracker, self.verifier = self.state.gradients, self.state.tracker, self.state.verifier
         self.side_effects = SideEffects(self.tracker)

@@ -115,10 +115,10 @@ class Engine:
             self.config, interval, self.events, self.ranks, self.log, uses_flags, on_saved
         )
 
-    def log(self, text: str, is_warning: bool = False) -> None:
+    def log(self, text: str) -> None:
         """Log a line, on rank 0 only."""
         if self.ranks.rank == 0:
-            (logger.warning if is_warning or text.startswith("warning:") else logger.info)(text)
+            (logger.warning if text.startswith("warning:") else logger.info)(text)
 
     # Start -----------------------------------------------------------------------------------------
 
