@@ -38,7 +38,7 @@ def make_vec(name, num_envs, vectorization_mode):
     return Vector(num_envs)
 """
 DEFINITIONS = """
-import gymnasium as gym, outlast, torch
+import gymnasium as gym, os, outlast, torch
 from torch.distributions import Categorical
 
 torch.manual_seed(0)
@@ -57,6 +57,10 @@ def collect(agent, envs, observation):
     return dict(zip(("x", "action", "log_prob", "value"), map(torch.cat, zip(*rows)))), observation
 
 def ppo_loss(agent, rows):
+    # The peer has collected this step's rollout by now, and must send its environments' earlier state.
+    if step == 5 and os.environ.get("OUTLAST_GROUP") == "0" and "killed" in sys.argv and not os.path.exists("struck"):
+        open("struck", "w").close()
+        os.kill(os.getpid(), 9)
     ratio = (Categorical(logits=agent(rows["x"])).log_prob(rows["action"]) - rows["log_prob"]).exp()
     advantage = rows["value"] - rows["value"].mean()
     return -torch.min(ratio * advantage, ratio.clamp(0.8, 1.2) * advantage).mean()
@@ -79,6 +83,8 @@ def test_kills_change_no_bit(tmp_path: Path) -> None:
             name,
             "--page=off",
             *flags,
+            "--",
+            name,
         ]
         result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
         output = result.stdout + result.stderr
@@ -86,7 +92,7 @@ def test_kills_change_no_bit(tmp_path: Path) -> None:
         assert ("healed" in output) == ("--chaos" in flags), output
         return audit(read_events(tmp_path / name)).final_digest
 
-    expected, kills = launch("calm", "--groups=1"), "kill g0 at step 4; kill g1 at step 6"
+    expected, kills = launch("calm", "--groups=1"), "kill g1 at step 6"
     assert (
         expected
         and launch("killed", "--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos", kills) == expected

@@ -62,7 +62,7 @@ class TrialReader(RecordReader):
     def _decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
         match plain:
             case ["large tensor", _]:
-                return next(self._tensors, torch.empty(0)).detach()
+                return next(self._tensors, torch.empty(0, device="cpu")).detach()
             case ["with factory", ["keep"], _] if self._factories and not isinstance(present, defaultdict):
                 return super()._decode(plain, defaultdict(dict))
             case ["same", name, number]:

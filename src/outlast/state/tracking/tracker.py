@@ -15,7 +15,7 @@ from outlast.config import remedies
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
-from outlast.state.tracking.objects import MISSING, Kind, hides_state, holds_resource
+from outlast.state.tracking.objects import MISSING, Kind, attributes, hides_state, holds_resource, kind_of_class
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
@@ -186,6 +186,9 @@ class StateTracker:
             is_copied = entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2 or is_small
             if is_copied and entry.owners[0].key not in program.optimizer_states:  # those change only in the update
                 self._changing[id(entry.value)] = entry.value
+            if entry.kind is Kind.OBJECT:  # an environment first draws when an episode ends, perhaps in an open step
+                held = attributes(entry.value).values()
+                self._changing |= {id(each): each for each in held if kind_of_class(type(each)) is Kind.GENERATOR}
             if entry.kind in (Kind.ARRAY, Kind.GENERATOR):
                 self._report_hidden_state(change)
             if record.problem and record.is_optional and change.action == "set":
