@@ -429,7 +429,7 @@ def test_loss_curve_rejects_a_size_that_is_too_small() -> None:
 def test_the_manual_explains_the_reported_metrics(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert audit_command([write(tmp_path / "a", killed_run())]) == 0
     printed = capsys.readouterr().out
-    assert docs_command(["faults"]) == 0
+    assert docs_command(["audit"]) == 0
     manual = capsys.readouterr().out
     for metric in ("goodput", "microbatches redone", "committed twice", "detect", "re-form", "gap", "heal"):
         assert metric in printed and f"| {metric} |" in manual
