@@ -16,6 +16,8 @@ from soak.schedule import STEPS, position
 MAX_LATE_STEPS = 1
 """A host that wakes after the end may complete the step in which it was frozen."""
 _OUTAGES = ("cut bucket", "cut both")
+UPLOAD_INTERVAL_S = 20.0
+"""How old a host's newest stored event may be."""
 
 
 def find_problems(pool: Pool, reference: Path | None) -> list[str]:
@@ -129,6 +131,9 @@ def check_audit(pool: Pool) -> Iterator[str]:
 
 def _is_noticeable(pool: Pool, injection: Injection, host: Host) -> bool:
     """Return whether a fault has ended a host's process, or some hosts have trained on while others were left out."""
+    returns = [each.lifted_at or 0 for each in pool.injections if each is not injection and host in each.interrupted]
+    if injection.fault.kind == "lose all" and any(0 < injection.t - t < UPLOAD_INTERVAL_S for t in returns):
+        return False  # no host has stored an event since this one came back, so the earlier incident covers both
     if host.is_killed and host.fault == injection.fault.kind:
         return True
     if injection.fault.kind == "stop":
