@@ -29,6 +29,7 @@ from outlast.state.storage.shared_settings import (
     settings_to_share,
     write_settings,
 )
+from outlast.utils.background import run_briefly
 from outlast.utils.log import logger
 from outlast.utils.sockets import is_loopback
 
@@ -194,8 +195,7 @@ def upload_last_events(store: str, log: Path, has_trained: bool) -> None:
         has_trained: Whether the launch is known to be part of the store's run. If not, its groups must have uploaded
             the beginning of the log, because a rejected launch must add nothing to a run.
     """
-    (thread := threading.Thread(target=_upload_events, args=(store, log, has_trained), daemon=True)).start()
-    thread.join(_LAST_UPLOAD_S)
+    run_briefly(lambda: _upload_events(store, log, has_trained), _LAST_UPLOAD_S)
 
 
 def start_heartbeats(events: EventLog, store: Callable[[], str]) -> None:

@@ -36,11 +36,16 @@ def run_cancellable(
     return future.result()
 
 
+def run_with_timeout(call: Callable[[], T], timeout_s: float, message: str = "timed out") -> T:
+    """Return the result of a call, or abandon it and raise `TimeoutError` with the message if it takes too long."""
+    deadline_s = time.monotonic() + timeout_s
+    return run_cancellable(call, lambda: TimeoutError(message) if time.monotonic() > deadline_s else None)
+
+
 def run_briefly(call: Callable[[], T], timeout_s: float = 20.0) -> T | None:
     """Return the result of a call that the caller can do without, or None if it fails or takes too long."""
-    deadline_s = time.monotonic() + timeout_s
     with suppress(Exception):
-        return run_cancellable(call, lambda: TimeoutError() if time.monotonic() > deadline_s else None)
+        return run_with_timeout(call, timeout_s)
     return None
 
 

@@ -16,7 +16,7 @@ from outlast.state.storage.run_id import read_run_id, share_run_id
 from outlast.state.storage.run_lock import GONE_S
 from outlast.utils import file_heartbeat
 from outlast.utils.atomic_fs import refresh, unique_suffix, write_atomic
-from outlast.utils.background import run_cancellable
+from outlast.utils.background import run_with_timeout
 
 REQUEST_TIMEOUT_S = 15.0
 """Maximum wait for a request to a store, including the driver's retries."""
@@ -222,9 +222,8 @@ class StoreFiles:
             ) from None
 
     def _request(self, call: Callable[[], T]) -> T:
-        deadline, error = time.monotonic() + REQUEST_TIMEOUT_S, TimeoutError(f"no answer in {REQUEST_TIMEOUT_S:g} s")
         try:
-            result = run_cancellable(call, lambda: error if time.monotonic() > deadline else None)
+            result = run_with_timeout(call, REQUEST_TIMEOUT_S, f"no answer in {REQUEST_TIMEOUT_S:g} s")
             self.answered_at = time.monotonic()
             return result
         except ConfigError:

@@ -30,7 +30,7 @@ from outlast.replication.lighthouse import hang_limits
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.compilations import CompilationTracker
 from outlast.replication.lighthouse.messages import COMPILING
-from outlast.utils.background import run_cancellable
+from outlast.utils.background import run_with_timeout
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.process_state import CpuWaitTimer, state
@@ -287,12 +287,9 @@ class _Watchdog:
 
     def _record_kill(self, elapsed_s: float) -> str:
         """Record that a hung microbatch is being killed, and describe the time limit that applies after the restart."""
-        path, deadline = Path(os.fsdecode(self._shared.record)), time.monotonic() + self._times.exchange
+        path = Path(os.fsdecode(self._shared.record))
         try:  # a stalled disk may be the cause of the hang
-            run_cancellable(
-                lambda: hang_limits.record_kill(path, elapsed_s),
-                lambda: TimeoutError("timed out") if time.monotonic() > deadline else None,
-            )
+            run_with_timeout(lambda: hang_limits.record_kill(path, elapsed_s), self._times.exchange)
         except OSError as e:
             return f"with the same limit, because {path} can't be written ({e.strerror or e})"
         return f"with a limit of at least {hang_limits.GROWTH * elapsed_s:.0f} s"

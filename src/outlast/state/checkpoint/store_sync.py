@@ -27,7 +27,7 @@ from outlast.state.storage.run_identity import Metadata, differences, fork_betwe
 from outlast.state.storage.store_outage import POOL_OUTAGE_S
 from outlast.state.storage.store_ownership import ForeignStoreError, StoreClaim
 from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.background import run_briefly, run_cancellable
+from outlast.utils.background import run_briefly, run_with_timeout
 from outlast.utils.rank_env import POOL_HOST
 
 EVENTS_S = 30.0
@@ -299,14 +299,9 @@ class StoreSync:
 
     def log_rollbacks(self) -> None:
         """Record this run's rollbacks in the remote store now, so that no host resumes from a corrupt checkpoint."""
-        deadline = time.monotonic() + ROLLBACK_S
-
-        def timeout_error() -> Exception | None:
-            is_late = time.monotonic() > deadline
-            return TimeoutError(f"the remote store gave no answer within {ROLLBACK_S:g} s") if is_late else None
-
+        message = f"the remote store gave no answer within {ROLLBACK_S:g} s"
         try:
-            run_cancellable(lambda: self._acquire(self.store.steps()), timeout_error)
+            run_with_timeout(lambda: self._acquire(self.store.steps()), ROLLBACK_S, message)
         except Exception as e:  # each storage backend has its own exception types
             self._log(
                 f"the rollback can't be logged in {self.store.address} now ({describe_error(e)}); the next start of "
