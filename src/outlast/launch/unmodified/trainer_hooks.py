@@ -1,7 +1,7 @@
 """Import hooks that call `survive` on a transformers, Lightning or torchtitan trainer when it starts to train."""
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from importlib import import_module
 from types import ModuleType
@@ -14,6 +14,7 @@ from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.plain_loop import TRAINER_MODULES
 from outlast.launch.unmodified.titan_builds import TitanBuilds
+from outlast.state.checkpoint.serialization import all_subclasses
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
@@ -75,7 +76,7 @@ class TrainerHooks:
             super(base, cls).__init_subclass__(**kwargs)
             wrap_methods(cls)
 
-        for cls in _with_subclasses(base):
+        for cls in (base, *all_subclasses(base)):
             wrap_methods(cls)
         base.__init_subclass__ = classmethod(init_subclass)
 
@@ -107,12 +108,6 @@ class TrainerHooks:
         with exit_on_user_error():
             self._before_training(trainer)
         import_module(integration).survive(trainer, **arguments)
-
-
-def _with_subclasses(cls: type) -> Iterator[type]:
-    yield cls
-    for subclass in cls.__subclasses__():
-        yield from _with_subclasses(subclass)
 
 
 def _is_fault_tolerant(trainer: Any) -> bool:

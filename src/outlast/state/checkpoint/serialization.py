@@ -461,7 +461,7 @@ def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any
     for part in path.split("."):
         found = getattr(found, "__dict__", {}).get(part)
     if not isinstance(found, type):
-        named = [kind for kind in _subclasses(base) if kind.__qualname__ == path and kind.__module__ == module]
+        named = [kind for kind in all_subclasses(base) if kind.__qualname__ == path and kind.__module__ == module]
         found = named[-1] if named else None
     if found is None or not is_allowed(found):
         raise DataError(
@@ -470,7 +470,8 @@ def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any
     return found
 
 
-def _subclasses(base: type) -> Iterator[type]:
+def all_subclasses(base: type) -> Iterator[type]:
+    """Yield the direct and indirect subclasses of a class, each before its own."""
     for kind in type.__subclasses__(base):
         yield kind
-        yield from _subclasses(kind)
+        yield from all_subclasses(kind)
