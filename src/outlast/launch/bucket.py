@@ -11,9 +11,9 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
-from outlast.config import DEFAULT_TRAINER, Settings, host_and_port, is_folder, job_token
+from outlast.config import DEFAULT_TRAINER, Settings, host_and_port, job_token
 from outlast.config.parser import last_value, value_in_file
-from outlast.config.store_urls import check_store
+from outlast.config.store_urls import absolute_location, check_store
 from outlast.config.toml_writer import toml_value
 from outlast.errors import ConfigError
 from outlast.events import HEARTBEAT_S, EventLog, last_commit
@@ -110,7 +110,7 @@ def with_bucket_settings(
 
 def _is_same(stored: str, bucket: str) -> bool:
     """Return whether a stored location, which is absolute if it is a directory, names the same bucket."""
-    return stored.rstrip("/") == (str(Path(bucket).absolute()) if is_folder(bucket) else bucket.rstrip("/"))
+    return stored.rstrip("/") == absolute_location(bucket).rstrip("/")
 
 
 def _defaults(bucket: str, file: str | None, args: Sequence[str], shared: Mapping[str, Any]) -> dict[str, Any]:
@@ -181,9 +181,7 @@ def share_settings(config: Settings, run_dir: Path, front_end: LauncherFrontEnd)
 def shared_event_store(config: Settings, uses_store: bool = False) -> str:
     """Return the absolute address of the bucket in which the run's hosts meet, if it has their events, else ""."""
     bucket = config.checkpoint.store if uses_store else config.fault_tolerance.bucket
-    if not bucket or bucket != config.checkpoint.store:
-        return ""
-    return str(Path(bucket).expanduser().absolute()) if is_folder(bucket) else bucket
+    return absolute_location(bucket) if bucket == config.checkpoint.store else ""
 
 
 def upload_last_events(store: str, log: Path, has_trained: bool) -> None:

@@ -10,6 +10,7 @@ import ray
 
 from outlast.config import host_and_port, host_port, is_folder
 from outlast.config.script_options import ScriptOptions
+from outlast.config.store_urls import absolute_location
 from outlast.errors import ConfigError, StorageError
 from outlast.launch.forkserver_client import ForkServerClient
 from outlast.launch.lighthouse import LighthouseAddress, free_port
@@ -36,10 +37,9 @@ def connect(options: LaunchOptions, run_dir: Path) -> tuple[LaunchOptions, Light
         ConfigError: Ray can't be reached or rejects the directory.
     """
     assert options.ray
-    settings, config, store, cwd = options.ray, options.config, options.config.checkpoint.store, Path.cwd()
-    folders = [run_dir]
-    if store and is_folder(store):  # the ranks have another working directory
-        folders.append(Path(store := str(Path(store).expanduser().absolute())))
+    settings, config, cwd = options.ray, options.config, Path.cwd()
+    store = absolute_location(config.checkpoint.store)  # the ranks have another working directory
+    folders = [run_dir, Path(store)] if store and is_folder(store) else [run_dir]
     excludes = ["/runs/", *(f"/{each.relative_to(cwd)}/" for each in folders if cwd in each.parents)]
     runtime_env = {} if _IN_JOB in os.environ else {"working_dir": str(cwd), "excludes": excludes}
     try:
