@@ -86,7 +86,7 @@ def _is_internal(journal: Journal, path: Path) -> bool:
         frame = frame.f_back
     if re.match(r"outlast\.(?!examples)", str(frame.f_globals.get("__name__"))):
         return True
-    roots = [value for name, value in os.environ.items() if _CACHE_VARIABLE.fullmatch(name)]
+    roots = [value for name, value in os.environ.items() if value and _CACHE_VARIABLE.fullmatch(name)]
     roots += ["/dev", "/proc", "/sys", sys.prefix, journal.store, f"{launch_context.run_dir}/checkpoints"]
     prefixes = [f"{_absolute(root)}/" for root in roots] + [os.path.expanduser("~/.")]  # noqa: PTH111 (never raises)
     is_below = f"{path}/".startswith(tuple(each for each in prefixes if not f"{journal.cwd}/".startswith(each)))
