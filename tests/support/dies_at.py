@@ -12,7 +12,7 @@ import torch
 from scripted import OddTrainer
 
 from outlast.gradients.accumulator import IncompleteStepError, Wait
-from outlast.semisync import average
+from outlast.gradients.exchange import LocalExchange
 from outlast.semisync.fragment_sync import FragmentExchanger
 from outlast.semisync.strategy import RoundTotals, SemiSync
 from outlast.trainer import Trainer
@@ -81,7 +81,7 @@ def install_fault_points(cls: type[SemiSync]) -> None:
         return pseudo_gradient(self, fragment)
 
     def patched_average(self: FragmentExchanger, flat: torch.Tensor, segments: Any, size: Any, exchange: Any) -> Any:
-        alone = isinstance(exchange, average.LocalExchange)
+        alone = isinstance(exchange, LocalExchange)
         exchange = exchange if alone else DyingExchange(exchange, self._engine.sync)
         mean = average_fragment(self, flat, segments, size, exchange)
         if is_due(self._engine.sync, "fails"):

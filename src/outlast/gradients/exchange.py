@@ -41,6 +41,19 @@ class Exchange(Protocol):
         ...
 
 
+class LocalExchange(Exchange):
+    """A no-op implementation of the `Exchange` collectives, for a replica group that has no peers."""
+
+    rank, size = 0, 1
+
+    def add(self, tensor: Tensor) -> None:
+        """Do nothing: the tensor already is the sum."""
+
+    def swap(self, give: Sequence[Tensor], take: Sequence[Tensor]) -> Wait:
+        """Do nothing: there is no peer to send to or receive from."""
+        return lambda: None
+
+
 @dataclass(frozen=True)
 class AttemptInfo:
     """What the coordinator knows about the current attempt at a step, and the all-reduce needs.

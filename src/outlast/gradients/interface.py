@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 from outlast.engine.tasks import Task
 from outlast.events import HASH_BITS
 from outlast.gradients import side_values
-from outlast.gradients.exchange import AttemptInfo, Exchange
+from outlast.gradients.exchange import AttemptInfo, Exchange, LocalExchange
 from outlast.gradients.gradient_hooks import GradientSummary
 from outlast.gradients.microbatch_stats import ABSENT, BAD, DATA, DENSE, LENGTH, SPARSE, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents
@@ -284,10 +284,11 @@ class Accumulator(ABC):
         """
         if self.ranks.size == 1:
             self.join()  # with several ranks, the caller has already run this collective
-        gathered, limits = self.reduction.finish(exchange, seal, units or self.units)
+        peers = exchange or LocalExchange()
+        gathered, limits = self.reduction.finish(peers, seal, units or self.units)
         ledger, training = gathered.counters, gathered.counters.slots[: self.units]
         bad, tokens = tuple(training[:, BAD].nonzero()[0].tolist()), int(training[:, TOKENS].sum())
-        ledger.gather_values(exchange.add if exchange else lambda _: None, self.ledger.values)
+        ledger.gather_values(peers.add, self.ledger.values)
         counters_hash = xxhash.xxh3_128_hexdigest(ledger.slots[:, :LENGTH].tobytes())  # side values may be timings
         if not bad:
             self._finish_mean()

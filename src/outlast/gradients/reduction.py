@@ -137,11 +137,11 @@ class Reduction(ABC):
             overlap.future, self.overlap = future, overlap
 
     @abstractmethod
-    def finish(self, exchange: Exchange | None, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
+    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
         """Complete the all-reduce. The means are then ready, unless the seal is wrong or a gradient not finite.
 
         Args:
-            exchange: The collectives between all participants. None if this group holds every microbatch.
+            exchange: The collectives between all participants.
             seal: A number that identifies this attempt.
             num_microbatches: The number of microbatches in this step, including validation ones.
 
@@ -153,14 +153,14 @@ class Reduction(ABC):
             OutOfRangeError: All participants must call `rescale`, and then try again.
         """
 
-    def _close(self, exchange: Exchange | None, counters: StepCounters, seal: int) -> tuple[Gathered, bool]:
+    def _close(self, exchange: Exchange, counters: StepCounters, seal: int) -> tuple[Gathered, bool]:
         """All-reduce the complete counters. Return them, and whether the chunks were exchanged meanwhile."""
         if overlap := self.overlap:
             overlap.close(counters, seal)
             result, self.overlap = overlap.future.result(), None
             return result
         opening = self._start_gather(exchange, counters, seal)()
-        if opening.is_complete or exchange is None:
+        if opening.is_complete:
             return opening, False
         return self._send_early(exchange, opening, lambda chunk: None, lambda: (counters, seal))
 
@@ -195,28 +195,27 @@ class Reduction(ABC):
         return int(gathered.counters.slots[: self.num_microbatches, TOKENS].sum())
 
     def _start_gather(
-        self, exchange: Exchange | None, counters: StepCounters, seal: int, early_status: Words | None = None
+        self, exchange: Exchange, counters: StepCounters, seal: int, early_status: Words | None = None
     ) -> Callable[[], Gathered]:
         """Start all-reducing the counters, the seal and this group's description. Return a function that waits.
 
         `early_status` is given if the last backward pass is running: the status from when that began.
         """
         status, is_complete = self.status if early_status is None else early_status, early_status is None
-        rank, size = (exchange.rank, exchange.size) if exchange else (0, 1)
-        described, summed = self._describe(rank, is_complete)
+        described, summed = self._describe(exchange.rank, is_complete)
         num_params, row = len(self.ranges.limits), np.concatenate((status, described, [is_complete]))
         exponents = np.zeros(-(-(3 * num_params + 1) // 4) * 4, np.int16)
         has_microbatches = [counters.slots[:, COUNT].any()]
         own = np.concatenate((counters.layouts, counters.peaks, self.ranges.limits, has_microbatches))
         exponents[: len(own)] = own
         # Each group fills one row, so the sum gathers the rows.
-        rows = np.zeros((size, len(row) + len(exponents) // 4), np.int64)
-        rows[rank] = np.concatenate((row, exponents.view(np.int64)))
+        rows = np.zeros((exchange.size, len(row) + len(exponents) // 4), np.int64)
+        rows[exchange.rank] = np.concatenate((row, exponents.view(np.int64)))
         chunks = self._chunks
         times = np.zeros(chunks.num_chunks, np.int64) if is_complete else completion_times(chunks, self.arrivals)
         parts = counters.slots.ravel(), rows.ravel(), summed, times, [seal]
         message = np.concatenate(parts)
-        wait = exchange.start_add(torch.from_numpy(message)) if exchange else lambda: None
+        wait = exchange.start_add(torch.from_numpy(message))
 
         def gathered() -> Gathered:
             wait()

@@ -46,8 +46,8 @@ class SumReduction(Reduction):
         self._opening = self._own_words()  # now, because the last backward pass changes the encoding
         super().start(background, counts, tokens)
 
-    def finish(self, exchange: Exchange | None, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
-        buffer, rank = self.buffer, exchange.rank if exchange else 0
+    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
+        buffer, rank = self.buffer, exchange.rank
         buffer.zero_unwritten()
         gathered, was_sent = self._close(exchange, self.counters, seal)
         check_counts(gathered.counters.slots[:, COUNT], num_microbatches)
@@ -64,10 +64,9 @@ class SumReduction(Reduction):
             if plan.recompute:
                 self._recompute(rank in plan.recompute, limits)
             schedule = self._schedule(gathered, limits, plan)
-            is_shared = exchange is not None and exchange.size > 1
-            if exchange and is_shared:
+            if exchange.size > 1:
                 ChunkExchange(exchange, buffer, schedule).run()
-            buffer.finish(schedule.segments, () if is_shared else schedule.order)
+            buffer.finish(schedule.segments, () if exchange.size > 1 else schedule.order)
         return gathered, limits
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:

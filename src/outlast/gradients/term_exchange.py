@@ -52,7 +52,7 @@ class TermExchange(ChunkPipeline):
     """One all-reduce of all chunks.
 
     Args:
-        exchange: The collectives between the groups. None if this group has all terms.
+        exchange: The collectives between the groups.
         layout: The chunks.
         terms: This group's terms, in order.
         schedule: What the groups have agreed on.
@@ -62,7 +62,7 @@ class TermExchange(ChunkPipeline):
 
     def __init__(
         self,
-        exchange: Exchange | None,
+        exchange: Exchange,
         layout: ChunkLayout,
         terms: Sequence[Term],
         schedule: TermSchedule,
@@ -70,8 +70,8 @@ class TermExchange(ChunkPipeline):
         opening: Gathered,
     ) -> None:
         super().__init__(opening.order, opening.stamp)
-        self._rank, self._size = (exchange.rank, exchange.size) if exchange else (0, 1)
-        self._swap = exchange.swap if exchange and self._size > 1 else lambda give, take: lambda: None
+        self._rank, self._size = exchange.rank, exchange.size
+        self._swap = exchange.swap if self._size > 1 else lambda give, take: lambda: None
         self._layout, self._terms, self._schedule, self._out = layout, terms, schedule, out
         self._hashes: dict[int, Tensor] = {}
 

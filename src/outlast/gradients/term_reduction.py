@@ -102,11 +102,10 @@ class TermReduction(Reduction):
             self._allocate_means()
             super().start(background, counts, tokens)
 
-    def finish(self, exchange: Exchange | None, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
-        is_shared = exchange is not None and exchange.size > 1
+    def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
         if not self.overlap:
             self.means, self._hashes, self._early_terms = None, None, self.terms
-            if is_shared or len(self.terms) != 1 or self.terms[0].stored is not None:
+            if exchange.size > 1 or len(self.terms) != 1 or self.terms[0].stored is not None:
                 self._allocate_means()
         gathered, was_sent = self._close(exchange, self.counters, seal)
         check_counts(gathered.counters.slots[:, COUNT], num_microbatches)

@@ -25,19 +25,6 @@ EncodedChunk = tuple[int, list[Tensor]]
 """A chunk's number of elements, and its encoding by each group that has a weight."""
 
 
-class LocalExchange(Exchange):
-    """A no-op implementation of the `Exchange` collectives, for a replica group that has no peers."""
-
-    rank, size = 0, 1
-
-    def add(self, tensor: Tensor) -> None:
-        """Do nothing: the tensor already is the sum."""
-
-    def swap(self, give: Sequence[Tensor], take: Sequence[Tensor]) -> Wait:
-        """Do nothing: there is no peer to send to or receive from."""
-        return lambda: None
-
-
 def average_(
     flat: Tensor,
     weights: Sequence[int],

@@ -29,9 +29,10 @@ from outlast.engine.tasks import Task, TaskKind
 from outlast.errors import StorageError, UserError
 from outlast.events import HASH_BITS, describe_exclusion, from_ranges, seconds_since, to_ranges
 from outlast.gradients.accumulator import Exchange, Totals
+from outlast.gradients.exchange import LocalExchange
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.transport.bucket import BucketExchange
-from outlast.semisync.average import LocalExchange, decode_mean
+from outlast.semisync.average import decode_mean
 from outlast.semisync.codec import Segments
 from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
 from outlast.semisync.outer_state import OuterState

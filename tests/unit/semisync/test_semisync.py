@@ -16,6 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from outlast.errors import DataError
 from outlast.events import from_ranges
+from outlast.gradients.exchange import LocalExchange
 from outlast.semisync import average, diloco
 from outlast.semisync.diloco import DiLoCo
 from outlast.state.checkpoint import state_dict
@@ -455,9 +456,7 @@ def test_an_exchange_takes_the_memory_of_one_fragment(tmp_path: Path, codec: str
     fragment, model = (4 * sum(map(rounds.outer.numel, which)) for which in ((0,), (0, 1)))
     with MemoryTracker() as tracker:
         flat, segments, size = rounds.pseudo_gradient(0)
-        rounds._outer_step(
-            0, rounds.exchanger.average(flat, segments, size._replace(tokens=1), average.LocalExchange())
-        )
+        rounds._outer_step(0, rounds.exchanger.average(flat, segments, size._replace(tokens=1), LocalExchange()))
     assert fragment <= tracker.peak < 1.2 * fragment < 0.9 * model
 
 
