@@ -153,16 +153,18 @@ class Reduction(ABC):
             OutOfRangeError: All participants must call `rescale`, and then try again.
         """
 
-    def _close(self, exchange: Exchange, counters: StepCounters, seal: int) -> tuple[Gathered, bool]:
-        """All-reduce the complete counters. Return them, and whether the chunks were exchanged meanwhile."""
+    def _close(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, bool]:
+        """All-reduce and check the complete counters. Return them, and whether the chunks were exchanged meanwhile."""
+        counters, was_sent = self.counters, False
         if overlap := self.overlap:
             overlap.close(counters, seal)
-            result, self.overlap = overlap.future.result(), None
-            return result
-        opening = self._start_gather(exchange, counters, seal)()
-        if opening.is_complete:
-            return opening, False
-        return self._send_early(exchange, opening, lambda chunk: None, lambda: (counters, seal))
+            (gathered, was_sent), self.overlap = overlap.future.result(), None
+        else:
+            gathered = self._start_gather(exchange, counters, seal)()
+            if not gathered.is_complete:
+                gathered, was_sent = self._send_early(exchange, gathered, lambda chunk: None, lambda: (counters, seal))
+        _check_counts(gathered.counters.slots[:, COUNT], num_microbatches)
+        return gathered, was_sent
 
     def _send_early(
         self,
@@ -175,7 +177,7 @@ class Reduction(ABC):
 
         The counters and the seal that `complete` returns travel with the last chunks, which saves their round trips.
         """
-        check_counts(opening.counters.slots[: self.num_microbatches, COUNT], self.num_microbatches)
+        _check_counts(opening.counters.slots[: self.num_microbatches, COUNT], self.num_microbatches)
         is_sealed = self.attempt.expected_seal in (None, opening.seal)
         finish = self._start_chunks(exchange, opening, wait) if is_sealed else None
         closing = self._start_gather(exchange, *complete())
@@ -237,7 +239,7 @@ class Reduction(ABC):
         return gathered
 
 
-def check_counts(counts: Words, num_microbatches: int) -> None:
+def _check_counts(counts: Words, num_microbatches: int) -> None:
     """Raise `IncompleteStepError` unless each of the first microbatches is counted once, and no other."""
     if wrong := (counts != (np.arange(len(counts)) < num_microbatches)).nonzero()[0][:5].tolist():
         raise IncompleteStepError(

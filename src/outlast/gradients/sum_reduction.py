@@ -8,7 +8,7 @@ import xxhash
 from outlast.gradients.chunk_exchange import ChunkExchange, ChunkSchedule
 from outlast.gradients.chunk_plan import ChunkPlan, ChunkReport, plan_chunks, recompute_after_overlap
 from outlast.gradients.exchange import Exchange, Wait
-from outlast.gradients.microbatch_stats import BAD, COUNT
+from outlast.gradients.microbatch_stats import BAD
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.sum_codec import Encoding
 from outlast.gradients.overlap import Background
@@ -21,7 +21,6 @@ from outlast.gradients.reduction import (
     Gathered,
     Reduction,
     Words,
-    check_counts,
 )
 from outlast.gradients.sum_buffer import SumBuffer
 
@@ -49,8 +48,7 @@ class SumReduction(Reduction):
     def finish(self, exchange: Exchange, seal: int, num_microbatches: int) -> tuple[Gathered, Exponents]:
         buffer, rank = self.buffer, exchange.rank
         buffer.zero_unwritten()
-        gathered, was_sent = self._close(exchange, self.counters, seal)
-        check_counts(gathered.counters.slots[:, COUNT], num_microbatches)
+        gathered, was_sent = self._close(exchange, seal, num_microbatches)
         reports = _reports(gathered)
         if any(report.is_invalid for report in reports):  # their peaks are wrong too
             self._recompute(rank in recompute_after_overlap(reports), self.ranges.limits)

@@ -14,16 +14,7 @@ from outlast.gradients.microbatch_stats import COUNT
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.gradients.overlap import Background
-from outlast.gradients.reduction import (
-    HAS_ACCUMULATED,
-    IS_INVALID,
-    IS_SEPARATE,
-    NUM_STATUS,
-    Gathered,
-    Reduction,
-    Words,
-    check_counts,
-)
+from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE, NUM_STATUS, Gathered, Reduction, Words
 from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chunk
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
 from outlast.state.checkpoint.host_buffer import HostBuffer
@@ -107,8 +98,7 @@ class TermReduction(Reduction):
             self.means, self._hashes, self._early_terms = None, None, self.terms
             if exchange.size > 1 or len(self.terms) != 1 or self.terms[0].stored is not None:
                 self._allocate_means()
-        gathered, was_sent = self._close(exchange, self.counters, seal)
-        check_counts(gathered.counters.slots[:, COUNT], num_microbatches)
+        gathered, was_sent = self._close(exchange, seal, num_microbatches)
         found, self._early_terms = gathered.rows.max(0), []
         self.status[IS_SEPARATE], self.is_stale = found[IS_SEPARATE], False
         if found[IS_INVALID] or (found[IS_SEPARATE] and found[HAS_ACCUMULATED]):
