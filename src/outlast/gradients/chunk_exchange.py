@@ -12,6 +12,7 @@ from outlast.gradients.chunk_pipeline import ChunkPipeline
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.numerics import sum_codec
 from outlast.gradients.numerics.sum_codec import IS_OUT_OF_RANGE, STAMP, Encoding
+from outlast.gradients.reduction import Gathered
 from outlast.gradients.sum_buffer import Segment, SumBuffer
 
 
@@ -20,27 +21,21 @@ class ChunkSchedule:
     """What all groups have agreed on before they exchange chunks.
 
     Attributes:
-        order: The chunks, in the order in which they are sent.
         sources: Chunk -> the group that has its final mean from an earlier attempt.
         encodings: The encoding of each group's sums.
         segments: The factors that turn sums into means.
-        stamp: Identifies this all-reduce. Each message repeats it, so that a stale one is never summed.
-        is_speculative: Whether some backward passes are still running, so that ranges haven't been checked yet.
     """
 
-    order: Sequence[int]
     sources: Mapping[int, int]
     encodings: Sequence[Encoding]
     segments: Sequence[Segment]
-    stamp: int
-    is_speculative: bool
 
 
 class ChunkExchange(ChunkPipeline):
     """One all-reduce of a buffer's chunks."""
 
-    def __init__(self, exchange: Exchange, buffer: SumBuffer, schedule: ChunkSchedule) -> None:
-        super().__init__(schedule.order, schedule.stamp)
+    def __init__(self, exchange: Exchange, buffer: SumBuffer, schedule: ChunkSchedule, opening: Gathered) -> None:
+        super().__init__(opening)
         self._exchange, self._buffer, self._schedule = exchange, buffer, schedule
         self._peers = [r for r in range(exchange.size) if r != exchange.rank]
 
@@ -60,8 +55,9 @@ class ChunkExchange(ChunkPipeline):
     def _scatter(self, chunk: int) -> tuple[Wait, Any]:
         rank, parts, encodings = self._exchange.rank, self._parts(chunk), self._encodings(chunk)
         header = parts[0].new_zeros(4, dtype=torch.int64)
-        header[STAMP].fill_(self._schedule.stamp + chunk)
-        if self._schedule.is_speculative and chunk not in self._schedule.sources:
+        header[STAMP].fill_(self._opening.stamp + chunk)
+        # While some backward passes are still running, the ranges haven't been checked yet.
+        if not self._opening.is_complete and chunk not in self._schedule.sources:
             header[IS_OUT_OF_RANGE] = self._buffer.is_out_of_range(chunk)
         unused = header.view(torch.uint8)
         give = [

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from outlast.gradients.exchange import Wait
 from outlast.gradients.microbatch_stats import IncompleteStepError
+from outlast.gradients.reduction import Gathered
 
 IN_FLIGHT = 2
 """How many chunks are in the reduce-scatter at once, and how many in the all-gather."""
@@ -21,12 +22,12 @@ class ChunkPipeline(ABC):
     """One all-reduce of some chunks. After an error, buffers in flight are left to the transport.
 
     Args:
-        order: The chunks, in the order in which they are sent.
-        stamp: Identifies this all-reduce. Each part repeats it, plus its chunk, so that a stale one is never summed.
+        opening: Has the order in which the chunks are sent, and the stamp that identifies this all-reduce. Each part
+            repeats the stamp, plus its chunk, so that a stale one is never summed.
     """
 
-    def __init__(self, order: Sequence[int], stamp: int) -> None:
-        self._order, self._stamp = order, stamp
+    def __init__(self, opening: Gathered) -> None:
+        self._opening = opening
         self._scattering, self._gathering = deque[tuple[int, Wait, Any]](), deque[tuple[int, Wait, Tensor]]()
 
     def run(self) -> None:
@@ -42,7 +43,7 @@ class ChunkPipeline(ABC):
         Raises:
             IncompleteStepError: A message belongs to another all-reduce.
         """
-        for chunk in self._order:
+        for chunk in self._opening.order:
             if len(self._scattering) == IN_FLIGHT:
                 self._reduce_oldest()
             wait_until_complete(chunk)
@@ -68,7 +69,7 @@ class ChunkPipeline(ABC):
         self._store(chunk, means)
 
     def _check_stamps(self, chunk: int, stamps: Sequence[int]) -> None:
-        if stale := [group for group, stamp in enumerate(stamps) if stamp != self._stamp + chunk]:
+        if stale := [group for group, stamp in enumerate(stamps) if stamp != self._opening.stamp + chunk]:
             raise IncompleteStepError(
                 f"the all-reduce is incomplete: groups {stale[:5]} sent a stale part of gradient chunk {chunk}"
             )

@@ -63,8 +63,8 @@ class SumReduction(Reduction):
                 self._recompute(rank in plan.recompute, limits)
             schedule = self._schedule(gathered, limits, plan)
             if exchange.size > 1:
-                ChunkExchange(exchange, buffer, schedule).run()
-            buffer.finish(schedule.segments, () if exchange.size > 1 else schedule.order)
+                ChunkExchange(exchange, buffer, schedule, gathered).run()
+            buffer.finish(schedule.segments, () if exchange.size > 1 else gathered.order)
         return gathered, limits
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
@@ -72,7 +72,7 @@ class SumReduction(Reduction):
         plan = plan_chunks(_reports(opening), self._basis(opening, limits))
         if plan.recompute or not all(np.array_equal(limits, other) for other in opening.limits):
             return None
-        chunks = ChunkExchange(exchange, self.buffer, self._schedule(opening, limits, plan))
+        chunks = ChunkExchange(exchange, self.buffer, self._schedule(opening, limits, plan), opening)
         chunks.start(wait)
         return chunks.finish
 
@@ -90,9 +90,7 @@ class SumReduction(Reduction):
             self.status[BASIS], self.status[IS_SPECULATIVE] = self._basis(gathered, limits), not gathered.is_complete
         segments = self.buffer.segments(limits, 1.0 / (max(self._tokens(gathered), 1) * self.scale))
         encodings = [Encoding(word) for word in gathered.rows[:, _ENCODING].tolist()]
-        return ChunkSchedule(
-            gathered.order, plan.sources, encodings, segments, gathered.stamp, not gathered.is_complete
-        )
+        return ChunkSchedule(plan.sources, encodings, segments)
 
     def _describe(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
         return self._own_words() if is_complete else self._opening, np.zeros(0, np.int64)

@@ -69,7 +69,7 @@ class TermExchange(ChunkPipeline):
         out: Tensor,
         opening: Gathered,
     ) -> None:
-        super().__init__(opening.order, opening.stamp)
+        super().__init__(opening)
         self._rank, self._size = exchange.rank, exchange.size
         self._swap = exchange.swap if self._size > 1 else lambda give, take: lambda: None
         self._layout, self._terms, self._schedule, self._out = layout, terms, schedule, out
@@ -82,7 +82,7 @@ class TermExchange(ChunkPipeline):
     def _scatter(self, chunk: int) -> tuple[Wait, Any]:
         elements, device = self._layout.own[chunk], self._layout.device
         own = [term.read(elements, device).tensor_split(self._size) for term in self._terms]
-        stamp = torch.full((1,), self._stamp + chunk, dtype=torch.int64, device=device).view(torch.uint8)
+        stamp = torch.full((1,), self._opening.stamp + chunk, dtype=torch.int64, device=device).view(torch.uint8)
         size = elements.size // self._size + (self._rank < elements.size % self._size)
         lengths, parts = [_STAMP_BYTES] * self._size, list[tuple[int, int, torch.dtype]]()
         for owner, dtype in zip(self._schedule.owners, self._dtypes(elements), strict=True):
