@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import P2POp, ProcessGroup
 
+_ReduceOp = dist.ReduceOp | dist.ReduceOp.RedOpType
 _TIMEOUTS: dict[str, timedelta] = {}
 """Process group name -> the timeout that replaces its initial one."""
 
@@ -50,12 +51,7 @@ class DirectReduceScatter(_BufferAllocator):
     """A reduce-scatter that sums the ranks' inputs in rank order."""
 
     def __call__(
-        self,
-        output_tensor: Tensor,
-        input_tensor: Tensor,
-        group: ProcessGroup,
-        op: dist.ReduceOp | dist.ReduceOp.RedOpType,
-        async_op: bool = False,
+        self, output_tensor: Tensor, input_tensor: Tensor, group: ProcessGroup, op: _ReduceOp, async_op: bool = False
     ) -> None:
         """Run the reduce-scatter synchronously, without modifying the input."""
         assert op == dist.ReduceOp.SUM, op
@@ -78,12 +74,7 @@ class WeightedReduceScatter(DirectReduceScatter):
         self._weight = weight
 
     def __call__(
-        self,
-        output_tensor: Tensor,
-        input_tensor: Tensor,
-        group: ProcessGroup,
-        op: dist.ReduceOp | dist.ReduceOp.RedOpType,
-        async_op: bool = False,
+        self, output_tensor: Tensor, input_tensor: Tensor, group: ProcessGroup, op: _ReduceOp, async_op: bool = False
     ) -> None:
         """Run the reduce-scatter. On a GPU it is the backend's, as without outlast."""
         self._weight(input_tensor)
@@ -106,12 +97,7 @@ class UnreducedScatter(_BufferAllocator):
         self._prepare, self._received = prepare, received
 
     def __call__(
-        self,
-        output_tensor: Tensor,
-        input_tensor: Tensor,
-        group: ProcessGroup,
-        op: dist.ReduceOp | dist.ReduceOp.RedOpType,
-        async_op: bool = False,
+        self, output_tensor: Tensor, input_tensor: Tensor, group: ProcessGroup, op: _ReduceOp, async_op: bool = False
     ) -> None:
         """Reduce-scatter the gradient into the output, and pass the unsummed shards to the `received` callback."""
         to_send = self._prepare(input_tensor).view(group.size(), -1)
