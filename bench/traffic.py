@@ -40,7 +40,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from outlast.events import NullEventLog
-from outlast.gradients.accumulator import Exchange, GradientAccumulator, IncompleteStepError, Wait
+from outlast.gradients.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
 from outlast.gradients.chunk_exchange import ChunkExchange
 from outlast.gradients.float_accumulator import make_accumulator
 from outlast.gradients.overlap import Background
@@ -129,7 +129,7 @@ class PairExchange(Exchange):
         return lambda: None
 
 
-def run_peer(like: GradientAccumulator | ShareAccumulator, exchange: Exchange) -> None:
+def run_peer(like: ExactAccumulator | ShareAccumulator, exchange: Exchange) -> None:
     """Take part in the all-reduce as a group that has computed the second half of the microbatches."""
     params = [torch.empty_like(p) for p in like.params]
     with OpCounter():

@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.gradients.chunk_pipeline import IN_FLIGHT as IN_FLIGHT
 from outlast.gradients.exchange import Exchange as Exchange
 from outlast.gradients.exchange import Wait as Wait
 from outlast.gradients.folding import Folder
@@ -22,7 +21,6 @@ from outlast.gradients.microbatch_stats import BAD, COUNT, DATA, DENSE, TOKENS
 from outlast.gradients.microbatch_stats import IncompleteStepError as IncompleteStepError
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, peak_exponents
 from outlast.gradients.numerics.flat_gradients import flatten_bucket, shaped_like
-from outlast.gradients.sum_buffer import PIECE_BYTES as PIECE_BYTES
 from outlast.gradients.sum_buffer import SumBuffer
 from outlast.gradients.sum_reduction import SumReduction
 from outlast.parallel import Ranks
@@ -192,7 +190,3 @@ class ExactAccumulator(Accumulator):
                 self.buffer.add(index, flat)
             self._end_term()
         return False
-
-
-GradientAccumulator = ExactAccumulator
-"""The original name of the class."""

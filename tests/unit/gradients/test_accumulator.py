@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from outlast.gradients import sum_buffer, terms
 from outlast.gradients.accumulator import (
     ExactAccumulator,
-    GradientAccumulator,
     IncompleteStepError,
     Totals,
 )
@@ -53,7 +52,7 @@ def make_microbatches(count: int, seed: int, spread: float = 6.0, peak: float = 
     return units
 
 
-def new_accumulator(kind: type[GradientAccumulator], units: int, piece: int = PIECE) -> GradientAccumulator:
+def new_accumulator(kind: type[ExactAccumulator], units: int, piece: int = PIECE) -> ExactAccumulator:
     """Return an empty accumulator for parameters of `SHAPES`, with small chunks."""
     with (
         mock.patch.object(sum_buffer, "chunk_size", lambda *_: piece),
@@ -62,7 +61,7 @@ def new_accumulator(kind: type[GradientAccumulator], units: int, piece: int = PI
         return kind([nn.Parameter(torch.zeros(s)) for s in SHAPES], units, TOKENS)
 
 
-def add(sums: GradientAccumulator, number: int, unit: Microbatch) -> bool:
+def add(sums: ExactAccumulator, number: int, unit: Microbatch) -> bool:
     """Add a microbatch as the trainer does, and return whether its gradient was accepted as finite."""
     for p, g in zip(sums.params, unit.grads, strict=True):
         p.grad = g.clone()
@@ -72,7 +71,7 @@ def add(sums: GradientAccumulator, number: int, unit: Microbatch) -> bool:
 
 
 def settle_together(
-    holders: Sequence[GradientAccumulator], network: FakeNetwork | None = None, seals: Sequence[int] = ()
+    holders: Sequence[ExactAccumulator], network: FakeNetwork | None = None, seals: Sequence[int] = ()
 ) -> list[Any]:
     """Call `settle` on all holders concurrently, and return each one's totals or exception."""
     network = network or FakeNetwork(len(holders))
@@ -96,8 +95,8 @@ def settle_together(
 
 
 def distribute(
-    kind: type[GradientAccumulator], units: Sequence[Microbatch], owners: Sequence[int], order: Sequence[int]
-) -> list[GradientAccumulator]:
+    kind: type[ExactAccumulator], units: Sequence[Microbatch], owners: Sequence[int], order: Sequence[int]
+) -> list[ExactAccumulator]:
     """Return `max(owners) + 1` accumulators, where holder `owners[u]` has added microbatch `u`, in the given order."""
     holders = [new_accumulator(kind, len(units)) for _ in range(max(owners) + 1)]
     for u in order:
@@ -216,7 +215,7 @@ def test_small_values_survive_cancellation_of_large_ones():
 
 
 @BOTH
-def test_each_gradient_is_a_view_of_the_flat_one(kind: type[GradientAccumulator]):
+def test_each_gradient_is_a_view_of_the_flat_one(kind: type[ExactAccumulator]):
     unit = make_microbatches(1, seed=0)[0]
     sums = new_accumulator(kind, 1)
     add(sums, 0, unit)
@@ -229,7 +228,7 @@ def test_each_gradient_is_a_view_of_the_flat_one(kind: type[GradientAccumulator]
 
 
 @BOTH
-def test_parameter_unused_by_a_microbatch_adds_nothing(kind: type[GradientAccumulator]):
+def test_parameter_unused_by_a_microbatch_adds_nothing(kind: type[ExactAccumulator]):
     units = make_microbatches(2, seed=4)
     sums = new_accumulator(kind, 2)
     add(sums, 0, units[0])
@@ -319,7 +318,7 @@ def test_non_finite_microbatch_is_flagged(value: float):
 
 @BOTH
 @pytest.mark.parametrize("loss", [float("inf"), float("nan"), 2.0**100, 2.0**-100])
-def test_a_finite_gradient_counts_whatever_the_loss_is(kind: type[GradientAccumulator], loss: float):
+def test_a_finite_gradient_counts_whatever_the_loss_is(kind: type[ExactAccumulator], loss: float):
     unit = make_microbatches(1, seed=6)[0]
     sums = new_accumulator(kind, 1)
     assert add(sums, 0, Microbatch(unit.grads, loss))
@@ -347,7 +346,7 @@ def test_an_infinite_gradient_shows_in_float_sums():
 
 
 @BOTH
-def test_duplicated_or_missing_microbatch_is_rejected_by_all_holders(kind: type[GradientAccumulator]):
+def test_duplicated_or_missing_microbatch_is_rejected_by_all_holders(kind: type[ExactAccumulator]):
     units = make_microbatches(4, seed=8)
     for held in ([{0, 1, 2}, {2, 3}], [{0, 1}, {3}], [{0, 1, 2, 3}, {0, 1, 2, 3}], [set(), set()]):
         holders = [new_accumulator(kind, 4) for _ in held]
@@ -358,7 +357,7 @@ def test_duplicated_or_missing_microbatch_is_rejected_by_all_holders(kind: type[
 
 
 @BOTH
-def test_microbatch_added_twice_by_one_holder_is_rejected(kind: type[GradientAccumulator]):
+def test_microbatch_added_twice_by_one_holder_is_rejected(kind: type[ExactAccumulator]):
     unit = make_microbatches(1, seed=9)[0]
     sums = new_accumulator(kind, 1)
     add(sums, 0, unit)
@@ -369,7 +368,7 @@ def test_microbatch_added_twice_by_one_holder_is_rejected(kind: type[GradientAcc
 
 @BOTH
 @pytest.mark.parametrize("call", [0, 1, 2, 4, 6])
-def test_every_chunk_is_verified_separately(kind: type[GradientAccumulator], call: int):
+def test_every_chunk_is_verified_separately(kind: type[ExactAccumulator], call: int):
     """A stale tensor replaces a single chunk, which the step counters alone would not detect."""
     units = make_microbatches(4, seed=10)
     holders = distribute(kind, units, [0, 0, 1, 1], range(4))
@@ -387,7 +386,7 @@ def test_every_chunk_is_verified_separately(kind: type[GradientAccumulator], cal
 
 @BOTH
 @pytest.mark.parametrize("call", [3, 5, 7, 8])
-def test_means_corrupted_in_transit_change_the_hash(kind: type[GradientAccumulator], call: int):
+def test_means_corrupted_in_transit_change_the_hash(kind: type[ExactAccumulator], call: int):
     holders = distribute(kind, make_microbatches(4, seed=10), [0, 0, 1, 1], range(4))
 
     def stale(holder: int, at: int, copy: Tensor) -> None:
@@ -410,7 +409,7 @@ def local_sums(holder: Any) -> Tensor:
 
 @BOTH
 @pytest.mark.parametrize("call", range(9))
-def test_failed_exchange_leaves_the_local_sums_intact(kind: type[GradientAccumulator], call: int):
+def test_failed_exchange_leaves_the_local_sums_intact(kind: type[ExactAccumulator], call: int):
     """A peer's death leaves partial data in the receive buffers, which must not alias the local sums."""
     units = make_microbatches(6, seed=11)
     owners = [0, 1, 2, 0, 1, 2]
@@ -432,7 +431,7 @@ def test_failed_exchange_leaves_the_local_sums_intact(kind: type[GradientAccumul
 
 
 @BOTH
-def test_exchange_is_repeatable(kind: type[GradientAccumulator]):
+def test_exchange_is_repeatable(kind: type[ExactAccumulator]):
     """Buffers are reused from the second exchange on."""
     holders = distribute(kind, make_microbatches(5, seed=12), [0, 1, 0, 1, 1], range(5))
     first = [exact_fields(t) for t in settle_together(holders)]
@@ -441,7 +440,7 @@ def test_exchange_is_repeatable(kind: type[GradientAccumulator]):
 
 
 @BOTH
-def test_a_spare_holder_adds_nothing_though_its_buffer_is_stale(kind: type[GradientAccumulator]):
+def test_a_spare_holder_adds_nothing_though_its_buffer_is_stale(kind: type[ExactAccumulator]):
     """`clear` doesn't zero the buffer, to save time."""
     old, new = make_microbatches(3, seed=13), make_microbatches(3, seed=14)
     expected = settle_together(distribute(kind, new, [0, 0, 0], range(3)))[0]
@@ -455,7 +454,7 @@ def test_a_spare_holder_adds_nothing_though_its_buffer_is_stale(kind: type[Gradi
 
 
 @BOTH
-def test_a_cleared_holder_starts_from_nothing(kind: type[GradientAccumulator]):
+def test_a_cleared_holder_starts_from_nothing(kind: type[ExactAccumulator]):
     old, new = make_microbatches(3, seed=15), make_microbatches(3, seed=16)
     sums = distribute(kind, old, [0] * 3, range(3))[0]
     sums.clear()
@@ -466,7 +465,7 @@ def test_a_cleared_holder_starts_from_nothing(kind: type[GradientAccumulator]):
 
 
 @BOTH
-def test_seals_are_summed_and_excluded_from_the_hash(kind: type[GradientAccumulator]):
+def test_seals_are_summed_and_excluded_from_the_hash(kind: type[ExactAccumulator]):
     """A seal identifies an attempt; another attempt at the same step must have the same hash."""
     holders = distribute(kind, make_microbatches(4, seed=19), [0, 1, 2, 0], range(4))
     one = settle_together(holders, seals=[5, 7, 2**40])
@@ -514,7 +513,7 @@ def uneven_microbatches() -> list[tuple[Tensor, Tensor]]:
     return out
 
 
-def reduce_uneven(kind: type[GradientAccumulator], owners: Sequence[int]) -> tuple[list[Totals], nn.Linear]:
+def reduce_uneven(kind: type[ExactAccumulator], owners: Sequence[int]) -> tuple[list[Totals], nn.Linear]:
     """Accumulate and reduce both microbatches on holders that share a model."""
     torch.manual_seed(23)
     model = nn.Linear(8, 13)
@@ -527,7 +526,7 @@ def reduce_uneven(kind: type[GradientAccumulator], owners: Sequence[int]) -> tup
 
 
 @BOTH
-def test_microbatches_of_1_and_9_tokens_give_the_token_mean(kind: type[GradientAccumulator]):
+def test_microbatches_of_1_and_9_tokens_give_the_token_mean(kind: type[ExactAccumulator]):
     (alone,), model = reduce_uneven(kind, [0, 0])
     everyone, _ = reduce_uneven(kind, [0, 1])
     assert alone.tokens == 10
