@@ -11,7 +11,7 @@ from typing import Any
 from rich.filesize import decimal
 
 from outlast.audit import audit
-from outlast.events import OPEN_ENDED_STEPS
+from outlast.events import known_steps
 from outlast.state.tracking.ownership import summarize
 from outlast.tools.rehearse.request import CLOCK, MESSAGE, STATE, VICTIM
 from outlast.tools.rehearse.verdict import Events, Verdict, differing_variables, find_faults, select
@@ -48,7 +48,7 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
         "notices": notices,
         "coverage": {
             "steps": max((event["step"] for event in states), default=0),
-            "total_steps": start["steps"] if start["steps"] < OPEN_ENDED_STEPS else None,
+            "total_steps": known_steps(start["steps"]) or None,
             "epoch_ends": epoch_ends(plain),
             "epoch_batches": (states and states[0]["epoch_batches"]) or None,
             "clock_readings": sorted({event["place"] for event in select(observed, CLOCK)}),

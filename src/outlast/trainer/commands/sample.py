@@ -8,7 +8,7 @@ import torch
 
 from outlast.config import is_folder
 from outlast.errors import ConfigError, UserError
-from outlast.events import SCRIPT_TRAINER, event_files, first_event
+from outlast.events import SCRIPT_TRAINER, event_files, newest_event
 from outlast.state.checkpoint import state_dict
 from outlast.state.checkpoint.download import SCRIPT_RUN_MESSAGE, download_checkpoint
 from outlast.state.storage import checkpoint_files
@@ -48,7 +48,7 @@ class RunModel:
         if not is_folder(str(run_dir)) or _is_store(Path(run_dir)):
             run_dir, step = download_checkpoint(str(run_dir), step)
         run_dir = Path(run_dir)
-        if _is_custom_loop_run(run_dir):
+        if newest_event(event_files(run_dir, "g"), "start").get("trainer") == SCRIPT_TRAINER:
             raise UserError(f"{run_dir}: {SCRIPT_RUN_MESSAGE}")
         if not (run_dir / CONFIG).is_file() and not checkpoint_files.checkpoint_steps(run_dir):
             raise UserError(
@@ -157,14 +157,6 @@ class RunModel:
 def _is_store(directory: Path) -> bool:
     """Return whether a directory is a checkpoint store, whose file names differ from a run directory's."""
     return any(checkpoint_files.checkpoints_dir(directory).glob("step-*/*-state.json"))
-
-
-def _is_custom_loop_run(run_dir: Path) -> bool:
-    """Return whether a run used `outlast.run`, according to the first start event found."""
-    for file in event_files(run_dir, "g"):
-        if start := first_event(file, "start"):
-            return start.get("trainer") == SCRIPT_TRAINER
-    return False
 
 
 def sample_command(args: Sequence[str]) -> int:
