@@ -59,6 +59,11 @@ def _parsed(read: Validator, **default: Any) -> Any:
     return field(metadata={"read": read}, **default)
 
 
+def _lenient(kind: type) -> Any:
+    """Declare a record's field that has the empty value of its type if the event lacks it or has another type."""
+    return _parsed(lambda value: value if type(value) is kind else kind(), default_factory=kind)
+
+
 # --- Event kinds -----------------------------------------------------------------------------------
 
 
@@ -91,7 +96,10 @@ def _event(kind: str, kinds: dict[str, type[Record]] = GROUP_KINDS) -> Callable[
 
 @_event("start")
 class Start(Record):
-    """Event: a replica group has started or restarted, and is ready to train."""
+    """Event: a replica group has started or restarted, and is ready to train.
+
+    `groups`, `host`, `platform` and `program` are empty in the events of earlier releases.
+    """
 
     pid: int | None = None
     step: int
@@ -103,14 +111,17 @@ class Start(Record):
     parameters: int = 0
     trajectory: Mapping[str, Any]
     arithmetic: int = 1
-    platform: Mapping[str, Any] | None = _parsed(lambda value: value if isinstance(value, dict) else None, default=None)
+    groups: int = _lenient(int)
+    host: str = _lenient(str)
+    platform: Mapping[str, Any] = _lenient(dict)
+    program: str = _lenient(str)
     trainer: str = ""
     shares: tuple[int, int] | None = _parsed(event_checks.span, default=None)
 
     @property
     def digest_version(self) -> int:
         """How the group hashed its state. Digests of different versions can't be compared."""
-        return 1 if self.arithmetic < 4 and (self.platform or {}).get("device") == "cuda" else 2
+        return 1 if self.arithmetic < 4 and self.platform.get("device") == "cuda" else 2
 
     @property
     def is_script(self) -> bool:

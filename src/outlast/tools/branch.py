@@ -189,14 +189,14 @@ def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> 
     if not (recorded := process.program) or not (program := recorded.program) or recorded.earlier_runs:
         return f"run the script with {new.absolute()} as its run directory"
     words = ["outlast", "launch", *["-m"] * bool(program.module_root), program.target]
-    words += _launch_options(new.absolute(), process.groups or 1, plan.ranks)
+    words += _launch_options(new.absolute(), process.start.groups or 1, plan.ranks)
     flags = [f"--survive={recorded.options.survive}"] * (recorded.options.survive is not None)
     threads = plan.fingerprint.get("threads", 1)
     flags += [f"--training.threads={threads}"] * (threads != 1)
-    flags += ["--training.deterministic=false"] * (process.platform.get("deterministic") is False)
+    flags += ["--training.deterministic=false"] * (process.start.platform.get("deterministic") is False)
     accumulation, default = plan.fingerprint.get("accumulation"), "float" if recorded.options.data_parallel else "exact"
     flags += [f"--training.accumulation={accumulation}"] * (accumulation not in (None, default))
-    layout = {"groups": process.groups or 1, "ranks": plan.ranks, "flags": flags}
+    layout = {"groups": process.start.groups or 1, "ranks": plan.ranks, "flags": flags}
     write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout))
     command = shlex.join([*words, *flags, *(["--", *program.args] if program.args else [])])
     is_elsewhere = recorded.directory not in ("", str(Path.cwd()))

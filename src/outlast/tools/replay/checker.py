@@ -105,8 +105,8 @@ class SegmentChecker:
         start, has_user_code = processes[0].start, processes[0].start.is_script or processes[0].program is not None
         recorded = {"trajectory": start.trajectory, "ranks": start.ranks, "several_groups": self._request.groups > 1}
         recorded |= {"nondeterminism": self._record.nondeterminism, "shares": self._segment.shares}
-        rounding = rounding_causes(recorded, self._replayed, [process.platform for process in processes])
-        if self._is_first and not any(process.platform for process in processes):
+        rounding = rounding_causes(recorded, self._replayed, [process.start.platform for process in processes])
+        if self._is_first and not any(process.start.platform for process in processes):
             rounding.append("the run didn't record its hardware and threads, which may differ from this host's")
         causes, notes = self._changes(processes), list[str]()
         self.is_rounding = bool(rounding) and not causes

@@ -1,7 +1,7 @@
 """What a run's event log says about its steps: their results, who computed them, and with which settings."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -20,24 +20,18 @@ class Process:
 
     Attributes:
         start: Its `start` event.
-        host: Its host's name. Like the other attributes, it is empty in the events of earlier releases.
-        groups: The number of groups that it expected.
-        platform: See `describe_platform`.
         program: How the user's code was started, if it ran any.
     """
 
     start: Start
-    host: str = ""
-    groups: int = 0
-    platform: Mapping[str, Any] = field(default_factory=dict)
-    program: ProgramRecord | None = None
+    program: ProgramRecord | None
 
     @property
     def setup(self) -> tuple[object, ...]:
         """The values for which a replay needs a new process if they change."""
         command = self.program and (self.program.program, self.program.directory)
-        start, threads = self.start, self.platform.get("threads")
-        return start.trajectory, start.ranks, start.digest_version, threads, self.groups > 1, command
+        start, threads = self.start, self.start.platform.get("threads")
+        return start.trajectory, start.ranks, start.digest_version, threads, start.groups > 1, command
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +87,6 @@ class RunRecord:
 
     def __init__(self, run_dir: Path, steps: range) -> None:
         self.run_dir, self._steps = run_dir, steps
-        self._starts: dict[str, Mapping[str, Any]] = {}
         self._details: dict[tuple[int, str], CommitDetails] = {}
         self._processes: dict[str, Process] = {}
         with open_run(str(run_dir), kinds=_KINDS, on_event=self._keep) as recorded:
@@ -113,9 +106,7 @@ class RunRecord:
 
     def _keep(self, event: Mapping[str, Any]) -> None:
         name = f"g{event.get('group')}:{event.get('life')}"
-        if event["kind"] == "start":
-            self._starts[name] = {key: event.get(key) for key in ("host", "groups", "platform", "program")}
-        elif event["kind"] == "commit" and _typed(event, "step", int) in self._steps:
+        if event["kind"] == "commit" and _typed(event, "step", int) in self._steps:
             self._details[event["step"], _typed(event, "key", str) or name] = CommitDetails.of(event)
 
     def commit(self, step: int) -> Commit | None:
@@ -136,17 +127,15 @@ class RunRecord:
         """Return a process by its member name, or None if its events are in another run directory."""
         incarnation = self._run.by_name.get(name)
         if name not in self._processes and incarnation and (start := incarnation.start):
-            event = self._starts[name]
-            program = read_program(self.run_dir, record_id) if (record_id := _typed(event, "program", str)) else None
+            program = read_program(self.run_dir, start.program) if start.program else None
             if not program and start.is_script:
                 program = launched_program(self.run_dir)
-            values = _typed(event, "host", str), _typed(event, "groups", int), _typed(event, "platform", dict)
-            self._processes[name] = Process(start, *values, program)
+            self._processes[name] = Process(start, program)
         return self._processes.get(name)
 
     def host(self, name: str) -> str:
         """Return the host of a process, or "" if it is unknown."""
-        return process.host if (process := self.process(name)) else ""
+        return process.start.host if (process := self.process(name)) else ""
 
     def is_quarantined(self, name: str) -> bool:
         """Return whether a recheck has found a process faulty, or another incarnation of its group on its host."""

@@ -67,7 +67,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
             )
     directory = process.program.directory if process.program and not options.program else ""
     program = _script(run_dir, segment, options) if process.start.is_script else None
-    threads = process.platform.get("threads") or trajectory.get("threads")
+    threads = process.start.platform.get("threads") or trajectory.get("threads")
     has_own_threads = any(arg.startswith("--training.threads") for arg in options.overrides)
     is_built_in = not program and trajectory.get("job.trainer") == DEFAULT_TRAINER  # it only downloads into caches
     return ReplayRequest(
@@ -75,10 +75,10 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         run_dir=str(run_dir.absolute()),
         end=segment.end,
         trajectory=trajectory,
-        groups=(process.groups or 2) * segment.is_replicated,
+        groups=(process.start.groups or 2) * segment.is_replicated,
         ranks=options.ranks or process.start.ranks,
         threads=threads if type(threads) is int and not has_own_threads else 0,
-        deterministic=process.platform.get("deterministic") is not False,
+        deterministic=process.start.platform.get("deterministic") is not False,
         digest_version=process.start.digest_version,
         trained_at=process.start.t,
         replayed_at=time.time(),
