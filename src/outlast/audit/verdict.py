@@ -217,11 +217,9 @@ def _common_results(
 
     `run` is `recorded` without the steps that were rolled back.
     """
-    violated, disruptions, suspect = (
-        {f.invariant for f in findings},
-        find_disruptions(recorded),
-        find_suspect_steps(run),
-    )
+    violated = {f.invariant for f in findings}
+    disruptions = find_disruptions(recorded)
+    suspect = find_suspect_steps(run)
     return {
         "groups": len({incarnation.group for incarnation in run.incarnations}),
         "lives": len(run.incarnations),

@@ -123,10 +123,8 @@ def raise_open_file_limit(ranks: int = 0, groups: int = 0) -> int:
     """
     import resource  # not at the top: commands that run on Windows import this module
 
-    hard, needed = (
-        resource.getrlimit(resource.RLIMIT_NOFILE)[1],
-        ranks * (4 + max(groups, 16 * (groups > 1))) + _OTHER_FILES,
-    )
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    needed = ranks * (4 + max(groups, 16 * (groups > 1))) + _OTHER_FILES
     if ranks and 0 <= hard < needed:
         raise ConfigError(
             f"the hard limit on open files is {hard}: expected at least {needed} for {ranks * max(groups, 1)} ranks; "

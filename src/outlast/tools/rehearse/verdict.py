@@ -83,10 +83,8 @@ def differing_variables(plain: Events, disturbed: Events) -> dict[str, int]:
 def _differences(plain: Events, disturbed: Events) -> Iterator[tuple[int, list[str]]]:
     if difference := compare(audit(plain), audit(disturbed)).difference if select(disturbed, "commit") else None:
         is_computed = difference.field in ("data", "loss", "grad_norm")  # a script's `data` is a hash of its losses
-        yield (
-            difference.step,
-            [] if difference.field == "digest" else ["loss or gradient" if is_computed else difference.field],
-        )
+        name = "loss or gradient" if is_computed else difference.field
+        yield difference.step, [] if difference.field == "digest" else [name]
     weights = {name for event in select(disturbed, STATE) for name in event["weights"]}
     yield from ((step, []) for name, step in differing_variables(plain, disturbed).items() if name in weights)
     expected = dict[int, Mapping[str, Any]]()

@@ -29,8 +29,8 @@ class StepInspector(ABC):
     """Yields the tasks of the next step, and measures them. All ranks use it together.
 
     Microbatches are accumulated one at a time, which doesn't change an exact sum. A float sum is computed once more.
-    Module hooks would change what
-    `torch.compile` generates, so they are installed only for a second, discarded computation.
+    Module hooks would change what `torch.compile` generates, so they are installed only for a second, discarded
+    computation.
 
     Args:
         engine: The engine, before the step's first microbatch.
