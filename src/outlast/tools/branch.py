@@ -191,6 +191,7 @@ def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> 
     words = ["outlast", "launch", *["-m"] * bool(program.module_root), program.target]
     words += _launch_options(new.absolute(), process.start.groups or 1, plan.ranks)
     flags = [f"--survive={recorded.options.survive}"] * (recorded.options.survive is not None)
+    flags += [f"--gpus-per-rank={recorded.options.gpus_per_rank}"] * bool(recorded.options.gpus_per_rank)
     threads = plan.fingerprint.get("threads", 1)
     flags += [f"--training.threads={threads}"] * (threads != 1)
     flags += ["--training.deterministic=false"] * (process.start.platform.get("deterministic") is False)

@@ -1,6 +1,7 @@
 """`outlast branch`: a branch is the run that its config would have trained from scratch."""
 
 import dataclasses
+import json
 import shutil
 import time
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from outlast.audit.run_model import read_run
 from outlast.cli import main
 from outlast.config import with_run_dir
 from outlast.errors import ConfigError
-from outlast.events import EventLog, last_commit, read_events, rollback_log
+from outlast.events import EventLog, last_commit, read_events, rollback_log, to_line
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.state.storage.rollback import stored_suspects
 from outlast.tools.dashboard.event_reader import EventChunkReader
@@ -268,3 +269,16 @@ def test_other_kinds_of_runs(
     (file,) = (shutil.copytree(parent, tmp_path / "run") / "events").glob("*.jsonl")
     file.write_text(edit(file.read_text()))
     assert message in rejection(capsys, tmp_path / "run", tmp_path / "new", "--skip", "3")
+
+
+def test_a_scripts_branch_keeps_its_gpus_per_rank(parent: Path, tmp_path: Path, capsys: Capture) -> None:
+    run_dir, new = shutil.copytree(parent, tmp_path / "run"), tmp_path / "new"
+    record = {"program": {"script": ["train.py"]}, "directory": "", "sources": {}, "variables": {}}
+    (run_dir / "programs").mkdir(exist_ok=True)
+    (run_dir / "programs/known.json").write_text(json.dumps(record | {"options": {"gpus_per_rank": 2}}))
+    (file,) = (run_dir / "events").glob("*.jsonl")
+    as_script = {"trainer": "a script", "program": "known"}
+    file.write_text("".join(to_line(e | as_script if e["kind"] == "start" else e) for e in read_events(run_dir)))
+    assert main(["branch", str(run_dir), str(new), "--step", "0"]) == 0
+    assert "--gpus-per-rank=2" in capsys.readouterr().out.rpartition("to train it: ")[2].split()
+    assert "--gpus-per-rank=2" in json.loads((new / "script.json").read_text())["flags"]
