@@ -554,6 +554,12 @@ def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, cap
     assert output.out == "" and re.fullmatch(r"outlast: [^\n]+\noutlast: [^\n]+\n", output.err)
 
 
+def test_demo_rejects_a_run_directory_that_is_in_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    for taken in (write_toml(tmp_path, ""), tmp_path):
+        assert cli.main(["demo", "--run-dir", str(taken)]) == 2
+        assert "isn't an empty directory" in capsys.readouterr().err
+
+
 TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "state.storage", "audit", "launch"]
 TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
 

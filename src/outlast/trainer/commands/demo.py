@@ -48,8 +48,8 @@ def demo_command(args: Sequence[str]) -> int:
     p = Parser(prog="outlast demo", description=description)
     p.add_argument("--run-dir", help="directory for the two runs (default: runs/demo-TIME)")
     demo_dir = Path(p.parse_args(args).run_dir or new_run_dir(CONFIG))
-    if demo_dir.exists() and any(demo_dir.iterdir()):
-        raise ConfigError(f"--run-dir {demo_dir} isn't empty; choose a new directory")
+    if demo_dir.exists() and (not demo_dir.is_dir() or any(demo_dir.iterdir())):
+        raise ConfigError(f"--run-dir {demo_dir} isn't an empty directory; choose a new directory")
     require_library("grain", "the built-in trainer")
     console = Console(highlight=False, soft_wrap=True)
     started = time.monotonic()
