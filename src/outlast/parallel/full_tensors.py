@@ -1,6 +1,6 @@
 """Conversion between sharded and full tensors, for exchanging state between groups with different numbers of ranks."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import torch
 import torch.distributed as dist
@@ -11,13 +11,28 @@ from outlast.parallel import Ranks
 from outlast.parallel.shards import full_tensor, local
 
 
+class FullStateView(Mapping[str, Tensor]):
+    """A view of a sharded state that all-gathers each tensor on access. All ranks must access the same tensors."""
+
+    def __init__(self, state: Mapping[str, Tensor]) -> None:
+        self._state = state
+
+    def __getitem__(self, name: str) -> Tensor:
+        return full_tensor(self._state[name].detach())
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._state)
+
+    def __len__(self) -> int:
+        return len(self._state)
+
+
 def gather(state: Mapping[str, Tensor], ranks: Ranks) -> dict[str, Tensor]:
     """Gather an unsharded state into rank 0's host memory. The other ranks get an empty dictionary."""
     out: dict[str, Tensor] = {}
-    for name, t in state.items():
-        full = full_tensor(t.detach())  # all ranks take part
+    for name, t in FullStateView(state).items():
         if ranks.rank == 0:
-            out[name] = full.cpu()
+            out[name] = t.cpu()
     return out
 
 

@@ -250,3 +250,25 @@ def open_text(
         encoding = encoding or detect_encoding(data.peek(_BLOCK_BYTES)[:_HEAD_BYTES])
         with _explain_decode_errors(encoding):
             yield io.TextIOWrapper(data, encoding, newline=newline)
+
+
+def read_utf8(file: Path) -> bytes:
+    """Return a file's text as UTF-8 without a byte-order mark. A file already in that form is returned unchanged.
+
+    Raises:
+        OSError: The file can't be read.
+        NotTextError: The file is not text.
+    """
+    with open_text(file) as f:
+        return f.read().encode()
+
+
+def read_text(file: Path) -> str:
+    r"""Return a file's text, with line endings normalized to `\n`.
+
+    Raises:
+        OSError: The file can't be read.
+        NotTextError: The file is not text.
+    """
+    with open_text(file, newline=None) as f:
+        return f.read()

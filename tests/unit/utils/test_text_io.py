@@ -11,8 +11,7 @@ import pytest
 from zip_archives import zipped
 
 from outlast.trainer.config import load_config
-from outlast.utils.bounded_json import read_user_text
-from outlast.utils.text_io import NotTextError, find_encoding, open_text
+from outlast.utils.text_io import NotTextError, find_encoding, open_text, read_text, read_utf8
 
 TEXT = "The café opens.\r\nZwei 字\n" * 2000
 
@@ -46,14 +45,14 @@ def test_every_unicode_encoding_is_read_without_its_bom(tmp_path: Path, encoding
     assert find_encoding(tmp_path / "a")
     with open_text(tmp_path / "a") as f:
         assert f.read() == TEXT
-    assert read_user_text(tmp_path / "a", newline=None) == TEXT.replace("\r\n", "\n")
-    assert read_user_text(tmp_path / "a") == TEXT
+    assert read_text(tmp_path / "a") == TEXT.replace("\r\n", "\n")
+    assert read_utf8(tmp_path / "a") == TEXT.encode()
 
 
 @pytest.mark.parametrize("compression", COMPRESSORS)
 def test_compressed_files_are_decompressed(tmp_path: Path, compression: str):
     (tmp_path / compression).write_bytes(COMPRESSORS[compression](TEXT.encode("utf-8-sig")))
-    assert read_user_text(tmp_path / compression) == TEXT
+    assert read_utf8(tmp_path / compression) == TEXT.encode()
 
 
 @pytest.mark.parametrize(

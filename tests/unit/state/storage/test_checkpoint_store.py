@@ -30,7 +30,7 @@ from runs import Launch, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit, audit_command
-from outlast.audit.event_source import fetch_event_files, stream_events
+from outlast.audit.report import load_run_events as events_of_run
 from outlast.config import is_folder, kept_toml
 from outlast.errors import ConfigError, DataError, StorageError, UnsavedError, UserError
 from outlast.state.checkpoint import store_sync
@@ -269,9 +269,6 @@ def test_checkpoint_stays_on_disk_until_it_is_uploaded(tmp_path: Path, monkeypat
 
 @pytest.mark.variations
 def test_run_can_be_audited_from_its_store(address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    def events_of_run(run: str) -> list[dict[str, Any]]:
-        return list(stream_events(run, fetch_event_files(run)))
-
     monkeypatch.setenv("OUTLAST_CACHE", str(tmp_path / "cache"))
     config = store_config(tmp_path / "run", address)
     stop_at(config, 3)
