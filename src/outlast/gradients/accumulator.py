@@ -103,7 +103,16 @@ class ExactAccumulator(Accumulator):
         """Split a flat tensor into one view per parameter."""
         return list(flat.split(self.buffer.sizes))
 
-    def _add_gradients(self, microbatch: int, tokens: int, factor: float, values: Mapping[str, Any] | None) -> None:
+    @torch.no_grad()
+    def add(
+        self,
+        microbatch: int,
+        loss_sum: Tensor,
+        tokens: int,
+        data: int = 0,
+        factor: float = 1.0,
+        values: Mapping[str, Any] | None = None,
+    ) -> tuple[int, int]:
         grads = [p.grad if factor else None for p in self.params]
         layouts, encoded = self._describe(grads, values, is_shared=self.ranks.size > 1)
         for index in self.folder.end_microbatch(factor, tokens):
@@ -117,6 +126,7 @@ class ExactAccumulator(Accumulator):
         np.maximum(self.ledger.layouts, layouts, out=self.ledger.layouts)
         if encoded:
             self.ledger.set_values(microbatch, encoded)
+        return self._record(microbatch, loss_sum, tokens, data)
 
     def accumulate(self, grads: Sequence[Tensor | None], factor: float) -> Tensor:
         """Add each parameter's gradient times `factor`, and return a device bool that is true if one isn't finite."""

@@ -187,7 +187,7 @@ class Accumulator(ABC):
             return self.folder.parking() if self._keeps_trial_gradients else self.folder.discarding()
         return self.folder.folding(expected)
 
-    @torch.no_grad()
+    @abstractmethod
     def add(
         self,
         microbatch: int,
@@ -214,12 +214,6 @@ class Accumulator(ABC):
             The number of targets over the ranks that share the microbatch, and the sum of their sample hashes
             modulo 2**`HASH_BITS`.
         """
-        self._add_gradients(microbatch, tokens, factor, values)
-        return self._record(microbatch, loss_sum, tokens, data)
-
-    @abstractmethod
-    def _add_gradients(self, microbatch: int, tokens: int, factor: float, values: Mapping[str, Any] | None) -> None:
-        """Move each `p.grad` into the sums, and keep the side values. The arguments are those of `add`."""
 
     @staticmethod
     def _describe(
@@ -238,9 +232,9 @@ class Accumulator(ABC):
         """Record the summed loss and target count of a validation microbatch, numbered after the training ones."""
         self._record(microbatch, loss_sum, tokens, 0)
 
-    @abstractmethod
     def _record(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
         """Record a microbatch's loss, target count and data hash. Return the last two, as `add` does."""
+        raise NotImplementedError
 
     def _sum_over_ranks(self, tokens: int, data: int) -> tuple[int, int]:
         """Return the target count and the data hash of a microbatch that all ranks share."""

@@ -60,12 +60,6 @@ class PerRankAccumulator(Accumulator):
         """Return this rank's round-robin share of its group's microbatches, as tasks."""
         return [Task(index) for index in indices[self.ranks.rank :: self.ranks.size]]
 
-    def _add_gradients(self, microbatch: int, tokens: int, factor: float, values: Mapping[str, Any] | None) -> None:
-        self.rank_sums._add_gradients(microbatch, tokens, factor, values)
-
-    def _record(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
-        return self.rank_sums._record(microbatch, loss_sum, tokens, data)
-
     def join(self) -> None:
         """Reduce the microbatches of all ranks into the group's sums."""
         self.rank_sums.join()
@@ -119,6 +113,9 @@ class ReplicatedModelAccumulator(PerRankAccumulator):
 
     def allow_overlap(self, background: Background | None) -> None:
         """Do nothing, because the ranks' sums are combined only after the last backward pass."""
+
+    def add(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        return self.rank_sums.add(*args, **kwargs)
 
     def drop(self) -> None:
         self.rank_sums.drop()
@@ -245,13 +242,22 @@ class ShardedModelAccumulator(PerRankAccumulator):
         self.folder.end_sharded_microbatch(0)
         self.drop()
 
-    def _add_gradients(self, microbatch: int, tokens: int, factor: float, values: Mapping[str, Any] | None) -> None:
-        """Accumulate this rank's shards of all ranks' gradients, and its own unsharded ones."""
+    def add(
+        self,
+        microbatch: int,
+        loss_sum: Tensor,
+        tokens: int,
+        data: int = 0,
+        factor: float = 1.0,
+        values: Mapping[str, Any] | None = None,
+    ) -> tuple[int, int]:
+        """Accumulate this rank's shards of all ranks' gradients, and record this rank's microbatch."""
         self._accumulate_pending()
         self.folder.end_sharded_microbatch(tokens)
         self.rank_sums.flag(microbatch, self._is_bad)
-        super()._add_gradients(microbatch, tokens, factor, values)
+        counted = self.rank_sums.add(microbatch, loss_sum, tokens, data, factor, values)
         self.drop()
+        return counted
 
     def _reduce_ranks(self) -> None:
         """All-reduce the sums of the unsharded parameters."""

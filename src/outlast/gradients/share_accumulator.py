@@ -169,13 +169,26 @@ class ShareAccumulator(Accumulator):
         own, ranks = self._pending.slots[:, [COUNT, TOKENS]], self.ranks if self.divides_microbatches else None
         self.folder.start_overlap(last if holds_term else None, own, ranks)
 
-    def _add_gradients(self, microbatch: int, tokens: int, factor: float, values: Mapping[str, Any] | None) -> None:
+    @torch.no_grad()
+    def add(
+        self,
+        microbatch: int,
+        loss_sum: Tensor,
+        tokens: int,
+        data: int = 0,
+        factor: float = 1.0,
+        values: Mapping[str, Any] | None = None,
+    ) -> tuple[int, int]:
         self._take(factor)
         is_shared = self.ranks.size > 1 and not self.divides_microbatches
         layouts, encoded = self._describe(self._grads, values, is_shared)
         np.maximum(self._pending.layouts, layouts, out=self._pending.layouts)
         if encoded:
             (self._pending if self.divides_microbatches else self.ledger).set_values(microbatch, encoded)
+        counted = self._record(microbatch, loss_sum, tokens, data)
+        if self.shares and self._count == self.shares.size:
+            self.join()
+        return counted
 
     def add_padding(self) -> None:
         self._take(0.0)
@@ -207,8 +220,6 @@ class ShareAccumulator(Accumulator):
             tokens, data = self._sum_over_ranks(tokens, data)
         if self.divides_microbatches or self.ranks.rank == 0:
             self._pending.slots[microbatch, [COUNT, TOKENS, DATA]] += (1, int(tokens), data % 2**HASH_BITS)
-        if self.shares and self._count == self.shares.size:  # the share is complete
-            self.join()
         return tokens, data % 2**HASH_BITS
 
     def drop(self) -> None:
