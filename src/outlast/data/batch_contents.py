@@ -17,11 +17,15 @@ _SCALARS = (bool, int, float, complex, str, bytes, type(None))
 _CODE = (type, types.ModuleType, types.FunctionType, types.MethodType)
 
 
+def tensors_in(batch: Any) -> list[Tensor]:
+    """Return all tensors of a batch."""
+    return [leaf for leaf in _leaves(batch, set()) if isinstance(leaf, Tensor)]
+
+
 def copy_batch(batch: Any) -> Any:
     """Return a copy of a batch that the script may change in place, or the batch itself if it can't be copied."""
     # deepcopy alone would copy the entire storage of a tensor that is a slice of the dataset.
-    tensors = (leaf for leaf in _leaves(batch, set()) if isinstance(leaf, Tensor))
-    memo = {id(t): t.detach().clone().requires_grad_(t.requires_grad) for t in tensors}
+    memo = {id(t): t.detach().clone().requires_grad_(t.requires_grad) for t in tensors_in(batch)}
     try:
         return copy.deepcopy(batch, memo)
     except (TypeError, RuntimeError):

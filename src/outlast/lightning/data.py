@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from outlast.data.batch_contents import tensors_in
 from outlast.data.batch_source import BatchSource
 from outlast.data.open_source import as_loader
 from outlast.errors import ConfigError
@@ -76,13 +76,7 @@ def _is_map_style(loader: Any) -> bool:
     return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
-def _leaves(batch: Any) -> list[Any]:
-    if isinstance(batch, dict | list | tuple):
-        return [leaf for part in (batch.values() if isinstance(batch, dict) else batch) for leaf in _leaves(part)]
-    return [batch]
-
-
 def batch_signature(batch: Any) -> list[Any]:
     """Return a value that changes when a hook replaces or writes to a tensor of a batch."""
-    leaves = [part for leaf in _leaves(batch) for part in (leaf, *getattr(leaf, "__dict__", {}).values())]
-    return [(id(t), 0 if t.is_inference() else t._version) for t in leaves if isinstance(t, Tensor)]
+    # It holds the tensors, so that a replacement can't get the same id.
+    return [(id(t), 0 if t.is_inference() else t._version, t) for t in tensors_in(batch)]

@@ -5,6 +5,7 @@ import multiprocessing
 import subprocess
 import sys
 import threading
+from collections import UserDict
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -20,7 +21,7 @@ from lightning.pytorch.utilities import rank_zero_only, rank_zero_warn
 from lightning_programs import PROGRAMS, Interrupts, ListLogger, Plain, Rows, fit, hook_recorder, outcome
 from parity.healing import InProcessHeal
 from paths import SUPPORT
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 from outlast.api import gradients
 from outlast.config.launch_context import LaunchContext, launch_context
@@ -156,6 +157,19 @@ def test_a_recomputed_batch_has_its_effects_once(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(gradients, "RETAINED_BYTES", 0)
     found = fit(Jumps, tmp_path, 3, partial(survive, check=True))
     assert_same(outcome(found), outcome(fit(Jumps, tmp_path, 3, plain)), rtol=1e-3)
+
+
+def test_shared_batches_have_a_hooks_edits_of_a_mapping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Edits(Plain):
+        def loader(self) -> Any:  # transformers' collators return a UserDict
+            return DataLoader(Rows(), 4, collate_fn=lambda rows: UserDict(enumerate(default_collate(rows))))
+
+        def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+            batch[1] = -batch[1]
+
+    expected = outcome(fit(Edits, tmp_path, 3, plain, max_epochs=2))
+    monkeypatch.setattr("outlast.lightning.session.launch_context", LaunchContext(incarnation="launched"))
+    assert_same(outcome(fit(Edits, tmp_path, 3, max_epochs=2)), expected, rtol=1e-3)
 
 
 @pytest.mark.full
