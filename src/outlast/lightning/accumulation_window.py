@@ -171,6 +171,11 @@ class Window:
             if closure._zero_grad_fn and has_hook(self._trainer, "optimizer_zero_grad"):
                 self._separate_residual(closure)
         self._after_hooks()
+        if is_edited and self.span.leased:
+            self._context.run.notify(
+                "warning: on_train_batch_start changes the batch, but semi-synchronous groups train on batches that "
+                "it doesn't see: change the batch in on_after_batch_transfer or training_step"
+            )
         if self._is_watching and not self._dependency and (i or is_edited):
             self._dependency = self._find_dependency(is_edited)
             if self._dependency and i < self._shared > 1:

@@ -30,6 +30,9 @@ class Module(lightning.LightningModule):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.01)
 
+if "edit" in sys.argv:
+    Module.on_train_batch_start = lambda self, batch, index: batch.add_(100).tolist()
+
 lightning.seed_everything(0)
 batches = 3 if "short" in sys.argv else 2
 trainer = lightning.Trainer(max_epochs=1, accumulate_grad_batches=batches, accelerator="cpu", logger=False)
@@ -51,6 +54,12 @@ def launch(directory: Path, *args: str, groups: int = 2, code: int = EXIT_OK) ->
 def test_two_groups_train_on_each_batch_once(tmp_path: Path) -> None:
     launch(tmp_path)
     assert sorted(map(int, (tmp_path / "seen").read_text().split())) == list(range(32))
+
+
+@pytest.mark.full
+def test_an_edit_of_the_batch_that_has_no_effect_gets_a_warning(tmp_path: Path) -> None:
+    assert "warning: on_train_batch_start changes the batch" in launch(tmp_path, "--", "edit", groups=1)
+    assert max(map(int, (tmp_path / "seen").read_text().split())) == 31
 
 
 @pytest.mark.full
