@@ -28,6 +28,7 @@ from outlast.gradients import side_values
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.numerics.microbatch_check import module_hashes
 from outlast.gradients.numerics.rounding import is_loss_rounding, likely_kernels
+from outlast.utils.patching import assigned
 from outlast.utils.user_program import script_text
 
 _calls = Counter[str]()
@@ -138,7 +139,7 @@ class DataCheck:
         Raises:
             UserError: Its losses aren't those that the run recorded.
         """
-        engine, origin, events = self._engine, self._state.origin, self._engine.events
+        engine, origin = self._engine, self._state.origin
         with self._state.at_initial_state():
             if self._weights() != origin["weights"]:
                 return  # changed between outlast.run and the loop, or taken from another group: nothing to compare
@@ -147,11 +148,9 @@ class DataCheck:
             )
             self._user_values.clear()
             self._user_values.update(side_values.decode(base64.b64decode(origin["state"])))
-            engine.events, step = NullEventLog(**events.common), Step(origin["step"])
-            try:
+            step = Step(origin["step"])
+            with assigned(engine, "events", NullEventLog(**engine.events.common)):
                 yield from self._driver.body(step, self._microbatches(step, [int(n) for n in origin["losses"]]))
-            finally:
-                engine.events = events
             self._loop.accumulator.clear()
         self._state.origin = {**origin, "command": self._command}
 

@@ -8,7 +8,7 @@ from typing import Any
 from torch.distributed.fsdp import FSDPModule
 
 from outlast.errors import UserError
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 
 _DEFERRALS = ("set_requires_gradient_sync", "set_requires_all_reduce", "set_is_last_backward")
 
@@ -30,17 +30,15 @@ def without_accumulation(log: Callable[[str], None]) -> Iterator[int]:
         yield 1
         return
     state = module.GradientState()  # shared by all accelerators, optimizers and schedulers of the process
-    settings, steps = state.plugin_kwargs, state.num_steps
+    steps = state.num_steps
     if steps != 1:
         log(
             f"Accelerator(gradient_accumulation_steps={steps}) is set to 1 during the run: "
             "outlast.run(microbatches=…) accumulates and averages the gradient"
         )
-    state.plugin_kwargs, state.sync_gradients = {**settings, "num_steps": 1}, True
-    try:
+    state.sync_gradients = True
+    with assigned(state, "plugin_kwargs", {**state.plugin_kwargs, "num_steps": 1}):
         yield steps
-    finally:
-        state.plugin_kwargs = settings
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 
 
 class BackwardWatcher:
@@ -32,13 +32,10 @@ class BackwardWatcher:
 
         @functools.wraps(original)
         def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
-            losses, self._losses = self._losses, None  # activation checkpointing runs backward within backward
-            try:
+            with assigned(self, "_losses", None):  # activation checkpointing runs backward within backward
                 original(tensors, grad_tensors, *args, **kwargs)
-            finally:
-                self._losses = losses
-            if losses is not None:
-                losses.append(_differentiated(tensors, grad_tensors))
+            if self._losses is not None:
+                self._losses.append(_differentiated(tensors, grad_tensors))
 
         with replaced(torch.autograd, "backward", backward), replaced(Tensor, "register_hook", register_hook):
             yield
