@@ -9,7 +9,7 @@ import os
 import pickle
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -149,19 +149,14 @@ def _iterate(loader: Any) -> Iterator[Any]:
     """Start iterating over a loader. Its workers ignore signals to the entire job, and die with this process."""
     has_workers = isinstance(loader, DataLoader) and loader.num_workers > 0
     if has_workers:
-        loader.worker_init_fn = _WorkerInit(loader.worker_init_fn)
+        loader.worker_init_fn = partial(_init_worker, loader.worker_init_fn)
         shield_loader_workers(loader)
     with block_stop_signals() if has_workers else nullcontext():
         return iter(loader)
 
 
-@dataclass
-class _WorkerInit:
-    """A `worker_init_fn` that ends a worker with its parent, whose connections to peers it would keep open."""
-
-    user_init_fn: Callable[[int], None] | None
-
-    def __call__(self, worker: int) -> None:
-        die_with_parent(os.getppid())
-        if self.user_init_fn:
-            self.user_init_fn(worker)
+def _init_worker(user_init_fn: Callable[[int], None] | None, worker: int) -> None:
+    """Make a worker end with its parent, whose connections to peers it would keep open."""
+    die_with_parent(os.getppid())
+    if user_init_fn:
+        user_init_fn(worker)
