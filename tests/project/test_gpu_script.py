@@ -2,6 +2,9 @@
 
 import importlib
 import json
+import os
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -29,6 +32,16 @@ def test_without_a_gpu_the_script_runs_its_cpu_checks(parts: str, count: int, tm
     report = (tmp_path / "out" / "report.txt").read_text()
     assert shell.output().endswith(report) and f"torch {torch.__version__}" in report and str(tmp_path) not in report
     assert parts or "skipped qlora: needs" in report
+
+
+def test_help_explains_every_part_and_option_without_python() -> None:
+    env = {"PATH": os.defpath, "PYTHON": "false"}
+    text = subprocess.run([SCRIPT, "--help"], env=env, capture_output=True, text=True, check=True, timeout=60).stdout
+    source = (ROOT / "bench" / "gpu.py").read_text()
+    parts = re.findall(r"\w+", source.split("for part in (")[1].split("}")[0])
+    assert re.findall(r"^  (\w+)  +\S", text, re.MULTILINE) == parts
+    options = re.findall(r'add_argument\(\s*"(--\w+)', source)
+    assert sorted(re.findall(r"^  (--\w+)", text, re.MULTILINE)) == sorted(options)
 
 
 def test_the_report_has_no_private_details(monkeypatch: pytest.MonkeyPatch) -> None:
