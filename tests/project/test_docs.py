@@ -15,7 +15,7 @@ from outlast.events import EventLog
 from outlast.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.utils.signals import STOP_SIGNALS
 
-MAX_WORDS = 42_500
+MAX_WORDS = 40_000
 GENERATED_PAGES = {"api", "config"}
 
 
