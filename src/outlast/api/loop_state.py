@@ -110,7 +110,7 @@ class CustomLoopState:
             for line in self.notices:
                 self._engine.log(line)
         self._captured = self.objects.capture()
-        self.tracker.program.begin()
+        self.tracker.begin()
 
     def capture_update(self) -> None:
         """Capture the state after the script has applied an update."""

@@ -262,7 +262,6 @@ class Run:
             until_exit.enter_context(self._loop.side_effects.cleanup)
             if not self.front_end.has_fixed_loop:  # a framework may restore a finished run's values after it
                 until_exit.callback(self._loop.tracker.close)
-                self._loop.tracker.program.note_existing_tensors()
             engine.resume()
             self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
             self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.checkpoints.is_read_only
@@ -286,6 +285,8 @@ class Run:
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:
             self.report_batch_size(self._feed and self._feed.batch_size)
+        if not self.front_end.has_fixed_loop:
+            self._loop.tracker.derived.start(self._loop.state.tensors().values())
         return self
 
     def __exit__(

@@ -122,7 +122,7 @@ class StatefulObjects:
         self.initial_slots = {prefix: {*m._parameters, *m._buffers} for prefix, m in self.tree.submodules().items()}
         """Maps each submodule to the names of the parameters and buffers that it had when the run started."""
         self._averages = tuple(f"{key}." for key, o in self.named.items() if isinstance(o, AveragedModel))
-        self._frozen_names = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
+        self.initially_frozen = {name for name, p in self.model.named_parameters("model") if not p.requires_grad}
         self.trained_names = set[str]()
         """The names of the trained parameters. Loading a state replaces them."""
         self.references = References({"model": self.model, **self.named})
@@ -251,7 +251,7 @@ class StatefulObjects:
         parameters, trained, modules = inventory.parameters, self._trained(inventory), inventory.modules
         persistent, non_persistent = buffers(modules)
         self.references.set_parameters(parameters)
-        constant = {name: p for name, p in parameters.items() if name in self._frozen_names and name not in trained}
+        constant = {name: p for name, p in parameters.items() if name in self.initially_frozen and name not in trained}
         registered, tensors = parameters | persistent, dict[str, Tensor]()
         extra, all_extra = self.extra.read(modules, registered, constant)
         context = self.references, self._encodings

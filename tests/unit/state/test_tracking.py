@@ -258,14 +258,57 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
     assert train(tmp_path / "resumed", RESTORED[name]) == expected, "a finished run restores its last values"
 
 
-def test_a_reference_that_is_copied_inside_the_run_keeps_the_initial_weights(tmp_path, capsys):
-    copying = "reference = copy.deepcopy(model).requires_grad_(False)"
-    lines = {"microbatch": "loss = loss + (model(x) - reference(x)).square().mean()"}
-    expected = train(tmp_path / "before", lines | {"setup": copying})
+DERIVED = """reference = copy.deepcopy(model).to(torch.bfloat16).requires_grad_(False)
+norm = nn.utils.get_total_norm(model.parameters()).detach()
+rounded = (model[0].weight.detach() * 127).round().to(torch.int8)
+target.load_state_dict(model.state_dict())
+if run.step == 0:
+    baseline = model(dataset.x)"""
+
+
+def test_what_is_computed_from_the_weights_inside_the_run_keeps_its_first_values(tmp_path, capsys):
+    lines = {
+        "setup": "target = copy.deepcopy(model)",
+        "update": "model[0].bias.data += 0.1 * (reference[0].bias + norm * rounded[0] / 127 + target[0].bias.data)",
+    }
+    above = DERIVED.partition("if run.step")[0]
+    expected = train(tmp_path / "above", lines | {"setup": f"{lines['setup']}\n{above}"})
     assert "reference" not in capsys.readouterr().out, "an earlier copy is the same in each process, so it isn't stored"
     for stop in (4, 6):
-        train_until(tmp_path / "inside", lines | {"entered": copying}, stop)
-    assert train(tmp_path / "inside", lines | {"entered": copying}) == expected
+        train_until(tmp_path / "inside", lines | {"entered": DERIVED}, stop)
+    assert train(tmp_path / "inside", lines | {"entered": DERIVED}) == expected
+    assert "warning" not in capsys.readouterr().out and not torch.overrides.has_torch_function([torch.ones(1)])
+
+
+def test_data_and_copies_of_frozen_weights_that_are_made_inside_the_run_are_not_stored(tmp_path, capsys):
+    lines = {
+        "setup": "model[1].base = nn.Linear(500, 500).requires_grad_(False)",
+        "entered": "reference, shapes = copy.deepcopy(model).to(torch.bfloat16), copy.deepcopy(model).to('meta')\n"
+        "data, zeros = torch.ones(250_000).to(model[0].weight), model[0].weight.new_zeros(250_000)",
+    }
+    train_until(tmp_path, lines, 2)
+    assert sum(file.stat().st_size for file in tmp_path.glob("checkpoints/*/*")) < 100_000
+    assert "warning" not in capsys.readouterr().out
+
+
+@pytest.mark.full
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "lines",
+    [
+        {"entered": "value = torch.ao.quantization.quantize_dynamic(model)"},
+        {
+            "setup": "model[0].requires_grad_(False)",
+            "entered": "value = copy.deepcopy(model[0])",
+            "update": "model[0].requires_grad_(True)",
+        },
+    ],
+    ids=["packed weights", "weights that are trained only later"],
+)
+def test_a_copy_inside_the_run_that_is_not_saved_is_named(tmp_path, capsys, lines):
+    for stop in (4, 6):
+        train_until(tmp_path, lines, stop)
+    assert re.search(r"warning: value.* was computed from the training state", capsys.readouterr().out)
 
 
 def test_checks_add_nothing_to_gradients_that_a_script_collects_on_its_parameters(tmp_path):

@@ -16,12 +16,13 @@ from outlast.state.object_keys import object_label, unique_labels
 from outlast.state.optimizer_state import optimizers_in
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tensor_inventory import buffers, submodules
+from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.frames import Frames
 from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
 from outlast.state.tracking.records import ITERATOR, Record, RecordReader
 from outlast.state.tracking.round_trip import CheckedWriter
-from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, array_hash, is_readable
+from outlast.state.tracking.snapshot import Change, Entry, Snapshot, array_hash, is_readable
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
 MAX_DATASET_BYTES = 256 << 20
@@ -42,6 +43,8 @@ class TrackedProgram:
         ignored: The names that were seen to belong to the process, with the reason if it is worth logging.
         per_group: The names that microbatches change, and that so differ between groups.
         initial: The snapshot from the beginning of the loop. It is empty before that, and after the run.
+        derived: The entries in it that the script has computed from the training state inside the run. They count as
+            changed, because a restarted process computes them from trained weights.
     """
 
     def __init__(self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]]) -> None:
@@ -69,15 +72,7 @@ class TrackedProgram:
         """Drop the references to the program's frames and earlier values."""
         self.frames, self.initial = Frames(self.scope), Snapshot({}, self.scope)
         self._before_load: dict[int, Entry] = {}
-        self._older_tensors: dict[int, Tensor] | None = None
-
-    def note_existing_tensors(self) -> None:
-        """Remember which tensors the script has before its code can see a checkpoint's weights."""
-        if "*" not in self.untracked:
-            (frames := Frames(self.scope)).read(())
-            roots, limits = self.roots | frames.mirrors | frames.globals, Limits(length=100_000, hashed_bytes=None)
-            found = Snapshot(roots, self.scope, limits, lambda v: Entry(v, Kind.OPAQUE) if _is_tensor(v) else None)
-            self._older_tensors = {key: entry.value for key, entry in found.entries.items() if _is_tensor(entry.value)}
+        self.derived = set[Entry]()
 
     @contextmanager
     def loading(self) -> Iterator[None]:
@@ -89,7 +84,7 @@ class TrackedProgram:
                 change.entry.contents[change.key] = change.value
             self._before_load.setdefault(id(change.entry.value), change.entry)
 
-    def begin(self) -> None:
+    def begin(self, derived: DerivedTensors) -> None:
         """Take the initial snapshot."""
         scope = self.scope
         scope.skip(part for o in self._optimizers for part in (getattr(o, "state", o), o.param_groups, *o.param_groups))
@@ -99,19 +94,12 @@ class TrackedProgram:
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
         self.initial.compare_large_arrays()
-        self._include_copied_weights()
-
-    def _include_copied_weights(self) -> None:
-        """Count a copy of the weights as changed if it was made after the point at which a checkpoint is loaded.
-
-        A restarted process would copy other values, so that a reference model would follow the trained one.
-        """
-        older, self._older_tensors = self._older_tensors, None
-        arrays = (e for e in self.initial.entries.values() if e.kind is Kind.ARRAY and _is_tensor(e.value))
-        if new := [e for e in arrays if older is not None and id(e.value) not in older and e.signature]:
-            weights = {array_hash(p, 0) for p in self._objects.parameters().values() if p.requires_grad}
-            for entry in (entry for entry in new if array_hash(entry.value, 0) in weights):
-                entry.signature = MISSING
+        saved = set(map(id, self._saved().values()))
+        for key, entry in self.initial.entries.items():
+            is_view_of_saved = entry.kind is Kind.OPAQUE and issubclass(type(entry.value), Tensor)
+            if entry.value in derived and not (key in saved or is_view_of_saved) and self.is_tracked(entry.name):
+                self.derived.add(entry)
+                entry.signature = None if entry.signature is None else MISSING
 
     def look_deeply(self) -> None:
         """Make `changes` include what is slow to find: a few elements of a large array, or an unsaved optimizer."""
@@ -224,10 +212,10 @@ class TrackedProgram:
         return [r._replace(is_optional=True) if self._is_made_on_demand(c, r) else r for c, r in pairs]
 
     def _is_made_on_demand(self, change: Change, record: Record) -> bool:
-        """Return whether a library has filled a cache or set up a helper, as it would again in a new process."""
+        """Return whether a new process makes a value if it needs one: a library's cache or helper, or a derived one."""
         is_new = change.action == "set" and (change.old is None or change.old is MISSING)
         is_helper = is_new and record.problem not in ("", ITERATOR) and bool(self.library_owner(change))
-        return is_helper or self.is_cache(change)
+        return is_helper or self.is_cache(change) or change.entry in self.derived
 
     def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:
         """Make the recorded changes, and undo all others under `roots`. Return the records that couldn't be applied.
@@ -262,10 +250,6 @@ class TrackedProgram:
         for key, optimizer in objects.named_optimizers.items():
             saved |= {f"{key}.param_groups.{i}": group for i, group in enumerate(optimizer.param_groups)}
         return {unwrapped_name(name): value for name, value in saved.items()}
-
-
-def _is_tensor(value: Any) -> bool:
-    return issubclass(type(value), Tensor)  # `isinstance` could call a user's `__class__`
 
 
 def _may_omit_state(o: Any) -> bool:

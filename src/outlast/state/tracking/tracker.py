@@ -15,6 +15,7 @@ from outlast.config import remedies
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
+from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.objects import MISSING, Kind, attributes, hides_state, holds_resource, kind_of_class
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
@@ -27,6 +28,10 @@ PER_STEP = Limits(objects=200, items=4, length=10_000, elements=256, hashed_byte
 """The limits of the snapshots that are taken in every step."""
 _EPOCH_START_BYTES, _EPOCH_START_ITEMS = 64 << 20, 200
 _MAX_COMPARED, _MAX_CHANGING = 500, 2000
+_DERIVED = (
+    "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
+    "it from trained weights. If training depends on it, compute it above `outlast.run`"
+)
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
 
 
@@ -39,6 +44,7 @@ class StateTracker:
         log: Logs a line.
 
     Attributes:
+        derived: Follows what the script computes from the training state, until the loop begins.
         recreated: The names that are assigned by code which every restarted process runs again.
         loaded: The state that was loaded since the last commit, if any.
         summary: Describes the values after the last commit to the other groups, if they were examined.
@@ -55,6 +61,7 @@ class StateTracker:
         self, objects: StatefulObjects, tensors: Callable[[], Mapping[str, Tensor]], log: Callable[[str], None]
     ) -> None:
         self._objects, self._log, self.program = objects, log, TrackedProgram(objects, tensors)
+        self.derived = DerivedTensors()
         self.recreated, self._recreated_in_epoch = set[str](), set[str]()
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
         self._comparisons, self._digests = {"groups": Comparison(), "ranks": Comparison()}, dict[str, str]()
@@ -68,8 +75,15 @@ class StateTracker:
         self._optional: dict[str, Callable[[], Any]] = {}
         """References to the optional values that couldn't be stored at the last examination, by name."""
 
+    def begin(self) -> None:
+        """Take the snapshot from which changes are counted."""
+        self.derived.stop()
+        self.program.begin(self.derived)
+        self.report(sorted(entry.name for entry in self.program.derived if entry.signature is None), _DERIVED)
+
     def close(self) -> None:
         """Release the program's objects."""
+        self.derived.stop()
         self.program.release()
         self._committed = self.loaded = None
         self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
@@ -274,6 +288,8 @@ class StateTracker:
         flags = [flag for flag, guarded in state.guards.items() if guarded not in made]
         records = [record for record in state.records if record.name not in flags and program.is_tracked(record.name)]
         self._unrestored = [record for record in program.apply(records, state.roots) if not record.is_optional]
+        if self._objects.trained_names & self._objects.initially_frozen:  # the first process didn't follow those
+            self.report(sorted({e.name for e in program.derived} - {record.name for record in records}), _DERIVED)
         if (start := state.epoch_starts.get(str(epoch))) is not None:
             program.apply([record for record in start if record.name not in flags], state.roots)
         else:

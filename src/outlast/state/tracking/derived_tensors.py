@@ -1,0 +1,70 @@
+"""The tensors that a script computes from the training state between `with outlast.run(...)` and its loop.
+
+A restarted process runs that code on a checkpoint's weights, so it can't compute them again.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, overrides
+from torch.distributed.tensor import DTensor
+
+_FOLLOWED = (Tensor, torch.ScriptObject)
+"""The latter holds the packed weights of PyTorch's quantized layers."""
+
+
+class DerivedTensors(overrides.TorchFunctionMode):
+    """Follows the values of some tensors through PyTorch's operations. `in` tells whether they have reached a value."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._storages = WeakValueDictionary[int, Any]()
+
+    def start(self, sources: Iterable[Tensor]) -> None:
+        """Begin to follow the values of some tensors, in this thread."""
+        self._add(sources)
+        overrides._push_mode(self)
+
+    def stop(self) -> None:
+        """Stop following. Modes that the script has entered since `start` stay active."""
+        modes = [overrides._pop_mode() for _ in overrides._get_current_function_mode_stack()]
+        for mode in (mode for mode in reversed(modes) if mode is not self):
+            overrides._push_mode(mode)
+
+    def __contains__(self, value: Any) -> bool:
+        return issubclass(type(value), _FOLLOWED) and id(_storage(value)) in self._storages
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if not torch.compiler.is_compiling() and any(map(self.__contains__, _inputs(func, args, kwargs or {}))):
+            self._add(_tensors(args[:1] if result is None else [result]))  # an assignment returns None
+        return result
+
+    def _add(self, values: Iterable[Any]) -> None:
+        storages = (_storage(value) for value in values if not getattr(value, "is_meta", False))
+        self._storages.update((id(storage), storage) for storage in storages)
+
+
+def _inputs(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
+    """Return the tensors that an operation reads, without those of which it takes only the shape, dtype or device."""
+    name = getattr(func, "__name__", "")
+    if name.startswith("new_") or name.endswith("_like"):
+        return _tensors(args[1:])
+    return _tensors(args[:1] if name == "to" or name.endswith("_as") else [*args, *kwargs.values()])
+
+
+def _tensors(values: Iterable[Any]) -> Iterator[Any]:
+    lists = (value if isinstance(value, list | tuple) else [value] for value in values)
+    return (item for items in lists for item in items if isinstance(item, _FOLLOWED))
+
+
+def _storage(value: Any) -> Any:
+    """Return the storage that a tensor shares with its views, or the value itself if it has none."""
+    with torch._C.DisableTorchFunction(), suppress(AttributeError, RuntimeError):
+        return (value._local_tensor if isinstance(value, DTensor) else value).untyped_storage()
+    return value
