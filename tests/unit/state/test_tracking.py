@@ -311,6 +311,16 @@ def test_a_copy_inside_the_run_that_is_not_saved_is_named(tmp_path, capsys, line
     assert re.search(r"warning: value.* was computed from the training state", capsys.readouterr().out)
 
 
+def test_a_generator_that_first_draws_in_an_open_step_is_exported_as_it_was_committed(tmp_path):
+    lines = {
+        "setup": "rng = random.Random(1)",
+        "top": "if step == 4:\n    run._loop.open_step(may_export=True)  # as a group with peers does\n"
+        "    rng.random(); exported = [record.name for record in run._loop.tracker.state().records]",
+        "result": "'main().rng' in exported, 'main().epoch' in exported",
+    }
+    assert train(tmp_path, lines).endswith("False, True]")
+
+
 def test_checks_add_nothing_to_gradients_that_a_script_collects_on_its_parameters(tmp_path):
     lines = {
         "setup": "bias, counts = model[0].bias, []; bias.grad_sample = None",

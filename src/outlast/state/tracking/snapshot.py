@@ -297,6 +297,8 @@ class Snapshot:
         """Return the state of an object as far as the later snapshot `at` has it, and otherwise its present one."""
         if not (then := at and at.entries.get(id(value))):
             return self.read(value, kind, copies=False)
+        if then.kind is Kind.GENERATOR:  # a step's snapshot doesn't hash it
+            return dataclasses.replace(then, signature=hash_batch(then.contents))
         if then.contents is not None:
             return then
         now = self.read(value, kind, copies=False)

@@ -16,7 +16,7 @@ from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.derived_tensors import DerivedTensors
-from outlast.state.tracking.objects import MISSING, Kind, attributes, hides_state, holds_resource, kind_of_class
+from outlast.state.tracking.objects import MISSING, Kind, hides_state, holds_resource
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
@@ -69,6 +69,8 @@ class StateTracker:
         self._unrestored, self._reported = list[Record](), set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
         """The objects that were seen to change, by id."""
+        self._generators: dict[int, Any] = {}
+        """The program's RNGs, by id. One may first draw in an open step, as when an environment's episode ends."""
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
@@ -79,6 +81,8 @@ class StateTracker:
         """Take the snapshot from which changes are counted."""
         self.derived.stop()
         self.program.begin(self.derived)
+        generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
+        self._generators = {id(each): each for each in generators[:_MAX_CHANGING]}
         self.report(sorted(entry.name for entry in self.program.derived if entry.signature is None), _DERIVED)
 
     def close(self) -> None:
@@ -86,7 +90,7 @@ class StateTracker:
         self.derived.stop()
         self.program.release()
         self._committed = self.loaded = None
-        self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
+        self._records, self._changing, self._generators, self._epoch_starts, self._optional = [], {}, {}, {}, {}
 
     def report(self, names: Iterable[str], text: str) -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
@@ -101,8 +105,10 @@ class StateTracker:
         program, frames, self._records = self.program, self.program.frames, None
         program.read_frames()
         if may_export and not self.loaded:
-            roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
-            limits = PER_STEP._replace(objects=PER_STEP.objects + min(len(self._changing), _MAX_CHANGING))
+            variables = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())}
+            roots = variables | self._generators | self._changing
+            count = PER_STEP.objects + len(self._generators) + min(len(self._changing), _MAX_CHANGING)
+            limits = PER_STEP._replace(objects=count)
             self._committed = Snapshot(roots, program.scope, limits, skipped=program.initial.entries)
 
     def lacks_committed_values(self) -> bool:
@@ -200,9 +206,6 @@ class StateTracker:
             is_copied = entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2 or is_small
             if is_copied and entry.owners[0].key not in program.optimizer_states:  # those change only in the update
                 self._changing[id(entry.value)] = entry.value
-            if entry.kind is Kind.OBJECT:  # an environment first draws when an episode ends, perhaps in an open step
-                held = attributes(entry.value).values()
-                self._changing |= {id(each): each for each in held if kind_of_class(type(each)) is Kind.GENERATOR}
             if entry.kind in (Kind.ARRAY, Kind.GENERATOR):
                 self._report_hidden_state(change)
             if record.problem and record.is_optional and change.action == "set":
