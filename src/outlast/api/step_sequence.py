@@ -124,7 +124,7 @@ class StepSequence:
         self._loop.open_step(may_export=is_slow or not isinstance(self._engine.coordinator, LocalCoordinator))
 
     def _commit_tracked(self, step: int, is_checkpoint: bool) -> None:
-        if self._loop.tracker.commit(is_due=is_checkpoint or step.bit_count() == 1):
+        if self._loop.tracker.commit(step, is_checkpoint):
             self._loop.side_effects.watch_signals()
 
     def _record_next_step(self) -> Iterator[Step]:

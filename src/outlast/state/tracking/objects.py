@@ -211,7 +211,7 @@ def kind_of_class(cls: type) -> Kind | None:
     return next((kind for kind, base in bases.items() if issubclass(cls, base)), None)
 
 
-def hides_state(value: Any) -> bool:
+def is_native_or_process(value: Any) -> bool:
     """Return whether a value is a child process, or a native object of another library than NumPy and PyTorch."""
     base = getattr((cls := type(value)).__new__, "__self__", object)  # the class whose native code allocates it
     packages = {str(each.__module__).partition(".")[0] for each in (cls, base)}

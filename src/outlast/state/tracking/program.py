@@ -93,7 +93,6 @@ class TrackedProgram:
         self.read_frames()
         self.frames.globals |= {f"module {name}": variables for name, variables in self.frames.new_modules().items()}
         self.initial = self.snapshot(self._before_load)
-        self.initial.compare_large_arrays()
         saved = set(map(id, self._saved().values()))
         for key, entry in self.initial.entries.items():
             is_view_of_saved = entry.kind is Kind.OPAQUE and issubclass(type(entry.value), Tensor)
@@ -101,9 +100,8 @@ class TrackedProgram:
                 self.derived.add(entry)
                 entry.signature = None if entry.signature is None else MISSING
 
-    def look_deeply(self) -> None:
-        """Make `changes` include what is slow to find: a few elements of a large array, or an unsaved optimizer."""
-        self.initial.compare_large_arrays()
+    def include_unsaved_optimizers(self) -> None:
+        """Make `changes` include the state of each optimizer that no `state_dict()` has turned out to hold."""
         for optimizer, mirror in self.optimizer_states.values():
             if not mirror and not self._is_saved(optimizer):
                 mirror["state"] = None

@@ -2,6 +2,7 @@
 
 import dataclasses
 import io
+import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,11 +17,11 @@ from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.derived_tensors import DerivedTensors
-from outlast.state.tracking.objects import MISSING, Kind, hides_state, holds_resource
+from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
 from outlast.state.tracking.records import ITERATOR, Record
-from outlast.state.tracking.snapshot import Change, Limits, Snapshot, is_same
+from outlast.state.tracking.snapshot import Change, Entry, Limits, Snapshot, is_same
 from outlast.state.tracking.stored import TrackedState
 from outlast.utils.startup_notices import SEE_STATE
 
@@ -32,7 +33,11 @@ _DERIVED = (
     "warning: {} was computed from the training state inside `with outlast.run` and isn't saved, so a restart computes "
     "it from trained weights. If training depends on it, compute it above `outlast.run`"
 )
+_HASHING_SHARE = 0.01
+"""The share of the run's time that may go to hashing large arrays. Only the start and exported states may exceed it."""
 _SIZED = (Kind.ARRAY, Kind.SEQUENCE, Kind.DICT, Kind.SET)
+
+Recorded = Sequence[tuple[Change, Record]]
 
 
 class StateTracker:
@@ -74,6 +79,7 @@ class StateTracker:
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
+        self._may_hash_at = 0.0
         self._optional: dict[str, Callable[[], Any]] = {}
         """References to the optional values that couldn't be stored at the last examination, by name."""
 
@@ -81,6 +87,7 @@ class StateTracker:
         """Take the snapshot from which changes are counted."""
         self.derived.stop()
         self.program.begin(self.derived)
+        self._compare_large_arrays(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
         self._generators = {id(each): each for each in generators[:_MAX_CHANGING]}
         self.report(sorted(entry.name for entry in self.program.derived if entry.signature is None), _DERIVED)
@@ -127,20 +134,36 @@ class StateTracker:
         for each in self._earlier:
             each.values = {}
 
-    def commit(self, is_due: bool) -> bool:
-        """Note that an update has ended. Return whether the values were examined: if `is_due`, and at the start."""
+    def commit(self, step: int, is_checkpoint: bool) -> bool:
+        """Note that an update has ended, and return whether the values were examined.
+
+        They are after a process's first two steps, at checkpoints and at powers of two.
+        """
         self.hint = self.hint if self.loaded else ""
         self.loaded = self.summary = self._records = self._committed = None
         self.num_commits += 1
-        if is_due or self.num_commits <= 2:
-            self.summary, ranks = self._examine(), self._objects.ranks
+        is_required = is_checkpoint or self.num_commits <= 2
+        if is_due := is_required or step.bit_count() == 1:
+            is_complete, ranks = self._compare_large_arrays(is_required), self._objects.ranks
+            records, self.summary = self._examine()
+            self._records = records if is_complete else None
             self.compare([] if ranks.layout else ranks.all(self.summary), "ranks")  # each rank of a mesh saves its own
         self.program.clocks.is_starting = self.num_commits < 2
-        return self._records is not None
+        return is_due
+
+    def _compare_large_arrays(self, is_required: bool) -> bool:
+        """Hash the large arrays completely, if that is required or within their share of time. Return whether it is."""
+        started_at = time.monotonic()
+        if not is_required and started_at < self._may_hash_at:
+            return False
+        self.program.initial.compare_large_arrays()
+        self._may_hash_at = started_at + (time.monotonic() - started_at) / _HASHING_SHARE
+        return True
 
     def begin_epoch(self, epoch: int, kept: Collection[int] = ()) -> list[Change]:
         """Record the values with which a restarted process repeats an epoch's opening code, and return the changes."""
-        self.program.look_deeply()
+        self._compare_large_arrays(is_required=bool(self.loaded))
+        self.program.include_unsaved_optimizers()
         changes = self.program.changes()
         if str(epoch) not in self._epoch_starts:
             records = {change.subject: Record.unstored(change) for change in changes}
@@ -175,8 +198,9 @@ class StateTracker:
         if self.loaded or not program.initial.roots:
             return self.loaded or TrackedState()
         if self._records is None:
-            self._examine()
-        records = [record for record in self._records or () if program.is_tracked(record.name)]
+            self._compare_large_arrays(is_required=True)
+            self._records, _ = self._examine()
+        records = [record for record in self._records if program.is_tracked(record.name)]
         return TrackedState(records, self._epoch_starts, [*program.initial.roots], program.ignored, self._guards)
 
     def report_saved(self) -> None:
@@ -189,59 +213,81 @@ class StateTracker:
         for reason in sorted(set(reasons.values()) - {""}):
             self.report([name for name in reasons if reasons[name] == reason], f"not saving {{}}: {reason}")
 
-    def _examine(self) -> dict[str, Any]:
-        """Record the changes, name those that can't be restored, and return a summary for `Comparison`."""
-        program, earlier, summary = self.program, self._digests, dict[str, Any]()
-        program.look_deeply()
+    def _examine(self) -> tuple[list[Record], dict[str, Any]]:
+        """Return the records of the changes and a summary for `Comparison`, and name what can't be restored."""
+        program, earlier = self.program, self._digests
+        program.include_unsaved_optimizers()
         changes = program.changes(at=self._committed)
-        self._records = program.write(changes, self._committed)
-        self._digests = digests = {record.name: record.digest() for record in self._records}
-        self._guards = {flag: name for flag, name in self._guards.items() if digests.get(flag) == earlier.get(flag)}
-        new = [change for change in changes if change.name not in earlier and change.key != "training"]
-        new_flags = [change for change in new if type(change.value) is bool]
-        optional, self._optional = self._optional, {}
-        for change, record in zip(changes, self._records, strict=True):
-            name, entry = record.name, change.entry
-            is_small = isinstance(entry.value, np.ndarray) and entry.value.size <= PER_STEP.elements
-            is_copied = entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2 or is_small
-            if is_copied and entry.owners[0].key not in program.optimizer_states:  # those change only in the update
-                self._changing[id(entry.value)] = entry.value
-            if entry.kind in (Kind.ARRAY, Kind.GENERATOR):
-                self._report_hidden_state(change)
-            if record.problem and record.is_optional and change.action == "set":
-                self._optional[name] = _reference(change.value)
-                if name in optional and optional[name]() is change.value and earlier.get(name) != digests[name]:
-                    record = record._replace(is_optional=False)  # it is edited instead of being made anew
-            if record.problem:
-                self._report_problem(change, record)
-                self._guards |= {flag.name: name for flag in new_flags if name not in earlier and _guards(flag, change)}
-                if name not in earlier and (handle := program.library_handle(change)):  # as an image that has loaded
-                    self._guards |= {other.name: name for other in new if handle in other.entry.owners}
-            elif entry.kind is not Kind.ARRAY and change.key != "training" and len(summary) < _MAX_COMPARED:
+        records = program.write(changes, self._committed)
+        self._digests = {record.name: record.digest() for record in records}
+        self._changing |= {id(c.entry.value): c.entry.value for c in changes if self._is_copied_in_steps(c.entry)}
+        recorded = [*zip(changes, records, strict=True)]
+        self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
+        self._report_unrestorable(recorded, earlier)
+        return records, self._summarize(recorded, earlier)
+
+    def _is_copied_in_steps(self, entry: Entry) -> bool:
+        """Return whether `open_step` should copy an object that has changed."""
+        if entry.owners[0].key in self.program.optimizer_states:  # those change only in the update
+            return False
+        is_small = isinstance(entry.value, np.ndarray) and entry.value.size <= PER_STEP.elements
+        return entry.kind is not Kind.ARRAY or entry.value.ndim == 0 or len(entry.owners) <= 2 or is_small
+
+    def _update_guards(self, new: Recorded, earlier: Mapping[str, str]) -> None:
+        """Note what has first changed together with a value that can't be stored, until it changes again."""
+        self._guards = {
+            flag: name for flag, name in self._guards.items() if self._digests.get(flag) == earlier.get(flag)
+        }
+        others = [change for change, _ in new if change.key != "training"]
+        flags = [change for change in others if type(change.value) is bool]
+        for change in (change for change, record in new if record.problem):
+            self._guards |= {flag.name: change.name for flag in flags if _guards(flag, change)}
+            if handle := self.program.library_handle(change):  # as an image that has loaded
+                self._guards |= {other.name: change.name for other in others if handle in other.entry.owners}
+
+    def _summarize(self, recorded: Recorded, earlier: Mapping[str, str]) -> dict[str, Any]:
+        program, summary = self.program, dict[str, Any]()
+        for change, record in recorded:
+            is_compared = not (record.problem or change.entry.kind is Kind.ARRAY or change.key == "training")
+            if is_compared and len(summary) < _MAX_COMPARED:
+                name, digest = record.name, self._digests[record.name]
                 is_log = change.action == "append" and program.library_owner(change)  # such as episodes' durations
                 may_differ = is_log or name in program.clocks.names or program.is_per_group(name)
-                digest, is_new = "" if may_differ else digests[name], earlier.get(name) != digests[name]
-                summary[name] = [digest, type(change.value).__name__, is_new, record.is_optional]
+                is_new = earlier.get(name) != digest
+                summary[name] = ["" if may_differ else digest, type(change.value).__name__, is_new, record.is_optional]
+        return summary
+
+    def _report_unrestorable(self, recorded: Recorded, earlier: Mapping[str, str]) -> None:
+        optional, self._optional = self._optional, {}
+        for change, record in recorded:
+            name, is_edited = record.name, False
+            if change.entry.kind in (Kind.ARRAY, Kind.GENERATOR):
+                self._report_native_state(change)
+            if record.problem and record.is_optional and change.action == "set":
+                self._optional[name] = _reference(change.value)
+                is_kept = name in optional and optional[name]() is change.value
+                is_edited = is_kept and earlier.get(name) != self._digests[name]  # instead of being made anew
+            if record.problem and (is_edited or not record.is_optional):
+                self._report_problem(change, record)
         self.report(
-            program.frames.new_modules(),
+            self.program.frames.new_modules(),
             "warning: the module {} was imported during training, so its variables aren't saved. If training changes "
             "them, import it before the loop",
         )
-        return summary
 
-    def _report_hidden_state(self, change: Change) -> None:
+    def _report_native_state(self, change: Change) -> None:
         """Name a library's object, such as a simulator, whose numbers change and which has parts that can't be read."""
         if (owner := self.program.library_owner(change)) and not self.program.has_state_dict(change):
             parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
             self.report(
-                [owner.name] * any(map(hides_state, parts)),
+                [owner.name] * any(map(is_native_or_process, parts)),
                 "warning: {} has changed, and may keep state in native code or in other processes, which a restart "
                 "can't restore. If training depends on it, reset it with a seed that follows from the step number",
             )
 
     def _report_problem(self, change: Change, record: Record) -> None:
         is_recreated = record.name in self.recreated | self._recreated_in_epoch and record.problem != ITERATOR
-        if not (record.is_optional or is_recreated or self.program.has_state_dict(change)):
+        if not (is_recreated or self.program.has_state_dict(change)):
             self.report(
                 [record.name],
                 f"warning: {{}} has changed, but {record.problem}, which a restart can't restore. If training depends "
