@@ -17,9 +17,10 @@ from outlast.api.variables import ScriptVariables
 from outlast.api.workload import CustomLoop
 from outlast.errors import UserError
 from outlast.state.checkpoint.state_dict import StoredState
+from outlast.state.tracking.objects import LoopNumber
 
 
-class Epoch(int):
+class Epoch(LoopNumber):
     """One pass over the data. It is also an `int`: the epoch's number."""
 
     _loop: "EpochLoop"
@@ -40,10 +41,6 @@ class Epoch(int):
     def is_leader(self) -> bool:
         """The same as `run.is_leader`."""
         return self._loop.is_leader()
-
-    def __reduce__(self) -> tuple[type[int], tuple[int]]:
-        """Copy and serialize an epoch as a plain integer."""
-        return int, (int(self),)
 
 
 class EpochLoop:

@@ -22,6 +22,7 @@ from outlast.parallel import Ranks
 from outlast.parallel.devices import read_scalar_async
 from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
 from outlast.parallel.shards import full_tensor, reshard
+from outlast.state.tracking.objects import LoopNumber
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -319,7 +320,7 @@ Unit = Microbatch
 """The original name of `Microbatch`."""
 
 
-class Step(int):
+class Step(LoopNumber):
     """One optimizer step. It is also an `int`: the step's number, counted from 1.
 
     Iterate over it for the microbatches that this process has to compute. If the run has `data`, the loop yields their
@@ -416,10 +417,6 @@ class Step(int):
         grads, ranks = self.grads, self._loop.engine.ranks
         has_grads = ranks.any(bool(grads)) if ranks.layout else grads
         return clip_by_rows(grads, max_norm, ranks) if has_grads else self.norm
-
-    def __reduce__(self) -> tuple[type[int], tuple[int]]:
-        """Copy and serialize a step as a plain integer."""
-        return int, (int(self),)
 
 
 def clip_by_rows(grads: Sequence[Tensor], max_norm: float, ranks: Ranks) -> float:

@@ -502,7 +502,7 @@ def test_records_rebuild_an_object_graph_as_deepcopy_does_and_undoing_resets_it(
         mutate(objects, rng, 20)
         changed, committed = copy.deepcopy(roots), Snapshot(roots, Scope())
         mutate(objects, rng, 5)  # the next step has begun
-        writer, restarted = RecordWriter(snapshot, {}, ClockReadings(), committed), copy.deepcopy(initial)
+        writer, restarted = RecordWriter(snapshot, {}, ClockReadings(), committed, {}), copy.deepcopy(initial)
         records, fresh = [*map(writer.write, snapshot.changes(committed))], Snapshot(restarted, Scope())
         for _ in range(2):  # before and after an epoch's opening code
             reader = RecordReader(fresh, {})

@@ -50,6 +50,14 @@ _OPAQUE_PACKAGES = (
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 
 
+class LoopNumber(int):
+    """The base of `Step` and `Epoch`, which are stored and restored as plain integers."""
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        """Copy and serialize the number as a plain integer."""
+        return int, (int(self),)
+
+
 class Kind(Enum):
     """The category of an object, which determines how it is compared and stored."""
 

@@ -20,8 +20,7 @@ from outlast.state.tracking.derived_tensors import DerivedTensors
 from outlast.state.tracking.frames import Frames
 from outlast.state.tracking.objects import MISSING, Kind, Scope, fill, holds_resource
 from outlast.state.tracking.ownership import ClockReadings, is_listed, prefixes
-from outlast.state.tracking.records import ITERATOR, Record, RecordReader
-from outlast.state.tracking.round_trip import CheckedWriter
+from outlast.state.tracking.records import ITERATOR, Record, RecordReader, RecordWriter
 from outlast.state.tracking.snapshot import Change, Entry, Snapshot, array_hash, is_readable
 from outlast.utils.module_wrappers import unwrap, unwrapped_name
 
@@ -193,7 +192,7 @@ class TrackedProgram:
 
     def write(self, changes: Sequence[Change], at: Snapshot | None = None) -> list[Record]:
         """Return the records of some changes. A value that has been too large once isn't encoded again."""
-        writer = CheckedWriter(self._verified, self.initial, self._saved() if changes else {}, self.clocks, at)
+        writer = RecordWriter(self.initial, self._saved() if changes else {}, self.clocks, at, self._verified)
         written, sizes = iter(writer.write_all([c for c in changes if c.subject not in self._unstored])), Counter[str]()
         pairs = [(change, self._unstored.get(change.subject) or next(written)) for change in changes]
         too_large = set[str]()

@@ -23,7 +23,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
 from types import SimpleNamespace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -36,7 +36,7 @@ from outlast.errors import UserError
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import class_path, find_class, flatten, memory_of
-from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
+from outlast.state.tracking.objects import MISSING, Kind, LoopNumber, assign, attributes, fill, holds_resource
 from outlast.state.tracking.ownership import CLOCKS, ClockReadings
 from outlast.state.tracking.snapshot import (
     Change,
@@ -134,15 +134,22 @@ class RecordWriter(_References, Encoder):
         saved: The objects of the training state, by name.
         clocks: Recognizes readings of the process's clocks.
         at: A later snapshot whose contents are stored instead of the present ones.
+        verified: The results of earlier round trips, by name and types. New ones are added.
     """
 
     def __init__(
-        self, snapshot: Snapshot, saved: Mapping[str, Any], clocks: ClockReadings, at: Snapshot | None = None
+        self,
+        snapshot: Snapshot,
+        saved: Mapping[str, Any],
+        clocks: ClockReadings,
+        at: Snapshot | None,
+        verified: dict[Any, str],
     ) -> None:
         super().__init__(snapshot, saved)
-        self._at, self._clocks = at, clocks
+        self._at, self._clocks, self._verified = at, clocks, verified
         self._earlier: dict[int, tuple[Any, list[Any], dict[Kind, str]]] = {}
         self._originals: dict[tuple[str, int], Any] = {}
+        self._trial = TrialReader(snapshot, saved, self._originals)
         self._num_mentioned = Counter[str]()
         """How many objects each name's records have numbered. A variable and its initial object share a name."""
 
@@ -187,8 +194,12 @@ class RecordWriter(_References, Encoder):
         return Record(self._name, text, self.tensors, problem, is_optional, change.key is MISSING)
 
     def _round_trip(self, change: Change, text: str) -> str:
-        """Return why an encoded value wouldn't come back, or "". `round_trip.CheckedWriter` finds that out."""
-        return ""
+        """Decode a value whose name has new types, as a restarted process would. Return what is wrong, if anything."""
+        name = change.entry.name if change.entry.kind is Kind.DICT else self._name
+        if (key := (name, frozenset(type(value) for value, *_ in self._seen.values()))) not in self._verified:
+            lost = self._trial.first_lost(change, json.loads(text)[2], self.tensors)
+            self._verified[key] = "" if lost is MISSING else f"holds an object of type {type(lost).__name__}"
+        return self._verified[key]
 
     def _is_resource(self, value: Any, depth: int = 2) -> bool:
         """Return whether a value belongs to the process, or is a collection of such values."""
@@ -396,8 +407,8 @@ class RecordReader(_References):
             case ["device", device]:
                 is_like = isinstance(present, torch.device) and (present.type == "cpu") == (device is True)
                 return present if is_like else decode_device(device)
-            case ["int", number] if type(present).__module__.startswith("outlast.api."):
-                vars(value := present if present == number else cast(Any, type(present))(number)).update(vars(present))
+            case ["int", number] if isinstance(present, LoopNumber):
+                vars(value := present if present == number else type(present)(number)).update(vars(present))
                 return value
             case ["int", number]:
                 return number
@@ -472,6 +483,45 @@ class RecordReader(_References):
             for key, is_persistent in buffers.items():
                 value.register_buffer(key, None, is_persistent)
         return value
+
+
+class TrialReader(RecordReader):
+    """Rebuilds a value without changing the program: it copies no large tensor, and runs no factory or finalizer."""
+
+    def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any], originals: Mapping[tuple[str, int], Any]) -> None:
+        super().__init__(snapshot, saved)
+        self._originals = originals
+
+    def first_lost(self, change: Change, plain: Any, tensors: Sequence[Tensor]) -> Any:
+        """Return a part of a change's value that can't be rebuilt or comes back as another type, or `MISSING`."""
+        self._name, self._decoder, self._tensors, target = change.name, Decoder(()), iter(tensors), change.entry.value
+        self._factories, self._lost = [target.default_factory] if isinstance(target, defaultdict) else [], MISSING
+        try:
+            self._decode(plain, change.entry.contents if change.action == "fill" else change.old)
+        except Exception:  # also from the user's `__hash__`
+            return change.value if self._lost is MISSING else self._lost
+        return MISSING
+
+    def _is_new(self, present: Any) -> bool:
+        return False
+
+    def _decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
+        match plain:
+            case ["large tensor", _]:
+                return next(self._tensors, torch.empty(0, device="cpu")).detach()
+            case ["with factory", ["keep"], _] if self._factories and not isinstance(present, defaultdict):
+                return super()._decode(plain, defaultdict(dict))
+            case ["same", name, number]:
+                return self._originals[name, number]
+            case ["new", number, _]:
+                outer, self._lost = self._lost, (original := self._originals[self._name, number])
+                value = original if hasattr(type(original), "__del__") else super()._decode(plain, present)
+                if type(value) is not type(original) and not isinstance(value, Tensor):
+                    raise UnsupportedValue
+                self._lost = outer
+                return value
+            case _:
+                return super()._decode(plain, present, created)
 
 
 def _standard_base(cls: type) -> Any:

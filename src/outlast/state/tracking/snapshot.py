@@ -24,7 +24,17 @@ from outlast.gradients.numerics.rng import generator_states
 from outlast.gradients.numerics.tensor_hash import device_hash
 from outlast.parallel.shards import local
 from outlast.state.checkpoint.encoding_cache import SCALARS
-from outlast.state.tracking.objects import MISSING, Kind, Scope, assign, attributes, fill, is_table, kind_of_class
+from outlast.state.tracking.objects import (
+    MISSING,
+    Kind,
+    LoopNumber,
+    Scope,
+    assign,
+    attributes,
+    fill,
+    is_table,
+    kind_of_class,
+)
 
 MAX_OBJECTS = 100_000
 """How many objects a snapshot has. Those closest to the roots come first."""
@@ -356,7 +366,7 @@ def is_same(a: Any, b: Any) -> bool:
     if a is b:
         return True
     if type(a) is not type(b):  # an earlier training's step or epoch is restored as a plain int
-        return all(cls is int or str(cls.__module__).startswith("outlast.api.") for cls in map(type, (a, b))) and a == b
+        return all(cls is int or issubclass(cls, LoopNumber) for cls in map(type, (a, b))) and a == b
     if type(a) is functools.partial:
         return is_same(*((each.func, each.args, *each.keywords.items()) for each in (a, b)))
     if type(a) is tuple:
