@@ -332,8 +332,8 @@ class _Restore:
             for o, path in errors[:1]:
                 raise UserError(
                     f"after {object_label(o)}.load_state_dict(), state_dict() returns a different {path} than was "
-                    "stored; make load_state_dict() restore all state, or set `verified = False` on the object if "
-                    "the difference is intended"
+                    "stored; make load_state_dict() restore all state and add to none, because a resume may call it "
+                    "several times, or set `verified = False` on the object if the difference is intended"
                 )
         return capture
 

@@ -331,6 +331,18 @@ def test_large_arrays_are_hashed_only_for_the_start_and_for_checkpoints_if_that_
     assert train(tmp_path, lines).endswith("(1.0)]")
 
 
+def test_a_pool_of_earlier_samples_is_named_when_it_makes_a_resumed_microbatch_impure(tmp_path, capsys):
+    lines = {
+        "setup": "pool = []",
+        "microbatch": "if len(pool) < 3:\n    pool.append(x)\nelse:\n"
+        "    loss = loss + model(pool[step % 3]).mean(); pool[step % 3] = x.clone()",
+    }
+    train_until(tmp_path, lines, 6)
+    with pytest.raises(SystemExit):
+        train(tmp_path, lines)
+    assert "it changes pool, which belongs outside the microbatch loop" in capsys.readouterr().err
+
+
 def test_checks_add_nothing_to_gradients_that_a_script_collects_on_its_parameters(tmp_path):
     lines = {
         "setup": "bias, counts = model[0].bias, []; bias.grad_sample = None",

@@ -63,7 +63,9 @@ def impure_error(number: int, first: tuple[float, int, int], second: tuple[float
     """Build the error for a microbatch whose loss, weight or gradient hash varies. It changes the names `changed`."""
     what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
     suspects = (
-        f"it changes {changed}" if changed else "look for a data iterator or a private RNG in the microbatch loop"
+        f"it changes {changed}, which belongs outside the microbatch loop"
+        if changed
+        else "look for a data iterator or a private RNG in the microbatch loop"
     )
     return UserError(
         f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "

@@ -25,12 +25,13 @@ class SideEffects:
 
     Attributes:
         accumulated: The names that a process's second microbatch has changed again.
+        edited: The collections and arrays that it has written in place, even if with equal values.
         cleanup: Unwraps the signal handlers.
     """
 
     def __init__(self, tracker: StateTracker) -> None:
         self._tracker, self._program, self.accumulated = tracker, tracker.program, set[str]()
-        self.cleanup = ExitStack()
+        self.edited, self.cleanup = set[str](), ExitStack()
         self._counts, self._reads = dict[int, int](), 0
         self._before_trial: tuple[int, Snapshot] | None = None
         """The number of commits, and the snapshot, from before a first microbatch that didn't count."""
@@ -54,6 +55,7 @@ class SideEffects:
             again = [c for c in changes if not c.is_equal and not program.clocks.describe(c.name, c.value)]
             again = [change for change in again if not program.is_cache(change)]
             self.accumulated |= set(map(_container, again))
+            self.edited |= {change.name for change in changes if change.key is MISSING and not program.is_cache(change)}
             if is_repeat and trial and trial[0] == tracker.num_commits:
                 changes = program.changes(trial[1])  # those of both trials
                 tracker.report(
