@@ -73,9 +73,7 @@ class StateTracker:
         self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
         self._unrestored, self._reported = list[Record](), set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
-        """The objects that were seen to change, by id."""
-        self._generators: dict[int, Any] = {}
-        """The program's RNGs, by id. One may first draw in an open step, as when an environment's episode ends."""
+        """The RNGs and the objects that were seen to change, by id."""
         self._committed: Snapshot | None = None
         """Their state after the last commit, while a peer may ask for it."""
         self._records: list[Record] | None = None
@@ -89,7 +87,8 @@ class StateTracker:
         self.program.begin(self.derived)
         self._compare_large_arrays(is_required=True)
         generators = [e.value for e in self.program.initial.entries.values() if e.kind is Kind.GENERATOR]
-        self._generators = {id(each): each for each in generators[:_MAX_CHANGING]}
+        # An RNG may first draw in an open step, as when an environment's episode ends.
+        self._changing |= {id(each): each for each in generators[: _MAX_CHANGING // 2]}
         self.report(sorted(entry.name for entry in self.program.derived if entry.signature is None), _DERIVED)
 
     def close(self) -> None:
@@ -97,7 +96,7 @@ class StateTracker:
         self.derived.stop()
         self.program.release()
         self._committed = self.loaded = None
-        self._records, self._changing, self._generators, self._epoch_starts, self._optional = [], {}, {}, {}, {}
+        self._records, self._changing, self._epoch_starts, self._optional = [], {}, {}, {}
 
     def report(self, names: Iterable[str], text: str) -> None:
         """Log a line about those of the names that it hasn't been logged for. `{}` stands for them."""
@@ -112,10 +111,8 @@ class StateTracker:
         program, frames, self._records = self.program, self.program.frames, None
         program.read_frames()
         if may_export and not self.loaded:
-            variables = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())}
-            roots = variables | self._generators | self._changing
-            count = PER_STEP.objects + len(self._generators) + min(len(self._changing), _MAX_CHANGING)
-            limits = PER_STEP._replace(objects=count)
+            roots = {id(each): each for each in (*frames.mirrors.values(), *frames.globals.values())} | self._changing
+            limits = PER_STEP._replace(objects=PER_STEP.objects + min(len(self._changing), _MAX_CHANGING))
             self._committed = Snapshot(roots, program.scope, limits, skipped=program.initial.entries)
 
     def lacks_committed_values(self) -> bool:
