@@ -174,8 +174,8 @@ class ReplicatedCoordinator(Coordinator):
     def relies_on_peers(self) -> bool:
         p = self.replica and self._protocol
         is_alone = self._attempt is not None and len(self._attempt.active) == 1  # so no peer could verify its update
-        is_sound = p and not p.needs_snapshot and (is_alone or not p.first_update)
-        is_fit = self.is_leader or (is_sound and self.engine.sync.is_synchronous)
+        is_verified = p and not p.needs_snapshot and (is_alone or not p.first_update)
+        is_fit = self.is_leader or (is_verified and self.engine.sync.is_synchronous)
         return not is_fit or (self.ranks.rank == 0 and bool(run_briefly(self.has_live_peers, self.timeouts.heartbeat)))
 
     def report_update(self, plan: StepPlan) -> None:

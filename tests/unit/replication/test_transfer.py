@@ -227,7 +227,7 @@ def test_a_client_outlasts_its_timeout_while_the_donor_hashes(monkeypatch: pytes
 
 def test_a_download_ends_when_its_silent_donor_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel of a frozen host still accepts connections."""
-    monkeypatch.setattr("outlast.replication.transfer.client._LEFT_S", 0.2)
+    monkeypatch.setattr("outlast.replication.transfer.client._DONORS_GONE_WAIT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(TransferError, match="no data received"):
         donors = [Donor("g0", f"127.0.0.1:{frozen.getsockname()[1]}", TOKEN)]
         fetch(donors, NAME, io_s=1000.0, stall_s=1000.0, has_left=lambda name: name == "g0")

@@ -33,7 +33,7 @@ from outlast.state.checkpoint.serialization import dtype_named
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""
 _PAUSE_S = 0.02
-_LEFT_S = 3.0
+_DONORS_GONE_WAIT_S = 3.0
 """How long a download waits for data once all donors have left the job. One that is stopping still sends it."""
 _STREAMS = 2
 """Connections per sending peer, so that one chunk arrives while another is hashed."""
@@ -295,7 +295,8 @@ class _Download:
                     problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
                     raise TransferError(problems or "no peer is available to send the state")
                 remaining = [donor.name for donor in donors if donor.name not in self._errors]
-                limit_s = min(self._stall_s, _LEFT_S) if remaining and all(map(has_left, remaining)) else self._stall_s
+                are_gone = remaining and all(map(has_left, remaining))
+                limit_s = min(self._stall_s, _DONORS_GONE_WAIT_S) if are_gone else self._stall_s
                 if time.monotonic() > self._progress_at + limit_s:
                     self._shut_down()
                     raise TransferError(f"no data received from any peer for {limit_s:g} s")
