@@ -4,9 +4,10 @@
     python bench/kills.py [--kills 8] [--every 15]
 
 Each job trains the same model on the same number of groups: first undisturbed, and then with a SIGKILL of a random
-group every --every seconds. The group's launcher restarts it immediately. outlast runs twice: under `outlast launch`,
-and like torchtitan with one torchrun per group, where a restart repeats all imports. Prints one JSON line with these
-values for each job:
+group every --every seconds. The group's launcher restarts it immediately. torchtitan runs twice, on outlast and on
+torchft, with the same config, torchft's lighthouse and one torchrun per group, where a restart repeats all imports.
+The built-in trainer runs under `outlast launch`, which forks a replacement, so it isn't comparable with those.
+Prints one JSON line with these values for each job:
 
     goodput       committed sequences per second with kills, relative to `calm`
     calm          committed sequences per second without kills
@@ -79,40 +80,32 @@ class OutlastJob:
         return not audit(read_events(self.run_dir)).broken
 
 
-def start_outlast(work: Workload, directory: Path, stack: ExitStack, torchrun: bool = False) -> OutlastJob:
-    """Start the built-in trainer with `outlast launch`, or with one torchrun per group."""
+def start_built_in(work: Workload, directory: Path, stack: ExitStack) -> OutlastJob:
+    """Start the built-in trainer with `outlast launch`."""
     make_corpus(directory, work.vocab)
-    name = "torchrun" if torchrun else "launch"
-    job = OutlastJob(directory / name, work.batch * work.groups)
-    arguments = settings(work, directory / "corpus")
-    arguments += ["--metrics.digest_every=1", "--fault_tolerance.min_replica_size=1"]
-    outlast = [sys.executable, "-m", "outlast.cli"]
-    if not torchrun:
-        command = [*outlast, "launch", f"--groups={work.groups}", f"--run-dir={job.run_dir}", *arguments]
-        _start(command, directory / f"{name}.log", {}, stack)
-        return job
-    address = f"127.0.0.1:{free_port()}"
-    env = {"OUTLAST_TOKEN": "bench", "TORCHFT_LIGHTHOUSE": f"http://{address}"}
-    _start([*outlast, "lighthouse", f"--bind={address}"], directory / "lighthouse.log", {}, stack)
-    arguments += ["--fault_tolerance.enable", f"--fault_tolerance.group_size={work.groups}"]
-    for group in range(work.groups):
-        command = [sys.executable, "-m", "outlast.torchrun", "--nproc-per-node=1", "--max-restarts=1000"]
-        command += ["-m", "outlast.ft.train", f"--job.run_dir={job.run_dir}", *arguments]
-        command += [f"--fault_tolerance.replica_id={group}"]
-        _start(command, directory / f"{name}{group}.log", env, stack)
+    job = OutlastJob(directory / "built-in", work.batch * work.groups)
+    command = [sys.executable, "-m", "outlast.cli", "launch", f"--groups={work.groups}", f"--run-dir={job.run_dir}"]
+    command += settings(work, directory / "corpus")
+    command += ["--metrics.digest_every=1", "--fault_tolerance.min_replica_size=1"]
+    _start(command, directory / "built-in.log", {}, stack)
     return job
 
 
-class TorchtitanJob:
-    """A torchtitan job: torchft's lighthouse, and one torchrun per group that restarts its trainer."""
+def start_torchtitan(work: Workload, directory: Path, stack: ExitStack, peer: Peer, on_outlast: bool) -> Job:
+    """Start torchft's lighthouse, and one torchrun per group that restarts torchtitan's trainer."""
+    run_dir, port = directory / ("outlast" if on_outlast else "torchft"), free_port()
+    _start(peer.lighthouse_command(port), run_dir.with_suffix(".lighthouse.log"), {}, stack)
+    for group in range(work.groups):
+        command = peer.train_command(run_dir, group, max_restarts=1000, on_outlast=on_outlast)
+        _start(command, run_dir.with_suffix(f".g{group}.log"), peer.env(work, port), stack)
+    return OutlastJob(run_dir, work.batch * work.groups) if on_outlast else TorchftJob(run_dir, work.batch)
 
-    def __init__(self, work: Workload, directory: Path, stack: ExitStack, peer: Peer) -> None:
-        self.run_dir, self.batch = directory / "torchtitan", work.batch
-        port = free_port()
-        _start(peer.lighthouse_command(port), directory / "torchft_lighthouse.log", {}, stack)
-        for group in range(work.groups):
-            command = peer.train_command(self.run_dir, group, max_restarts=1000)
-            _start(command, directory / f"torchtitan{group}.log", peer.env(work, port), stack)
+
+class TorchftJob:
+    """A job that torchtitan runs on torchft in `run_dir`, with `batch` sequences per group and step."""
+
+    def __init__(self, run_dir: Path, batch: int) -> None:
+        self.run_dir, self.batch = run_dir, batch
 
     def pid(self, group: int) -> int:
         records = read_step_log(self.run_dir, group)
@@ -198,16 +191,16 @@ def main() -> int:
     peer = None if args.skip_peer else require_peer(parser)
     with tempfile.TemporaryDirectory(prefix="outlast-kills-") as temporary:
         directory = (args.folder or Path(temporary)).absolute()
-        for old in (directory / "launch", directory / "torchrun", directory / "torchtitan"):
+        for old in (directory / "built-in", directory / "outlast", directory / "torchft"):
             shutil.rmtree(old, ignore_errors=True)
         directory.mkdir(parents=True, exist_ok=True)
         with ExitStack() as stack:
-            result["outlast"] = measure(start_outlast(work, directory, stack), args)
-        with ExitStack() as stack:
-            result["outlast, torchrun"] = measure(start_outlast(work, directory, stack, torchrun=True), args)
-        if peer:
-            with ExitStack() as stack:
-                result["torchtitan"] = measure(TorchtitanJob(work, directory, stack, peer), args)
+            result["built-in trainer"] = measure(start_built_in(work, directory, stack), args)
+        for name in ("outlast", "torchft"):
+            if peer:
+                with ExitStack() as stack:
+                    job = start_torchtitan(work, directory, stack, peer, on_outlast=name == "outlast")
+                    result[f"torchtitan on {name}"] = measure(job, args)
     print(json.dumps(result | {"groups": args.groups, "every": args.every}))
     return 0
 

@@ -36,10 +36,16 @@ class Peer:
         flags = ["--min_replicas=1", "--quorum_tick_ms=100", "--join_timeout_ms=10000", f"--bind=127.0.0.1:{port}"]
         return [str(self.python.parent / "torchft_lighthouse"), *flags]
 
-    def train_command(self, directory: Path, group: int = 0, ranks: int = 1, max_restarts: int = 0) -> list[str]:
+    def train_command(
+        self, directory: Path, group: int = 0, ranks: int = 1, max_restarts: int = 0, on_outlast: bool = False
+    ) -> list[str]:
         """Return the torchrun command for one group, or for a plain run. It needs the variables from `env`."""
         command = [str(self.python.parent / "torchrun"), f"--nproc-per-node={ranks}", f"--max-restarts={max_restarts}"]
         command += ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost:0", "--local-addr=127.0.0.1"]
+        if on_outlast:  # as docs/torchft.md describes
+            command += ["-m", "outlast.titan.train", "--module=job_config", "--config=benchmark"]
+            command += [f"--dump_folder={directory / 'dump'}", f"--fault_tolerance.replica_id={group}"]
+            return [*command, f"--outlast.job.run_dir={directory}"]
         return [*command, str(self.adapter_dir / "train.py"), str(directory), str(group)]
 
     def launch_command(self, directory: Path, work: Workload, options: Sequence[str] = ()) -> list[str]:
