@@ -49,7 +49,7 @@ spec:
       initContainers:
         # Example corpus: the image's Python standard library. Append paths to use your own text.
         - name: prepare
-          image: outlast:0.2.0-cuda
+          image: outlast:0.3.0-cuda
           imagePullPolicy: IfNotPresent
           command: [outlast, prepare]
           args: [--out, /scratch/corpus]
@@ -57,7 +57,7 @@ spec:
             - { name: scratch, mountPath: /scratch }
       containers:
         - name: outlast
-          image: outlast:0.2.0-cuda
+          image: outlast:0.3.0-cuda
           imagePullPolicy: IfNotPresent
           command: [outlast, launch]
           args:
