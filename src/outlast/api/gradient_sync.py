@@ -62,6 +62,8 @@ def checking_pipeline_scale(has_read_scale: Callable[[], bool]) -> Iterator[None
     """
     from torch.distributed.pipelining import PipelineStage  # slow to import
 
+    from outlast.parallel.torch_versions import forking_rng_in_shape_inference
+
     original = PipelineStage.scale_grads
 
     def scale_grads(stage: Any, grad_scale_factor: int) -> None:
@@ -72,5 +74,5 @@ def checking_pipeline_scale(has_read_scale: Callable[[], bool]) -> Iterator[None
             )
         original(stage, grad_scale_factor)
 
-    with replaced(PipelineStage, "scale_grads", scale_grads):
+    with replaced(PipelineStage, "scale_grads", scale_grads), forking_rng_in_shape_inference(PipelineStage):
         yield

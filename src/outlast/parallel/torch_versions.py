@@ -1,4 +1,4 @@
-"""What differs between the supported versions of torch. A rank imports this only if it may use NCCL.
+"""What differs between the supported versions of torch. A rank imports this only for NCCL or a pipeline.
 
 From 2.15 the default NCCL backend is `nccl2`. It binds a GPU when it is created, whereas the older one takes that of
 its first tensor. Both can be aborted without ending the process, and have no watchdog if their waits are blocking.
@@ -8,6 +8,7 @@ its first tensor. Both can be aborted without ending the process, and have no wa
 
 import os
 import signal
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import partialmethod
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from outlast.utils.patching import replaced
 from outlast.utils.signals import STOP_SIGNALS
 
 reduce_scatter_single = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
@@ -42,6 +44,21 @@ def create_backend(store: dist.Store, rank: int, size: int, device: torch.device
         return dist.ProcessGroupNCCL2(store, rank, size, options, device)
     os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(timeout.total_seconds())))
     return dist.ProcessGroupNCCL(store, rank, size, options)
+
+
+def forking_rng_in_shape_inference(stage_class: type) -> AbstractContextManager[None]:
+    """Return a context manager in which a pipeline's extra forward pass in its first step doesn't advance the RNGs.
+
+    Releases that lack `PipelineStage._shape_inference` ensure that themselves.
+    """
+    if not (original := getattr(stage_class, "_shape_inference", None)):
+        return nullcontext()
+
+    def shape_inference(stage: Any, *args: Any, **kwargs: Any) -> Any:
+        with torch.random.fork_rng([stage.device] if torch.device(stage.device).type == "cuda" else []):
+            return original(stage, *args, **kwargs)
+
+    return replaced(stage_class, "_shape_inference", shape_inference)
 
 
 def configure_torchrun(shutdown_timeout_s: int) -> list[str]:

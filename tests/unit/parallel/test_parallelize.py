@@ -53,6 +53,7 @@ def test_sharded_model_has_the_same_initial_weights(ranks: int, results: dict[in
 
 
 @pytest.mark.full
+@pytest.mark.skipif(torch.__version__ < (2, 13), reason="older releases, such as 2.9, don't name these threads")
 def test_gloo_threads_use_batch_scheduling(results: dict[int, dict[str, Any]]) -> None:
     assert set(results[2]["policies"]) == {os.SCHED_BATCH}
 
