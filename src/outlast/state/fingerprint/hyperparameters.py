@@ -41,7 +41,10 @@ _GENERATED = re.compile(
 )
 """Matches paths, addresses, dates, times and random identifiers, which fingerprints omit."""
 _CLOCK = re.compile(r"(^|_)(time|start|started|t0|tic|clock|now|created|last)(_|$)")
-NOT_SETTINGS = ("training", "inplace", "gradient_checkpointing", "allow_zero_length_dataloader_with_multiple_devices")
+NOT_SETTINGS = (
+    *("training", "inplace", "gradient_checkpointing", "peft_version"),
+    "allow_zero_length_dataloader_with_multiple_devices",
+)
 """Attributes of libraries' modules that are neither compared nor listed as omitted."""
 _CONFIG_CLASS = re.compile(r"(Config|Args|Arguments|Params|Settings|Options|Namespace)$")
 

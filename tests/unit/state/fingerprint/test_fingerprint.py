@@ -178,6 +178,12 @@ def test_omitted_settings_are_listed() -> None:
     assert omitted_settings(objects) == ["Sequential.began", "hparams.out", "hparams.run_id"]
 
 
+def test_an_adapters_own_version_is_not_listed_as_omitted() -> None:
+    from peft import LoraConfig
+
+    assert omitted_settings([nn.Linear(1, 1), FingerprintEntries({}, {"peft_config": LoraConfig()})]) == []
+
+
 @dataclasses.dataclass(slots=True)
 class Record:
     value: Any
