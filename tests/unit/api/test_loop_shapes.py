@@ -180,7 +180,7 @@ def test_libraries_take_the_step_for_a_number(tmp_path, capsys):
     import pandas as pd
     from matplotlib.figure import Figure
 
-    model, axes, table = nn.Linear(1, 1), Figure().subplots(), pd.DataFrame(columns=["loss"])
+    model, axes = nn.Linear(1, 1), Figure().subplots()
     with outlast.run(tmp_path, model, steps=2) as run:
         for step in run:
             for _ in step:
@@ -188,19 +188,21 @@ def test_libraries_take_the_step_for_a_number(tmp_path, capsys):
             assert axes.scatter(step, 0.5).get_offsets().tolist() == [[int(step), 0.5]]
             assert axes.plot(step, 0.5)[0].get_xydata().tolist() == [[int(step), 0.5]]
             axes.axvline(step)
-            table.loc[step] = step.loss
             assert pd.DataFrame([{"step": step}])["step"].tolist() == [int(step)]
             assert model.weight.grad == 1
-    assert table.index.tolist() == [1, 2] and "warning" not in "".join(capsys.readouterr())
+    assert "warning" not in "".join(capsys.readouterr())
 
 
 @pytest.mark.full
-def test_a_library_that_goes_by_the_type_of_the_step_fails_with_advice(tmp_path):
+@pytest.mark.parametrize(
+    "code", ['pd.DataFrame({"step": step}, index=[0])', "pd.Series({5: 0, 7: 0, 8: 0}).loc[step] = 0"]
+)
+def test_a_library_that_goes_by_the_type_of_the_step_fails_with_advice(tmp_path, code):
     import pandas as pd
 
     with pytest.raises(TypeError, match=r"pass int\(step\)"), outlast.run(tmp_path, nn.Linear(1, 1), steps=1) as run:
         for step in run:
-            pd.DataFrame({"step": step}, index=[0])
+            exec(code, {"pd": pd, "step": step})
 
 
 def test_another_consumer_of_the_step_gets_a_warning(tmp_path, capsys):
