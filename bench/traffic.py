@@ -27,7 +27,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -40,13 +40,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from outlast.events import NullEventLog
-from outlast.gradients.accumulator import ExactAccumulator, Exchange, IncompleteStepError, Wait
-from outlast.gradients.chunk_exchange import ChunkExchange
+from outlast.gradients.accumulator import ExactAccumulator, Exchange, Wait
+from outlast.gradients.chunk_pipeline import ChunkPipeline
 from outlast.gradients.float_accumulator import make_accumulator
 from outlast.gradients.overlap import Background
 from outlast.gradients.share_accumulator import ShareAccumulator
 from outlast.gradients.shares import divide
-from outlast.gradients.term_exchange import TermExchange
 from outlast.parallel import Ranks
 from outlast.trainer import Trainer
 from outlast.trainer.config import load_config
@@ -145,25 +144,9 @@ def run_peer(like: ExactAccumulator | ShareAccumulator, exchange: Exchange) -> N
         sums.settle(exchange)
 
 
-@contextmanager
-def ignoring_stale_headers() -> Iterator[None]:
-    """Context manager in which messages' headers are read as usual, but may be zeros."""
-    original = ChunkExchange._read_headers
-
-    def read_headers(self: ChunkExchange, chunk: int, messages: Sequence[Tensor]) -> list[list[int]]:
-        with suppress(IncompleteStepError):
-            original(self, chunk, messages)
-        return [[0] * 4 for _ in messages]
-
-    def reduce_oldest(self: TermExchange, original: Any = TermExchange._reduce_oldest) -> None:
-        self._stamp = -self._scattering[0][0]
-        original(self)
-
-    with (
-        patch.object(ChunkExchange, "_read_headers", read_headers),
-        patch.object(TermExchange, "_reduce_oldest", reduce_oldest),
-    ):
-        yield
+def ignoring_stale_headers() -> AbstractContextManager[Any]:
+    """Return a context manager in which messages' headers are read as usual, but may be zeros."""
+    return patch.object(ChunkPipeline, "_check_stamps")
 
 
 def unfused_optimizer(*args: Any) -> torch.optim.Optimizer:

@@ -52,7 +52,7 @@ def install_fault_points() -> None:
         store(self)
         if self._schedule.sources:
             (FAULT_DIR / "reused").touch()
-        if self._schedule.is_speculative or self._schedule.sources:
+        if not self._opening.is_complete or self._schedule.sources:
             reach(f"chunk{len(self._buffer.final)}")
 
     def count(exchange: TermExchange, phase: str) -> None:
