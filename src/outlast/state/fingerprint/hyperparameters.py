@@ -43,6 +43,7 @@ _GENERATED = re.compile(
 _CLOCK = re.compile(r"(^|_)(time|start|started|t0|tic|clock|now|created|last)(_|$)")
 NOT_SETTINGS = (
     *("training", "inplace", "gradient_checkpointing", "peft_version"),
+    "base_model_name_or_path",  # the base model's weights are compared instead
     "allow_zero_length_dataloader_with_multiple_devices",
 )
 """Attributes of libraries' modules that are neither compared nor listed as omitted."""

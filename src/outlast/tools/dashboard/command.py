@@ -48,7 +48,7 @@ class StatusLine:
             f"{status['tokens_s']:,.0f} {status['target_name']}s/s" if status["tokens_s"] else "",
             f"groups {len(members)}" if status["state"] in ("training", "waiting") else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
-            status["why"],
+            status["why"] if status["why"] != status["state"] else "",
             *status["suspect"],
             status["damaged"],
         ]

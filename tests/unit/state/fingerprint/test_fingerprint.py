@@ -178,10 +178,11 @@ def test_omitted_settings_are_listed() -> None:
     assert omitted_settings(objects) == ["Sequential.began", "hparams.out", "hparams.run_id"]
 
 
-def test_an_adapters_own_version_is_not_listed_as_omitted() -> None:
+def test_an_adapters_version_and_base_name_are_not_listed_as_omitted() -> None:
     from peft import LoraConfig
 
-    assert omitted_settings([nn.Linear(1, 1), FingerprintEntries({}, {"peft_config": LoraConfig()})]) == []
+    config = LoraConfig(base_model_name_or_path="Qwen/Qwen2.5-7B")
+    assert omitted_settings([nn.Linear(1, 1), FingerprintEntries({}, {"peft_config": config})]) == []
 
 
 @dataclasses.dataclass(slots=True)
