@@ -94,4 +94,4 @@ def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
     assert (tmp_path / "laptop/result" / adapter).read_bytes() == (tmp_path / "undisturbed" / adapter).read_bytes()
     monkeypatch.chdir(tmp_path / "laptop")
     exec(code_block("spot", "merge_and_unload"), {})
-    assert (tmp_path / "laptop/merged/model.safetensors").exists()
+    assert {"model.safetensors", "tokenizer.json"} <= {file.name for file in (tmp_path / "laptop/merged").iterdir()}
