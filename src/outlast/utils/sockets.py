@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch.distributed import TCPStore  # pyright: ignore[reportPrivateImportUsage]
 
 _SIOCGIFADDR = 0x8915
+_MIN_MEASURED_BYTES = 1 << 16
 _OTHER_FILES = 100
 """The open files that a process needs besides its connections."""
 
@@ -339,9 +340,11 @@ def count_unanswered(sockets: dict[int, str], silent_s: float) -> int:
 def delivery_rate(sockets: dict[int, str]) -> int:
     """Return the sum of the sockets' latest throughputs in bytes per second, as the kernel has measured them.
 
-    A socket that had too little data to fill its link keeps its earlier, higher measurement.
+    A socket that had too little data to fill its link keeps its earlier, higher measurement. One that has hardly been
+    used is left out, because it has measured only its handshake.
     """
-    return sum(_tcp_info(fd, "<Q", 160)[0] for fd in [*sockets])
+    found = (_tcp_info(fd, "<Q32xQ", 120) for fd in [*sockets])
+    return sum(rate for num_acknowledged, rate in found if num_acknowledged >= _MIN_MEASURED_BYTES)
 
 
 class TrafficCounter:

@@ -48,3 +48,20 @@ def test_shut_down_ends_a_connection_but_spares_a_socket_that_reused_a_descripto
         second.sendall(b"open")
         assert (first_peer.recv(4), second_peer.recv(4)) == (b"", b"open")
         assert sockets.open_sockets().keys() == before.keys()
+
+
+def test_a_connection_has_a_delivery_rate_only_once_it_has_carried_data() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        found = {client.fileno(): sockets.open_sockets()[client.fileno()]}
+        with server.accept()[0] as peer:
+
+            def exchange() -> None:
+                for sender, receiver in ((client, peer), (peer, client)):  # the reply carries the acknowledgement
+                    sender.sendall(bytes(1024))
+                    receiver.recv(1024, socket.MSG_WAITALL)
+
+            exchange()
+            assert sockets.delivery_rate(found) == 0
+            for _ in range(100):
+                exchange()
+            assert sockets.delivery_rate(found) > 0
