@@ -59,7 +59,8 @@ def _graph_epsilon(outputs: Iterable[Any]) -> float:
             seen.add(node)
             nodes += (parent for parent, _ in node.next_functions)
             dtypes |= {each.dtype for each in node._input_metadata}
-            with suppress(RuntimeError):  # a compiled region is one node, whose saved tensors show its precision
+            # A compiled region is one node, whose saved tensors show its precision. Older torch doesn't expose them.
+            with suppress(RuntimeError, AttributeError):
                 dtypes |= {getattr(each.data, "dtype", None) for each in getattr(node, "_raw_saved_tensors", ())}
             is_convolution = type(node).__name__.startswith("ConvolutionBackward")
             flags = backends.cudnn.conv if is_convolution else backends.cuda.matmul

@@ -71,6 +71,8 @@ def test_the_sums_cover_each_element_once(size):
 
 @pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_autocast_is_observed(is_compiled):
+    if is_compiled and not hasattr(torch._C._autograd.SavedTensor, "data"):
+        pytest.skip("this torch doesn't expose a compiled region's saved tensors")
     model, found = nn.Linear(4, 4), []
 
     def step(x):
@@ -81,6 +83,23 @@ def test_autocast_is_observed(is_compiled):
     with observing_precision(found.append):
         (torch.compile(step, backend="aot_eager") if is_compiled else step)(torch.ones(2, 4))
     assert found == [torch.finfo(torch.float16).eps]
+
+
+def test_a_custom_function_that_saves_tensors_is_observed():
+    class Square(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            ctx.save_for_backward(x)
+            return x * x
+
+        @staticmethod
+        def backward(ctx, grad):
+            return 2 * grad * ctx.saved_tensors[0]
+
+    x, found = torch.tensor(3.0, requires_grad=True), []
+    with observing_precision(found.append):
+        Square.apply(x).backward()
+    assert x.grad == 6 and found == [torch.finfo(torch.float32).eps]
 
 
 def report(*hashes, loss=1.1, compilations=None):
