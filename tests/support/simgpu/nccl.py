@@ -2,7 +2,9 @@
 
 import os
 import sys
-from collections.abc import Sequence
+import threading
+from collections import deque
+from collections.abc import Callable
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -15,22 +17,62 @@ from simgpu.cuda_bindings import patch_torch_cuda
 _UNSUPPORTED_DTYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
 
 
-class StagedWork:
-    """A collective on host copies, whose result reaches the device tensors when the caller waits for it."""
+class AllToAllWork:
+    """An all-to-all on NCCL's own stream, which reads its input as late as NCCL may: when the caller waits for it.
 
-    def __init__(self, work: c10d.Work, outputs: Sequence[torch.Tensor], copies: Sequence[torch.Tensor]) -> None:
-        self._work = work
-        self._pending = [*zip(outputs, copies, strict=True)]
+    Args:
+        queue: The process group's collectives.
+        output: The tensor that receives the result.
+        source: The tensor to send. As in torch, this object keeps it only until `wait` begins.
+        start: Starts the all-to-all on Gloo, given the output and the input in host memory.
+    """
 
-    def is_completed(self) -> bool:
-        return self._work.is_completed()
+    def __init__(
+        self,
+        queue: "CollectiveQueue",
+        output: torch.Tensor,
+        source: torch.Tensor,
+        start: Callable[[torch.Tensor, torch.Tensor], c10d.Work],
+    ) -> None:
+        self._queue, self._output, self._start = queue, output, start
+        self._source: torch.Tensor | None = source
+        self._caller_stream = torch.cuda.current_stream(source.device)
+        self._received = torch.empty_like(output, device="cpu")
+        self._work: c10d.Work | None = None
 
     def wait(self, *timeout: timedelta) -> bool:
+        """Transfer the data, and block until it has arrived, as with `TORCH_NCCL_BLOCKING_WAIT`."""
+        with self._queue.lock:
+            while self._work is None:
+                oldest = self._queue.unsent.popleft()
+                oldest._send(releases_source=oldest is self)
         self._work.wait(*timeout)
-        while self._pending:
-            output, copy = self._pending.pop()
-            output.copy_(copy)
+        with torch.cuda.stream(self._queue.stream):
+            self._output.copy_(self._received)
+        self._queue.stream.synchronize()
         return True
+
+    def _send(self, releases_source: bool) -> None:
+        """Read the input on NCCL's stream, and pass it to Gloo."""
+        stream = self._queue.stream
+        with torch.cuda.stream(stream):
+            sent = self._source.clone()
+        if releases_source:
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
+            self._source = None
+            with torch.cuda.stream(self._caller_stream):
+                torch.empty(1, device=stream.device)  # a hazard if it could get the memory that is being read
+        with torch.cuda.stream(stream):
+            self._work = self._start(self._received, sent.cpu())
+
+
+class CollectiveQueue:
+    """A process group's stream, and the collectives that it hasn't sent yet. They are sent in the order of the calls."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.stream = torch.cuda.Stream(device)
+        self.unsent = deque[AllToAllWork]()
+        self.lock = threading.Lock()
 
 
 class _OptionsType(type):
@@ -45,7 +87,7 @@ class _OptionsType(type):
 class ProcessGroupNCCL(c10d.ProcessGroupGloo):
     """Gloo that torch registers for "cuda" alone, so that CPU tensors are rejected as they are with NCCL.
 
-    The collectives that outlast calls on this object bypass the dispatcher, so they copy their tensors to the host.
+    Between groups, outlast calls `alltoall_base` on this object, which bypasses the dispatcher.
     """
 
     class Options(metaclass=_OptionsType):
@@ -60,17 +102,20 @@ class ProcessGroupNCCL(c10d.ProcessGroupGloo):
         if "SIMGPU_NCCL2" in os.environ:
             _check_binding(device_id or _default_device(rank, sys._getframe(1).f_locals))
         super().__init__(store, rank, size, options._timeout)
+        self._queue: CollectiveQueue | None = None
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Do nothing, since Gloo has connected already."""
 
-    def allreduce(self, tensors: Sequence[torch.Tensor], options: Any) -> StagedWork:
-        copies = [*map(_to_host, tensors)]
-        return StagedWork(super().allreduce(copies, options), tensors, copies)
-
-    def alltoall_base(self, output: torch.Tensor, source: torch.Tensor, *args: Any) -> StagedWork:
-        copy = _to_host(output)
-        return StagedWork(super().alltoall_base(copy, _to_host(source), *args), [output], [copy])
+    def alltoall_base(self, output: torch.Tensor, source: torch.Tensor, *args: Any) -> AllToAllWork:
+        _check_tensor(output)
+        _check_tensor(source)
+        self._queue = self._queue or CollectiveQueue(source.device)
+        self._queue.stream.wait_stream(torch.cuda.current_stream(source.device))
+        on_gloo = super().alltoall_base
+        work = AllToAllWork(self._queue, output, source, lambda received, sent: on_gloo(received, sent, *args))
+        self._queue.unsent.append(work)
+        return work
 
 
 def _default_device(rank: int, caller: dict[str, Any]) -> torch.device:
@@ -88,15 +133,14 @@ def _check_binding(device: torch.device) -> None:
         raise RuntimeError(f"ProcessGroupNCCL is bound to device {device} but is used on cuda:{current}")
 
 
-def _to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a copy of a tensor that NCCL accepts, or raise NCCL's error."""
+def _check_tensor(tensor: torch.Tensor) -> None:
+    """Raise NCCL's error for a tensor that it doesn't accept."""
     if not tensor.is_cuda:
         raise ValueError("Tensors must be CUDA and dense")
     if not tensor.is_contiguous():
         raise ValueError("Tensors must be contiguous")
     if tensor.dtype in _UNSUPPORTED_DTYPES:
         raise TypeError(f"Input tensor data type is not supported for NCCL process group: {tensor.dtype}")
-    return tensor.cpu()
 
 
 def install() -> None:

@@ -88,7 +88,8 @@ class CrossGroupTransport:
         self._sockets: dict[int, str] = {}
         self._joining: Callable[[], dict[int, str]] | None = None  # during a rendezvous: returns its sockets so far
         self._connected = futures.Future[None]()
-        self._pending: list[futures.Future[str]] = []
+        self._pending: dict[futures.Future[str], Sequence[torch.Tensor]] = {}
+        """The operations that have neither succeeded nor been aborted, each with the buffers that NCCL uses for it."""
         self._swaps, self._rates, self._is_fast = 0, deque[int](maxlen=3), False
         self.traffic = TrafficCounter().total
         """Returns the bytes that this process has sent and received."""
@@ -196,12 +197,12 @@ class CrossGroupTransport:
         if group is None:  # another thread has seen a failure
             raise TransportError("the process group was aborted")
         peers = [(me + i) % self.size for i in range(1, self.size)]
-        ready = None
+        ready, nccl_buffers = None, ()
         if nccl:  # point-to-point NCCL sends would wait for each other
             sizes = [[0 if r == me else len(t) for r, t in enumerate(ts)] for ts in (take, give)]
             out, outgoing = take[me].new_empty(sum(sizes[0])), torch.cat([t for r, t in enumerate(give) if r != me])
             operations = (each.alltoall_base(out, outgoing, *sizes, AllToAllOptions()) for each in [nccl.backend])
-            received = dict(enumerate(out.split(sizes[0])))
+            received, nccl_buffers = dict(enumerate(out.split(sizes[0]))), (out, outgoing)
         else:
             self._swaps += 1  # so that a late message can't be mistaken for another
             sent, received = [give[r] for r in peers], {r: take[r] for r in peers}
@@ -209,7 +210,7 @@ class CrossGroupTransport:
                 sent, ready = self._copies.start_copies(sent)
                 received = {r: self._copies.buffer_for(t) for r, t in received.items()}
             operations = group.swap(zip(peers, sent, strict=True), received.items(), self._swaps, self._is_fast)
-        wait = self._start(operations, timeout_s, ready)
+        wait = self._start(operations, timeout_s, ready, nccl_buffers)
 
         def wait_and_copy() -> None:
             wait()
@@ -219,8 +220,24 @@ class CrossGroupTransport:
 
         return wait_and_copy
 
-    def _start(self, operations: Iterable[Work], timeout_s: float, ready: Callable[[], None] | None = None) -> Wait:
-        """Start a generator's operations, after `ready()` if it is given, and return a function that waits for them."""
+    def _start(
+        self,
+        operations: Iterable[Work],
+        timeout_s: float,
+        ready: Callable[[], None] | None = None,
+        nccl_buffers: Sequence[torch.Tensor] = (),
+    ) -> Wait:
+        """Start a generator's operations, and return a function that waits for them.
+
+        Args:
+            operations: Starts an operation each time it is advanced.
+            timeout_s: The time limit for each operation.
+            ready: Blocks until the operations may start.
+            nccl_buffers: The tensors that NCCL reads or writes. They are kept until the operations have succeeded, or
+                until `cancel` has aborted them. torch releases an input when `wait()` begins, which is safe only if
+                the stream that allocated it is the one that waits. Here a side stream waits, so the next tensor on
+                the training stream could overwrite the data that is being sent.
+        """
         pending = _PendingOperations(self._group, self._nccl, self._sockets, timedelta(seconds=timeout_s))
         if not ready:
             pending.begin(operations)
@@ -238,13 +255,13 @@ class CrossGroupTransport:
                 return first_line(e)
 
         # Wait in a separate thread, so that this one can handle signals and abandon the operations.
-        self._pending.append(future := self._threads.submit(run))
+        future = self._threads.submit(run)
+        self._pending[future] = nccl_buffers
 
         def wait() -> None:
             if error := self._wait_for(future):
                 raise TransportError(error)
-            with suppress(ValueError):  # another thread has cancelled
-                self._pending.remove(future)
+            self._pending.pop(future, None)  # another thread may have cancelled
 
         return wait
 
@@ -302,9 +319,9 @@ class CrossGroupTransport:
         shut_down(self._sockets)  # the peers see this
         if self._nccl:
             self._nccl.abort()
-        while futures.wait(self._pending, 0.002).not_done and (self._nccl or any_open(self._sockets)):
+        while futures.wait(list(self._pending), 0.002).not_done and (self._nccl or any_open(self._sockets)):
             pass
-        self._pending, self._sockets, self._group, self._nccl = [], {}, None, None
+        self._pending, self._sockets, self._group, self._nccl = {}, {}, None, None
         self.rank, self.size = 0, 1
 
 
