@@ -197,7 +197,7 @@ def qlora(h: Harness) -> None:
     h.require_gpu_and("bitsandbytes", "peft", "trl")
     os.environ.update(HF_HUB_OFFLINE="1", USE_HUB_KERNELS="NO")  # nothing is downloaded
     save_tiny_llama(model := h.out / "qlora-model")
-    script = HERE.parent / "tests" / "support" / "qlora.py"
+    script = HERE.parent / "tests" / "programs" / "qlora.py"
     launch = [script, "--data-parallel=2", "--fault_tolerance.min_replica_size=2"]
     h.run_script("qlora", *launch, "--", str(model))
     h.run_script(

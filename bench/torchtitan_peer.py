@@ -57,7 +57,7 @@ class Peer:
 
     def env(self, work: Workload, lighthouse_port: int = 0) -> dict[str, str]:
         """Return the environment variables with which the adapter finds torchtitan and the workload."""
-        paths = [self.adapter_dir, ROOT / "tests/support", *OVERLAYS, os.environ.get("PYTHONPATH")]
+        paths = [self.adapter_dir, *OVERLAYS, os.environ.get("PYTHONPATH")]
         return {
             "PEER_WORKLOAD": json.dumps(asdict(work)),
             "OMP_NUM_THREADS": str(work.threads),

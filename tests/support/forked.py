@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from paths import ROOT, SUPPORT
+from paths import PROGRAMS_DIR, ROOT, SUPPORT
 
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.utils.user_program import note_start
@@ -248,7 +248,7 @@ def _run(words: list[str]) -> None:
     flags, (target, *args) = words[:at], words[at + (words[at] == "-m") :]
     paths = [str(Path.cwd()) if words[at] == "-m" else str(Path(target).resolve().parent)] * ("-P" not in flags)
     paths += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    sys.path[:] = [*paths, *(p for p in sys.path if p not in ("", str(SUPPORT), str(ROOT)))]
+    sys.path[:] = [*paths, *(p for p in sys.path if p not in ("", str(PROGRAMS_DIR), str(SUPPORT), str(ROOT)))]
     sys.argv = [target, *args]
     note_start()  # as `import outlast` does in a new interpreter
     if words[at] == "-m":

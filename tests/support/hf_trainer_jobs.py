@@ -12,11 +12,11 @@ from pathlib import Path
 
 import forked
 from manual import code_block
+from paths import PROGRAMS_DIR, ROOT
 
 from outlast.errors import EXIT_REFUSED
 
-SCRIPT = Path(__file__).with_name("hf_trainer.py")
-ROOT = SCRIPT.parents[2]
+SCRIPT = PROGRAMS_DIR / "hf_trainer.py"
 EXAMPLE = ROOT / "examples/finetune/answers.py"
 ACCELERATE_PREAMBLE = """\
 import outlast

@@ -93,5 +93,6 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, int, int]:
     if code != pytest.ExitCode.TESTS_FAILED or not failures.to_retry:
         return code
     print("Retrying timing-sensitive tests serially:", *failures.to_retry, sep="\n  ", flush=True)
-    command = [sys.executable, "-m", "pytest", "-m", config.option.markexpr, *failures.to_retry]
+    options = [arg for arg in config.invocation_params.args if arg in ("--release", "--full")]  # they add cases
+    command = [sys.executable, "-m", "pytest", *options, *failures.to_retry]
     return subprocess.call(command, cwd=config.rootpath)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from job_server import JobServer
-from paths import ROOT, SUPPORT
+from paths import PROGRAMS_DIR, ROOT, SUPPORT
 from simgpu.device import DEVICE
 from simgpu.monitor import SITE
 
@@ -40,7 +40,7 @@ def interpreter(version: str) -> tuple[str, dict[str, str]]:
 
     The last is 0.3 in the environment of 0.4, where its pipeline and its default `spmd_backend` work.
     """
-    paths = [ROOT / "src", SUPPORT, *{"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": ()}[version]]
+    paths = [ROOT / "src", PROGRAMS_DIR, SUPPORT, *{"0.3": OVERLAYS, "0.3-new-torch": OVERLAYS[:1], "0.4": ()}[version]]
     paths += [SITE] * (DEVICE == "cuda")
     env = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     env |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}

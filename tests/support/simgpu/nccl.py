@@ -67,7 +67,7 @@ class AllToAllWork:
 
 
 class CollectiveQueue:
-    """A process group's stream, and the collectives that it hasn't sent yet. They are sent in the order of the calls."""
+    """A process group's stream, and the collectives that it has yet to send, in the order of the calls."""
 
     def __init__(self, device: torch.device) -> None:
         self.stream = torch.cuda.Stream(device)

@@ -17,30 +17,30 @@ from simgpu.monitor import Monitor
 from simgpu.runner import Runner
 
 ALSO_ON_GPU = (
-    "tests/integration/faults/",
-    "tests/integration/titan/test_launch.py",
-    "tests/integration/titan/test_trainer.py",
-    "tests/parity/test_parity.py",
+    "faults/",
+    "titan/test_launch.py",
+    "titan/test_trainer.py",
+    "parity/test_parity.py",
 )
-"""The tests that get the marker `also_on_gpu`, by the start of their ids."""
+"""The tests that get the marker `also_on_gpu`, by the start of their ids below the directory of a tier."""
 ONLY_ON_CPU = (
     # Their scripts keep the model on the CPU.
-    "tests/integration/faults/test_outliers.py",
-    "tests/integration/faults/test_mixed_hardware.py::test_other_front_ends[transformers]",
-    "tests/integration/faults/test_mixed_hardware.py::test_other_front_ends[lightning]",
-    "tests/integration/faults/test_mixed_hardware.py::test_the_leader_decides",
-    "tests/integration/faults/test_slow_microbatch.py::test_launch_keeps_restarting_a_script_that_times_out_in_its_first_microbatch",
-    "tests/integration/faults/test_slow_microbatch.py::test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_works",
+    "faults/test_outliers.py",
+    "faults/test_mixed_hardware.py::test_other_front_ends[transformers]",
+    "faults/test_mixed_hardware.py::test_other_front_ends[lightning]",
+    "faults/test_mixed_hardware.py::test_the_leader_decides",
+    "faults/test_slow_microbatch.py::test_launch_keeps_restarting_a_script_that_times_out_in_its_first_microbatch",
+    "faults/test_slow_microbatch.py::test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_works",
     # It trains in a fork of pytest.
-    "tests/integration/faults/test_rollback.py::test_a_run_whose_last_checkpoint_is_lost_is_not_finished",
+    "faults/test_rollback.py::test_a_run_whose_last_checkpoint_is_lost_is_not_finished",
     # It hides the GPUs.
-    "tests/integration/titan/test_launch.py::test_config_without_a_gpu",
+    "titan/test_launch.py::test_config_without_a_gpu",
     # The CPU build's profiler can't time a GPU, and raises an exception internally for every operator.
-    "tests/integration/titan/test_trainer.py::test_leaders_share_one_wandb_run",
+    "titan/test_trainer.py::test_leaders_share_one_wandb_run",
     # It has more ranks than there are GPUs.
-    "tests/integration/faults/test_multi_rank.py::test_ten_ranks",
+    "faults/test_multi_rank.py::test_ten_ranks",
     # These test the tests.
-    "tests/parity/test_parity.py::test_a_few_dozen_programs_catch_a_planted_fault",
+    "parity/test_parity.py::test_a_few_dozen_programs_catch_a_planted_fault",
 )
 """The exceptions to `ALSO_ON_GPU`."""
 DEFAULT_GPUS = 8
@@ -71,7 +71,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Add the markers before pytest selects by them."""
     reason = build.unavailable_reason() if config.option.simulated_gpu else ""
     for item in items:
-        if item.nodeid.startswith(ALSO_ON_GPU) and not item.nodeid.startswith(ONLY_ON_CPU):
+        name = item.nodeid.split("/", 2)[-1]  # without tests/TIER/
+        if name.startswith(ALSO_ON_GPU) and not name.startswith(ONLY_ON_CPU):
             item.add_marker("also_on_gpu")
         if reason:
             item.add_marker(pytest.mark.skip(reason))

@@ -144,7 +144,7 @@ class Runner:
             self._server = Server(os.environ | self.environment())
         variables = os.environ | self.environment(gpus) | dict(env or {})
         if module:  # it may import what a test can
-            variables["PYTHONPATH"] += os.pathsep.join(map(str, ["", ROOT, ROOT / "tests", SUPPORT]))
+            variables["PYTHONPATH"] += os.pathsep.join(map(str, ["", ROOT]))
         cwd.mkdir(parents=True, exist_ok=True)
         kernels_before = self._monitor.backward_kernels()
         with tempfile.NamedTemporaryFile() as out:

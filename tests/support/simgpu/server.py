@@ -71,7 +71,7 @@ def run_job(
 def main() -> None:
     """Serve jobs until stdin ends."""
     die_with_parent(int(sys.argv[1]))
-    sys.path += [str(ROOT), str(ROOT / "tests")]
+    sys.path += [str(ROOT)]
     replies = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # an import may print
     for line in sys.stdin:

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from hosts import Cluster
+from paths import PROGRAMS_DIR
 from runs import Shell, alive, eventually
 from s3_hosts import MINIO, MOTO, SEAWEEDFS, STORE, S3Hosts
 
@@ -317,7 +318,7 @@ class Pool:
         origin = f"the disk of the {stale!r} run" if stale else disk.name if disk else "an empty disk"
         if disk is None:
             (disk := self.directory / f"disk{machine}").mkdir()
-            shutil.copy(Path(__file__).with_name("train.py"), disk)
+            shutil.copy(PROGRAMS_DIR / "soak_train.py", disk / "train.py")
         if stale:
             shutil.copytree(self._stale_disks[stale], disk, dirs_exist_ok=True)
         env = self._s3.env | {

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
+from cases import in_full
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -108,27 +109,28 @@ def _without_retained_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gradients, "RETAINED_BYTES", 0)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("compute", "options", "falls_back"),
     [
         (reported, {}, False),
-        (reported, {"dtype": torch.bfloat16}, False),
-        (reported, {"dtype": torch.bfloat16, "exact": False}, False),
-        (reported, {"dtype": torch.float64}, False),
-        (reported, {"set_to_none": False}, False),
-        (plain, {"check": False}, False),
-        (scaled, {}, False),
-        (counted_afterwards, {}, False),
-        (counted_afterwards, {"check": False}, True),
-        (two_passes, {}, True),
-        (two_passes_later, {}, True),
-        (cleared_between_passes, {}, True),
-        (reentrant_and_shared, {"check": False}, True),
-        (clipped, {}, True),
-        (clipped, {"check": False}, True),
-        (clipped_later, {}, True),
-        (edited_through_data, {}, True),
+        *in_full(
+            (reported, {"dtype": torch.bfloat16}, False),
+            (reported, {"dtype": torch.bfloat16, "exact": False}, False),
+            (reported, {"dtype": torch.float64}, False),
+            (reported, {"set_to_none": False}, False),
+            (plain, {"check": False}, False),
+            (scaled, {}, False),
+            (counted_afterwards, {}, False),
+            (counted_afterwards, {"check": False}, True),
+            (two_passes, {}, True),
+            (two_passes_later, {}, True),
+            (cleared_between_passes, {}, True),
+            (reentrant_and_shared, {"check": False}, True),
+            (clipped, {}, True),
+            (clipped, {"check": False}, True),
+            (clipped_later, {}, True),
+            (edited_through_data, {}, True),
+        ),
     ],
 )
 def test_the_result_is_bitwise_identical(

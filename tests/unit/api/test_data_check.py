@@ -59,7 +59,6 @@ def test_the_same_command_resumes_without_recomputing(tmp_path: Path):
     assert train(tmp_path)[1] == [(4, True), (5, True)]
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("finished", [False, True])
 def test_other_data_is_rejected_and_the_run_is_kept(tmp_path: Path, finished: bool, capsys: Any):
     expected, _ = train(tmp_path / "uninterrupted")

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from cases import in_release
 from torch import nn
 
 import outlast
@@ -75,10 +76,10 @@ def scaled(unit: Any, loss: torch.Tensor, n: int) -> None:
     unit.count(loss, n)
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("exact", [True, *in_release(False)])
 @pytest.mark.parametrize(
-    "recipes", [(direct, direct), (unscaled, direct), (divided, unscaled), (direct, scaled), (scaled, divided)]
+    "recipes",
+    [(direct, direct), *in_release((unscaled, direct), (divided, unscaled), (direct, scaled), (scaled, divided))],
 )
 def test_all_recipes_give_the_weighted_mean_over_all_backward_passes(tmp_path: Path, recipes: Any, exact: bool):
     model, weights = linear(), [3, 7, 1, 30]
@@ -111,9 +112,8 @@ def test_a_hook_sees_the_gradient_of_the_loss_itself(tmp_path: Path):
     assert all(a.equal(b) for a, b in zip(seen, expected, strict=True))
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("owner", ["parameter", "module", "activation"])
-@pytest.mark.parametrize("style", ["plain", "counted", "undivided"])
+@pytest.mark.parametrize("owner", ["parameter", *in_release("module", "activation")])
+@pytest.mark.parametrize("style", ["plain", *in_release("counted", "undivided")])
 def test_a_clamping_hook_matches_plain_pytorch_or_is_named(tmp_path: Path, capsys: Any, owner: str, style: str):
     def clamp(*args: Any) -> Any:
         return (args[1][0].clamp(-0.02, 0.02),) if owner == "module" else args[0].clamp(-0.02, 0.02)
@@ -207,6 +207,7 @@ def test_gradients_have_the_strides_dtype_and_layout_that_autograd_gives_them(tm
 
 # --- Ranges ----------------------------------------------------------------------------------------
 
+
 SCALES = [1e-25, 1e-12, 1.0, 1e9, 1e9, 1e22, 1e-3]
 
 
@@ -245,7 +246,6 @@ def train_with_changing_scale(run_dir: Path, stop: int = 0) -> tuple[list[Any], 
     return found, repeats
 
 
-@pytest.mark.full
 def test_the_range_follows_each_gradient_with_or_without_recomputing_and_across_a_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -290,7 +290,6 @@ def test_side_values_arrive_in_order_and_evaluation_losses_keep_their_precision(
 # --- Gradients from outside the microbatch loop ----------------------------------------------------
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("clears", ["after the update", "at the top", "in the microbatch"])
 def test_gradients_accumulate_over_steps_until_they_are_applied_or_cleared(tmp_path: Path, clears: str):
     def body(model: nn.Linear, optimizer: Any, step: int, microbatches: Any, backward: Any) -> None:

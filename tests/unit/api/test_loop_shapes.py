@@ -7,6 +7,7 @@ import loop_shapes
 import pytest
 import skipping_loop
 import torch
+from cases import by_check
 from loop_shapes import SHAPES, setup
 from torch import nn
 
@@ -34,8 +35,7 @@ def default_dtype():
     torch.set_default_dtype(torch.float32)
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize("name", by_check(["epochs"], full=SHAPES))
 def test_a_loop_matches_plain_pytorch_and_resumes_from_any_step(tmp_path, name):
     shape, is_half = SHAPES[name], name == "half_precision"
     torch.set_default_dtype(torch.float32 if is_half else torch.float64)
@@ -175,7 +175,6 @@ def test_gradients_without_a_loss_are_rejected(tmp_path, capsys):
     assert "microbatch 0 was skipped" in rejection(capsys, train)
 
 
-@pytest.mark.full
 def test_libraries_take_the_step_for_a_number(tmp_path, capsys):
     import pandas as pd
     from matplotlib.figure import Figure
@@ -193,7 +192,6 @@ def test_libraries_take_the_step_for_a_number(tmp_path, capsys):
     assert "warning" not in "".join(capsys.readouterr())
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "code", ['pd.DataFrame({"step": step}, index=[0])', "pd.Series({5: 0, 7: 0, 8: 0}).loc[step] = 0"]
 )

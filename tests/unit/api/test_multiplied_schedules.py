@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from cases import by_check
 from torch.optim import lr_scheduler as lr
 
 import outlast
@@ -42,8 +43,7 @@ def train(run_dir: Path, name: str, length: int, stop: int = 0, **limit: Any) ->
     return scheduler.get_last_lr()[0] / 0.1
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.parametrize("name", by_check(["OneCycleLR"], release=SCHEDULES))
 def test_a_schedule_sized_by_the_loader_is_rejected_with_a_length_that_works(tmp_path: Path, capsys: Any, name: str):
     with pytest.raises(SystemExit) as stop:
         train(tmp_path, name, 32, epochs=4)

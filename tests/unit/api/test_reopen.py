@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from cases import in_release
 from torch import nn
 
 import outlast
@@ -33,8 +34,7 @@ def script(run_dir: Path, end_at: int, steps: int = 4, **options: Any) -> tuple[
     return run.step, model.weight.tolist()
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("options", [{"resume": True}, {"steps": 5}], ids=str)
+@pytest.mark.parametrize("options", [{"resume": True}, *in_release({"steps": 5})], ids=str)
 def test_a_run_that_ended_early_is_reopened_only_on_request(tmp_path: Path, options: dict[str, Any]) -> None:
     ended = script(tmp_path / "run", end_at=2)
     assert ended[0] == 2 and script(tmp_path / "run", end_at=2) == ended

@@ -1,34 +1,10 @@
 """A resume must continue as the run would have, or say what differs."""
 
-import shutil
-
 import pytest
+from cases import in_release
 from tracked_scripts import train, train_until
 
-from outlast.audit import audit
 from outlast.errors import EXIT_REFUSED
-from outlast.events import read_events
-
-EDITS = {"data": {"setup": "dataset.x[4:] += 1"}, "computation": {"microbatch": "loss = loss.sqrt()"}}
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("name", EDITS)
-@pytest.mark.parametrize("crashes", [False, True])
-def test_an_edit_is_named_and_loses_nothing(tmp_path, capsys, name, crashes):
-    folder = tmp_path / "run"
-    if crashes:
-        train(folder, {}, checkpoint_every=6)
-        shutil.rmtree(folder / "checkpoints/step-00000012")
-    else:
-        train_until(folder, {}, 6)
-    with pytest.raises(SystemExit, match=str(EXIT_REFUSED)):
-        train(folder, EDITS[name])
-    error = capsys.readouterr().err
-    assert f"the {name} differs" in error and f"allow_change=[{name!r}]" in error
-    expected, copied = train(tmp_path / "undisturbed", {}), shutil.copytree(folder, tmp_path / "copy")
-    assert train(folder, {}) == expected and not audit(read_events(folder)).broken
-    assert train(copied, EDITS[name], allow_change=[name]) != expected
 
 
 def test_a_host_that_resumes_from_the_store_finds_state_that_was_not_saved(tmp_path, capsys):
@@ -40,8 +16,7 @@ def test_a_host_that_resumes_from_the_store_finds_state_that_was_not_saved(tmp_p
     assert "the computation differs" in capsys.readouterr().err
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("text", ["", "[1]", '{"6:0": 1}'])
+@pytest.mark.parametrize("text", ["", *in_release("[1]", '{"6:0": 1}')])
 def test_a_damaged_record_gives_a_notice(tmp_path, capsys, text):
     train_until(tmp_path, {}, 6)
     (tmp_path / "next_losses.json").write_text(text)
@@ -49,8 +24,7 @@ def test_a_damaged_record_gives_a_notice(tmp_path, capsys, text):
     assert "this resume can't be verified" in capsys.readouterr().out
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize(("noise", "check"), [(8e-6, True), (0.5, "buffers"), (0.5, False)])
+@pytest.mark.parametrize(("noise", "check"), [(8e-6, True), *in_release((0.5, "buffers"), (0.5, False))])
 def test_a_program_that_is_not_reproducible_is_told_once_and_resumes(tmp_path, capsys, noise, check):
     lines = {"microbatch": f"loss = loss * (1 + {noise} * random.SystemRandom().random())"}
     lines["setup"] = "model[0].weight.register_hook(lambda g: g * (1 + 1e-6 * torch.tensor([*os.urandom(3)])))"

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from cases import by_check, in_full
 from torch import nn
 
 import outlast
@@ -18,10 +19,9 @@ CLEARS: dict[str, Callable[[nn.Module], Any]] = {
 }
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("how", CLEARS)
-@pytest.mark.parametrize("where", ["top", "before backward", "between backwards", "after backward", "bottom"])
-@pytest.mark.parametrize("interval", [1, 3], ids=["applied", "kept"])
+@pytest.mark.parametrize("how", by_check(["none"], full=CLEARS))
+@pytest.mark.parametrize("where", ["top", *in_full("before backward", "between backwards", "after backward", "bottom")])
+@pytest.mark.parametrize("interval", [pytest.param(1, id="applied"), *in_full(pytest.param(3, id="kept"))])
 def test_clearing_matches_plain_pytorch(tmp_path: Path, how: str, where: str, interval: int):
     is_sparse = interval > 1 and how != "data"  # PyTorch ignores `.data.zero_()` on a sparse tensor
 

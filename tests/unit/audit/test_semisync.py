@@ -316,7 +316,6 @@ def test_a_violation_is_detected_and_described(name: str) -> None:
     assert invariant not in kept or not kept[invariant]
 
 
-@pytest.mark.full
 @settings(max_examples=100, deadline=None)
 @given(st.data())
 def test_any_altered_field_is_detected(data: st.DataObject) -> None:

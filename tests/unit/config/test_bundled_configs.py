@@ -32,7 +32,6 @@ def state_bytes(c: Config, ranks: int, vocab_size: int) -> float:
     return sum(local(t).nbytes for t in tensors) / ranks
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: file.stem)
 def test_config_is_valid_with_and_without_fault_tolerance(file: Path) -> None:
     for args in ([], ["--fault_tolerance.enable"]):

@@ -1,20 +1,14 @@
 """Config parsing and validation: TOML and flags round-trip, and invalid settings are rejected in one line."""
 
 import dataclasses
-import json
-import os
 import re
-import subprocess
-import sys
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from cases import in_release
 from paths import ROOT
 from runs import corpus
 
@@ -24,16 +18,10 @@ from outlast.config.parser import new_run_dir, take_config_file, with_long_names
 from outlast.config.reference import render_reference
 from outlast.errors import ConfigError
 from outlast.trainer.config import (
-    Checkpoint,
     Config,
     Data,
     FaultTolerance,
-    Job,
-    LRScheduler,
-    Metrics,
     Model,
-    Optimizer,
-    Training,
     Validation,
     check_config,
     load_config,
@@ -60,70 +48,6 @@ def error_for(args: Sequence[str], file: Path | None = None, cls: type[Config] =
 
 # --- Round trip ------------------------------------------------------------------------------------
 
-texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=12) | st.sampled_from(
-    [
-        "a \"quoted\" 'one'",
-        "two\nlines\r\n\ttab",
-        "back\\slash\\n",
-        "naïve ☃ 日本 \U0001f600",
-        "--x=1",
-        "#",
-        "\x00\x7f\x85",
-    ]
-)
-positive = st.floats(min_value=5e-324, allow_nan=False, allow_infinity=False)
-units = st.integers(1, 50)
-
-configs = st.builds(
-    Config,
-    job=st.builds(Job, run_dir=texts),
-    model=st.builds(Model, flavor=texts, dim=st.integers(0, 10**6), tie_embeddings=st.sampled_from(["yes", "no"])),
-    data=st.builds(Data, path=texts, tokenizer=texts),
-    training=st.builds(
-        lambda count, **keys: Training(global_batch_size=count * keys["local_batch_size"], **keys),
-        count=units,
-        local_batch_size=units,
-        seed=st.integers(0, 2**62),
-        accumulation=st.sampled_from(["exact", "float"]),
-        max_norm=st.just(0.0) | positive,
-    ),
-    optimizer=st.builds(Optimizer, lr=positive, beta1=st.floats(0, 1, exclude_max=True), eps=positive),
-    lr_scheduler=st.builds(LRScheduler, min_lr_factor=st.floats(0, 1)),
-    checkpoint=st.builds(Checkpoint, enable=st.booleans()),
-    fault_tolerance=st.builds(
-        FaultTolerance,
-        lighthouse=texts,
-        detection=st.sampled_from(["lan", "wan"]) | st.floats(0.1, 5),
-        join_timeout_ms=st.none() | st.integers(1000, 10**9),
-        group_size=units,
-    ),
-    metrics=st.builds(Metrics, enable_tensorboard=st.booleans()),
-)
-
-
-@pytest.mark.full
-@given(configs)
-@settings(max_examples=25, deadline=None)
-def test_config_round_trips_through_toml(config: Config):
-    with tempfile.TemporaryDirectory() as folder:
-        assert load_config(write_toml(Path(folder), to_toml(config))) == config
-
-
-@pytest.mark.full
-@given(configs)
-@settings(max_examples=15, deadline=None)
-def test_config_round_trips_through_flags(config: Config):
-    """Flags have the same names and types as TOML keys, in both the `--x=v` and `--x v` forms."""
-    args: list[str] = []
-    for section in dataclasses.fields(config):
-        for key, value in dataclasses.asdict(getattr(config, section.name)).items():
-            text = ",".join(value) if isinstance(value, tuple) else str(value)
-            if len(args) % 2 or isinstance(value, bool) or text.startswith("--"):
-                args.append(f"--{section.name}.{key}={text}")
-            else:
-                args += [f"--{section.name}.{key}", text]
-    assert load_config(None, args) == config
-
 
 def test_default_config_is_valid():
     assert load_config(None) == Config()
@@ -144,20 +68,21 @@ def test_last_repeated_flag_wins():
     assert load_config(None, ["--training.steps=9", "--training.steps=11"]).training.steps == 11
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "on"),
     [
         (["--checkpoint.enable"], True),
-        (["--checkpoint.enable=true"], True),
-        (["--checkpoint.enable=True"], True),
-        (["--checkpoint.enable", "true"], True),
-        (["--checkpoint.enable=false"], False),
-        (["--checkpoint.enable", "FALSE"], False),
-        (["--checkpoint.no-enable"], False),
-        (["--checkpoint.no_enable"], False),
-        (["--checkpoint.no-enable=false"], True),
-        (["--checkpoint.enable", "--training.steps=3"], True),
+        *in_release(
+            (["--checkpoint.enable=true"], True),
+            (["--checkpoint.enable=True"], True),
+            (["--checkpoint.enable", "true"], True),
+            (["--checkpoint.enable=false"], False),
+            (["--checkpoint.enable", "FALSE"], False),
+            (["--checkpoint.no-enable"], False),
+            (["--checkpoint.no_enable"], False),
+            (["--checkpoint.no-enable=false"], True),
+            (["--checkpoint.enable", "--training.steps=3"], True),
+        ),
     ],
 )
 def test_boolean_flags_accept_every_spelling(args: list[str], on: bool):
@@ -244,7 +169,6 @@ def test_unreadable_file_is_rejected(tmp_path: Path):
     assert "UTF-8" in error_for([], tmp_path / "latin.toml")
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
@@ -297,7 +221,6 @@ def test_allow_change_accepts_repeated_flags_and_lists():
             with_long_names(args)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
@@ -318,7 +241,6 @@ def test_invalid_fault_tolerance_settings_are_rejected(args: list[str], expected
     assert expected in error_for(["--fault_tolerance.enable", *(f"--fault_tolerance.{arg}" for arg in args)])
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "expected"),
     [
@@ -457,32 +379,6 @@ def test_default_run_directory_is_named_after_the_config():
 # --- The command -----------------------------------------------------------------------------------
 
 
-def outlast(*args: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    """Run the real command."""
-    command = [sys.executable, "-m", "outlast.cli", *args]
-    env = {**os.environ, "OUTLAST_CACHE": str(cwd), "COLUMNS": "80"}
-    return subprocess.run(command, capture_output=True, text=True, cwd=cwd, env=env, timeout=60, check=False)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(
-    "args",
-    [
-        ["nonsense"],
-        ["train", "--training.step=3"],
-        ["train", "--config", "absent.toml"],
-        ["train", "--training.steps=x"],
-    ],
-    ids=" ".join,
-)
-def test_command_reports_errors_in_one_line_on_stderr(args: list[str], tmp_path: Path):
-    done = outlast(*args, cwd=tmp_path)
-    assert done.returncode == 2
-    assert re.fullmatch(r"outlast: [^\n]+\n", done.stderr)
-    assert done.stdout == ""
-    assert not list(tmp_path.iterdir())  # a rejected run creates no run directory
-
-
 def test_invalid_model_sizes_are_rejected_in_one_line(tmp_path: Path, corpus: Path, capsys: pytest.CaptureFixture[str]):
     """The model validates these after torch is imported, but reports them like any other config error."""
     for setting, expected in [("flavor=9B", "did you mean 8B?"), ("dim=33", "model.dim = 33")]:
@@ -506,79 +402,16 @@ def test_cli_without_a_command_lists_the_commands(capsys: pytest.CaptureFixture[
     assert cli.main(["--version"]) == 0
 
 
-@pytest.mark.full
-def test_help_shows_every_field_with_its_description(tmp_path: Path):
-    """Every field must have a docstring, which is its help text."""
-    done = outlast("train", "--help", cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (0, "")
-    shown = " ".join(re.sub(r"[│╭╮╰╯─]", " ", done.stdout).split())
-    names = ("trainer/config/sections.py", "config/settings.py", "config/fault_tolerance.py", "config/alerts.py")
-    source = "".join((Path(cli.__file__).parent / name).read_text() for name in names)
-    for section in dataclasses.fields(Config):
-        for f in dataclasses.fields(type(getattr(Config(), section.name))):
-            assert f"--{section.name}.{f.name}" in shown, f.name
-            found = re.search(rf'\n    {f.name}: [^\n]*\n    """(.*?)"""', source, re.DOTALL)
-            assert found, f"{f.name} has no docstring"
-            assert " ".join(found[1].split()) in shown, f.name
-
-
 def test_config_reference_is_up_to_date():
     page = ROOT / "docs/config.md"
     command = "python -m outlast.config.reference docs/config.md"
     assert page.read_text() == render_reference(), f"the settings have changed: run `{command}` and commit the page"
 
 
-def test_config_command_inspects_a_config_without_running_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    """`outlast config` prints derived values, and with `--print` all settings as a loadable config."""
-    file = write_toml(tmp_path, "[training]\nsteps = 7\nseed = 3\n")
-    assert cli.main(["config", str(file), "--training.steps", "9", "--model.flavor=demo"]) == 0
-    output = capsys.readouterr().out
-    assert output.startswith(f"{file}: valid\n") and "9 steps of 6,144 tokens, 55,296 in total" in output
-    assert "6 microbatches per step" in output and "935,040 parameters" in output
-    assert "warning: the run ends during warm-up" in output, "warm-up takes 20 steps"
-
-    assert cli.main(["config", str(file), f"--data.path={tmp_path}/absent"]) == 0, "data may come later"
-    assert "but the run can't start yet: corpus " in capsys.readouterr().out
-
-    (tmp_path / "run").mkdir()
-    file.rename(tmp_path / "run/config.toml")
-    assert cli.main(["config", "--print", str(tmp_path / "run"), "--training.steps=9"]) == 0
-    printed = capsys.readouterr().out
-    assert "# Total number of optimizer steps.\nsteps = 9\n" in printed
-    assert load_config(write_toml(tmp_path, printed)) == load_config(
-        tmp_path / "run/config.toml", ["--training.steps=9"]
-    )
-
-    assert cli.main(["config", "--model.flavor=9B"]) == cli.main(["config", "absent.toml"]) == 2
-    output = capsys.readouterr()
-    assert output.out == "" and re.fullmatch(r"outlast: [^\n]+\noutlast: [^\n]+\n", output.err)
-
-
 def test_demo_rejects_a_run_directory_that_is_in_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     for taken in (write_toml(tmp_path, ""), tmp_path):
         assert cli.main(["demo", "--run-dir", str(taken)]) == 2
         assert "isn't an empty directory" in capsys.readouterr().err
-
-
-TORCH_FREE_MODULES = ["cli", "config", "errors", "events", "utils", "state.storage", "audit", "launch"]
-TORCH_FREE_MODULES += ["trainer.config", "trainer.commands.launch", "trainer.commands.demo", "tools.plot"]
-
-
-def test_launcher_and_run_readers_do_not_import_torch():
-    """Help, errors and the launcher must start quickly; importing torch takes seconds and 290 MB."""
-    code = f"""
-import importlib, json, pkgutil, sys
-for name in {TORCH_FREE_MODULES}:
-    module = importlib.import_module("outlast." + name)
-    for sub in pkgutil.iter_modules(getattr(module, "__path__", [])):
-        if sub.name not in ("rank_setup", "script_rank"):  # only ranks import them
-            importlib.import_module(f"outlast.{{name}}.{{sub.name}}")
-print(json.dumps(sorted(sys.modules)))
-"""
-    loaded = json.loads(subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout)
-    assert {"outlast.launch.supervisor", "outlast.audit.run_model"} <= set(loaded)
-    heavy = {name.partition(".")[0] for name in loaded}
-    assert not heavy & {"torch", "torchft", "grain", "jax", "tensorboard", "safetensors"}
 
 
 @pytest.mark.parametrize("value", ['"https://example.com/secret"', '["https://example.com/secret", 1]'])
@@ -603,7 +436,6 @@ class CustomModelConfig(Config):
     model: CustomModel = field(default_factory=CustomModel)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("text", ["true", "false"])
 def test_an_optional_boolean_is_read_from_flags_and_from_the_stored_config(tmp_path: Path, text: str) -> None:
     config = load_config(None, [f"--model.bias={text}"], CustomModelConfig)

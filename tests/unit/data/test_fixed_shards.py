@@ -1,6 +1,7 @@
 """Fixed shards give the same batches to any number of groups, each of which decodes about its share."""
 
 import pytest
+from cases import in_full
 from stream_datasets import CountsEpochs, Noisy, Numbers, Resumable, Shuffled, plain, plain_epochs, stored, train
 from torch.utils.data import DataLoader
 
@@ -37,22 +38,20 @@ def uneven(kind):
     return outlast.shards(DataLoader(kind(size), 2) for size in (41, 0, 7, 30))
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("kind", [Numbers, Resumable, CountsEpochs, Noisy])
-@pytest.mark.parametrize(("groups", "step_size"), [pytest.param(2, 4, marks=pytest.mark.full), (3, 5)])
+@pytest.mark.parametrize("kind", [Numbers, *in_full(Resumable, CountsEpochs, Noisy)])
+@pytest.mark.parametrize(("groups", "step_size"), [*in_full((2, 4)), (3, 5)])
 def test_the_batches_dont_depend_on_who_reads_them(kind, groups, step_size):
     batches = train_groups(lambda _: uneven(kind), groups, step_size, 2, rotation=lambda step: step // 4)
     assert batches == plain_epochs(uneven(kind), 2)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("kind", [Resumable, Shuffled, CountsEpochs])
 def test_restarts_change_no_batch(kind):
     batches = train(lambda: (data := uneven(kind), open_source(data, 0)), 2, restarts=lambda step: step % 7 == 0)
     assert batches == plain_epochs(uneven(kind), 2)
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(3, marks=pytest.mark.full)])
+@pytest.mark.parametrize("workers", [0, *in_full(3)])
 def test_a_loader_over_shards_uses_every_sample_once(workers):
     def make(_):
         return DataLoader(outlast.shards([Numbers(9), Resumable(40, 9), range(40, 43)]), 2, num_workers=workers)
@@ -62,7 +61,6 @@ def test_a_loader_over_shards_uses_every_sample_once(workers):
     assert sorted(sample for batch in batches for sample in batch) == list(range(43))
 
 
-@pytest.mark.full
 def test_each_group_decodes_its_share():
     parts = [[Resumable(100) for _ in range(4)] for _ in range(2)]
     train_groups(lambda group: outlast.shards(parts[group]), 2, 4)

@@ -4,6 +4,7 @@ import random
 
 import pytest
 import torch
+from cases import in_full
 from stream_datasets import plain, plain_epochs, train
 from torch.utils.data import DataLoader
 
@@ -42,7 +43,7 @@ def test_the_source_reads_the_batches_of_outlast_batches():
     assert train(lambda: (None, open_source(loader, 3)), 3) == [batches[i] for i in range(12)]
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(1, marks=pytest.mark.full)])
+@pytest.mark.parametrize("workers", [0, *in_full(1)])
 @pytest.mark.parametrize("kind", [Budget, ExactBudget])
 def test_each_epoch_has_the_batches_that_the_sampler_yields(kind, workers):
     def make():

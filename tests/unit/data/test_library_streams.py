@@ -5,6 +5,7 @@ import random
 import datasets
 import numpy as np
 import pytest
+from cases import in_full
 from datasets.distributed import split_dataset_by_node
 from stream_datasets import Numbers, Resumable, plain, plain_epochs, train
 from torch.utils.data import DataLoader, IterableDataset
@@ -13,8 +14,6 @@ from outlast.data.open_source import open_source
 from outlast.data.streams import worker as stream_worker
 from outlast.data.streams.resumable_shuffle import _matches_library
 from outlast.errors import DataError
-
-full = pytest.mark.full
 
 
 @pytest.fixture(autouse=True)
@@ -70,19 +69,6 @@ PIPELINES = {
 }
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("name", PIPELINES)
-def test_datasets_streams_resume_exactly_from_snapshots(name, workers, capsys):
-    def make():
-        return DataLoader(PIPELINES[name](), 2, num_workers=workers)
-
-    assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
-    # datasets 5 can't load a worker's state of a concatenation, which has one entry for each of that worker's shards.
-    if _matches_library():
-        assert ("replays the stream" in capsys.readouterr().out) == ((name, workers) == ("concatenated", 2))
-
-
 def test_the_pinned_datasets_has_the_resumable_shuffle():
     assert _matches_library() or int(datasets.__version__.split(".")[0]) < 5
 
@@ -105,7 +91,6 @@ class Wrapper(IterableDataset):
         yield from self.inner
 
 
-@full
 @pytest.mark.parametrize("name", ["plain", "shuffled"])
 def test_a_state_that_is_loaded_into_a_wrapped_stream_affects_one_epoch(name):
     def make():
@@ -141,8 +126,8 @@ class MakesStatefulIterator(IterableDataset):
         return StatefulIterator()
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=full)])
-@pytest.mark.parametrize("dataset", [pytest.param(lambda: Resumable(90), marks=full), MakesStatefulIterator])
+@pytest.mark.parametrize("workers", [0, *in_full(2)])
+@pytest.mark.parametrize("dataset", [*in_full(lambda: Resumable(90)), MakesStatefulIterator])
 def test_torchdatas_loader_over_a_stream(dataset, workers, capsys):
     loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
 
@@ -161,7 +146,6 @@ def test_torchdatas_loader_over_a_map_style_dataset_is_indexed():
     assert sorted(batches[:9]) == sorted(batches[9:]) == [[i] for i in range(9)] and batches[:9] != batches[9:]
 
 
-@full
 @pytest.mark.parametrize("dispatches", [False, True])
 @pytest.mark.parametrize("dataset", [lambda: range(21), lambda: Numbers(21), PIPELINES["shuffled"]])
 def test_accelerates_loaders(dataset, dispatches):

@@ -78,15 +78,6 @@ def test_a_batch_depends_on_the_users_seed_and_not_on_earlier_batches(place: str
     assert read(build(place, make, 1)) == read(build(place, make, 1), (4, 2, 1, 0, 2)) != read(build(place, make, 2))
 
 
-@pytest.mark.parametrize(
-    "kind", [kind if kind == "numpy" else pytest.param(kind, marks=pytest.mark.full) for kind in KINDS]
-)
-def test_a_batch_does_not_depend_on_the_worker(kind: str) -> None:
-    make = KINDS[kind]
-    assert read(build("first use", make, 1, 2), (2, 0, 1)) == read(build("first use", make, 1), (0, 1, 2))
-    assert read(build("worker", make, 3, 1), (2, 0, 1)) == read(build("transform", make, 3), (0, 1, 2))
-
-
 @each_kind
 def test_unseeded_generators_are_reproducible(make: Any) -> None:
     assert read(build("transform", make, None)) == read(build("transform", make, None))

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 import torch
+from cases import in_full
 from stream_datasets import (
     CountsEpochs,
     Noisy,
@@ -33,7 +34,6 @@ from outlast.data.streams.state_encoding import decode_state, encode_state
 from outlast.errors import EXIT_FAILED, DataError
 from outlast.utils.log import logger
 
-full = pytest.mark.full
 KINDS = [Numbers, Resumable, OffByOne, Unsavable, Noisy, CountsEpochs, Rewinding, SeedsItself, Shuffled]
 
 
@@ -53,29 +53,12 @@ def advance(source, stop, epoch=0, start=0):
     return stored(source)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_batches_are_the_plain_loaders_through_restarts(kind):
     def make():
         return DataLoader(kind(45), 2)
 
     assert train(opener(make), 3, restarts=lambda step: step % 4 == 0) == plain_epochs(make(), 3)
-
-
-@pytest.mark.parametrize(
-    ("kind", "options"),
-    [
-        pytest.param(Resumable, {}, marks=full),
-        *(pytest.param(kind, {"drop_last": True}, marks=full) for kind in KINDS),
-        *(pytest.param(kind, {"persistent_workers": True}, marks=full) for kind in (Resumable, Noisy, CountsEpochs)),
-    ],
-)
-def test_workers_give_the_plain_loaders_batches_through_restarts(kind, options, capsys):
-    def make():
-        return DataLoader(kind(101), 2, num_workers=2, **options)
-
-    assert train(opener(make), 2, restarts=lambda step: step % 7 == 0) == plain_epochs(make(), 2)
-    assert ("replays the stream" in capsys.readouterr().out) == (kind in (OffByOne, Unsavable))
 
 
 class Endless(Sampler):
@@ -105,7 +88,7 @@ def test_an_epoch_that_is_left_early_carries_over_as_in_a_plain_loop():
 
 
 @pytest.mark.parametrize("kind", [Resumable, Noisy, Rewinding, CountsEpochs])
-@pytest.mark.parametrize("behind", [pytest.param(1, marks=full), 7])
+@pytest.mark.parametrize("behind", [*in_full(1), 7])
 def test_a_group_that_fell_behind_reaches_a_later_epoch(kind, behind):
     ahead, late = (open_source(DataLoader(kind(40), 2), 0) for _ in range(2))
     for epoch in range(2):

@@ -2,8 +2,6 @@
 
 import json
 import random
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +18,6 @@ from outlast.tools.dashboard.chart_data import StepRange, build_charts
 from outlast.tools.dashboard.event_reader import EventChunkReader
 from outlast.tools.dashboard.incidents import incidents_between
 from outlast.tools.dashboard.run_model import RunState
-from outlast.tools.dashboard.server import STATIC
 from outlast.tools.dashboard.status import run_status
 from outlast.utils.log import logger
 from outlast.utils.plain_text import escape_controls
@@ -73,7 +70,6 @@ def test_a_jump_in_steps_is_accepted_once_it_is_confirmed() -> None:
     checker.check(commit | {"step": 5_000_001})
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("intact", one_of_each_kind(), ids=lambda event: event["kind"])
 def test_no_field_value_breaks_a_reader(intact: Event) -> None:
     rng, others = random.Random(0), [pick(killed_run(), kind) for kind in ("start", "commit")]
@@ -144,25 +140,3 @@ def test_quoted_controls_do_not_reach_the_console(
     lines = [*capsys.readouterr().out.splitlines(), error_line(text)]
     assert len(lines) == 4 and all(line.endswith(r"row é\x1b]0;a\x07\x9b\r\u202e") for line in lines)
     assert escape_controls("a\tb\nc\ud800") == "a\tb\nc\\ud800"
-
-
-@pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
-def test_a_run_name_reaches_the_chart_library_as_text(tmp_path: Path) -> None:
-    state = RunState()
-    state.add_lines("g0.life1", [encode(event) for event in plain_run()])
-    view = build_charts(state, StepRange(), 130.0) | {"now": run_status(state, 130.0), "incidents": []}
-    shutil.copytree(STATIC, tmp_path, dirs_exist_ok=True)
-    (tmp_path / "package.json").write_text('{"type": "module"}')
-    (tmp_path / "main.js").write_text(f"const view = {json.dumps(view)};\n{PRINT_TRACE_NAMES}")
-    names = subprocess.run(["node", "main.js"], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
-    assert names.count("&lt;b&gt;other&amp;lt;") == 5 and "<" not in names
-
-
-PRINT_TRACE_NAMES = """
-Object.assign(globalThis, {
-  matchMedia: () => ({ matches: false }), getComputedStyle: () => ({ getPropertyValue: () => "#000000" }),
-  document: { documentElement: {}, getElementById: () => ({ setAttribute() {} }) },
-  Plotly: { react: (node, traces) => traces.forEach((trace) => console.log(trace.name)) },
-});
-(await import("./figures.js")).curves(view, [{ name: "<b>other&lt;", color: "#ff0000", view }]);
-"""

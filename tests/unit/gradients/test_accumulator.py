@@ -1,8 +1,8 @@
 """Tests of the gradient accumulators: order independence, and that each microbatch counts exactly once."""
 
 import threading
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 from unittest import mock
@@ -141,22 +141,6 @@ def test_local_settle_matches_an_exchange_bitwise(split: tuple[int, int, list[in
     assert torch.equal(plain.grad, shared.grad)
 
 
-@pytest.mark.full
-@given(splits())
-@settings(max_examples=25, deadline=None)
-def test_float_sums_are_close_across_groupings_and_identical_across_holders(
-    split: tuple[int, int, list[int], list[int]],
-):
-    count, seed, owners, order = split
-    units = make_microbatches(count, seed)
-    everyone = settle_together(distribute(FloatAccumulator, units, owners, order))
-    plain = distribute(FloatAccumulator, units, [0] * count, range(count))[0].settle()
-    assert len({exact_fields(totals) for totals in everyone}) == 1
-    assert (everyone[0].loss, everyone[0].tokens) == (plain.loss, plain.tokens)  # the counters are still exact
-    tolerance = count * 2**-23 * torch.stack([flat_grad(u).abs() for u in units]).sum(0) / (plain.tokens / 32)
-    assert ((everyone[0].grad - plain.grad).abs() <= tolerance).all()
-
-
 def flat_grad(unit: Microbatch) -> Tensor:
     """Return a microbatch's flat gradient."""
     return torch.cat([g.reshape(-1) for g in unit.grads])
@@ -239,38 +223,8 @@ def test_parameter_unused_by_a_microbatch_adds_nothing(kind: type[ExactAccumulat
     assert torch.equal(sums.settle().grad, expected.grad)
 
 
-@pytest.mark.full
-@given(splits(), st.integers(-30, 30), st.data())
-@settings(max_examples=40, deadline=None)
-def test_gradients_of_any_magnitude_give_the_same_accurate_mean_on_any_holders(
-    split: tuple[int, int, list[int], list[int]], magnitude: int, data: st.DataObject
-):
-    """This holds even if only some holders learned of the new range before an attempt failed."""
-    count, seed, owners, order = split
-    units = [replace(u, grads=tuple(g * 10.0**magnitude for g in u.grads)) for u in make_microbatches(count, seed)]
-
-    def settled(owners: Sequence[int], unaware: Collection[int]) -> list[Any]:
-        holders = distribute(ExactAccumulator, units, owners, order)
-        for attempt in range(3):
-            if not isinstance((results := settle_together(holders))[0], OutOfRangeError):
-                return results
-            for i, sums in enumerate(holders):
-                if (attempt or i not in unaware) and sums.rescale(results[i].limits):
-                    for u in (u for u in order if owners[u] == i):
-                        add(sums, u, units[u])
-        raise AssertionError("the holders found no range")
-
-    (alone,) = settled([0] * count, ())
-    assert {exact_fields(totals) for totals in settled(owners, data.draw(st.sets(st.integers(0, 4))))} == {
-        exact_fields(alone)
-    }
-    each = torch.stack([flat_grad(u).double() for u in units]) * 32 / alone.tokens
-    assert (
-        (alone.grad - each.sum(0)).abs() <= count * 2**-25 * 2 * each.abs().max() + 2**-23 * each.sum(0).abs()
-    ).all()
-
-
 # --- Non-finite gradients --------------------------------------------------------------------------
+
 
 BAD = {
     "inf": float("inf"),
@@ -285,23 +239,6 @@ def with_element(unit: Microbatch, value: float, position: int) -> Microbatch:
     part = grads[position % len(grads)]
     part.view(-1)[position % part.numel()] = value
     return Microbatch(tuple(grads), unit.loss, unit.tokens)
-
-
-@pytest.mark.full
-@given(splits(), st.data())
-@settings(max_examples=40, deadline=None)
-def test_non_finite_microbatches_are_identified_on_any_holder(
-    split: tuple[int, int, list[int], list[int]], data: st.DataObject
-):
-    """Two opposite infinities, or two out-of-range values, could cancel in a sum."""
-    count, seed, owners, order = split
-    units = make_microbatches(count, seed)
-    bad = data.draw(st.sets(st.integers(0, count - 1), min_size=1))
-    for u in bad:
-        units[u] = with_element(units[u], BAD[data.draw(st.sampled_from(sorted(BAD)))], data.draw(st.integers(0, 40)))
-    everyone = settle_together(distribute(ExactAccumulator, units, owners, order))
-    assert {t.bad_units for t in everyone} == {tuple(sorted(bad))}
-    assert len({(t.loss, t.tokens, t.hash) for t in everyone}) == 1
 
 
 @pytest.mark.parametrize("value", BAD.values(), ids=BAD.keys())

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from cases import by_check
 from torch import Tensor, nn
 
 from outlast.gradients import norms as optimizer
@@ -55,15 +56,14 @@ def step_results(seed: int) -> list[Any]:
     return results
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(by_check(1, release=12)))
 def test_buckets_change_no_gradient_range_or_norm(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     together = step_results(seed)
     monkeypatch.setattr(flat_gradients, "SMALL", -1)
     assert step_results(seed) == together
 
 
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("shape", by_check([(), (1,), (1, 37), (5,), (3, 4), (2, 3, 9), (0, 2), (3000,)], full=SHAPES))
 def test_a_tensors_bytes_are_the_same_through_numpy(shape: tuple[int, ...]) -> None:
     t = torch.randn(shape)
     assert bytes(tensor_bytes(t)) == flat_bytes(t).numpy().tobytes()

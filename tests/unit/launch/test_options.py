@@ -47,31 +47,6 @@ def test_options_become_the_config_of_each_group(tmp_path: Path) -> None:
     assert config_from_dict(dataclasses.asdict(config)) == config, "as the fork server receives it"
 
 
-@pytest.mark.full
-def test_groups_flag_and_group_size_must_agree(tmp_path: Path) -> None:
-    file = tmp_path / "c.toml"
-    file.write_text("[fault_tolerance]\ngroup_size = 4\n")
-    assert read_options([]).groups == 3
-    assert read_options(["--config", str(file)]).groups == 4
-    assert read_options(["--config", str(file), "--groups=4"]).groups == 4
-    with pytest.raises(ConfigError, match=r"--groups 2 contradicts fault_tolerance\.group_size = 4"):
-        read_options(["--config", str(file), "--groups=2"])
-    with pytest.raises(ConfigError, match="contradicts"):
-        read_options(["--groups=2", "--fault_tolerance.group_size=3"])
-    with pytest.raises(ConfigError, match="expected 1 to"):
-        read_options(["--groups=0"])
-
-
-@pytest.mark.full
-def test_run_dir_alone_resumes_with_the_stored_config(tmp_path: Path) -> None:
-    (tmp_path / "config.toml").write_text("[training]\nsteps = 9\n[fault_tolerance]\ngroup_size = 4\n")
-    options = read_options(["--run-dir", str(tmp_path)])
-    assert options.config.training.steps == 9 and options.groups == 4 and options.run_dir == str(tmp_path)
-    assert read_options([f"--job.run_dir={tmp_path}", "--groups=2"]).groups == 2, "groups may differ from before"
-    with pytest.raises(ConfigError, match="give one of them"):
-        read_options(["--run-dir", str(tmp_path), "--job.run_dir=elsewhere"])
-
-
 def test_invalid_options_are_rejected_before_anything_starts() -> None:
     with pytest.raises(ConfigError, match="chaos 'kill soon'"):
         read_options(["--chaos", "kill soon"])
@@ -126,28 +101,12 @@ def test_settings_that_a_script_ignores_are_accepted_with_one_warning(
     assert "warning: ignoring training.steps, optimizer.lr, which only the built-in trainer uses" in line
 
 
-@pytest.mark.full
-def test_ranks_per_group_and_shard_degree_must_agree(tmp_path: Path) -> None:
-    assert read_options([]).ranks == 1
-    for args in (["--ranks-per-group=2"], ["--parallelism.data_parallel_shard_degree=2"]):
-        options = read_options(args)
-        assert (options.ranks, options.config.parallelism.data_parallel_shard_degree) == (2, 2)
-    with pytest.raises(ConfigError, match=r"--ranks-per-group 2 contradicts .*degree = 4"):
-        read_options(["--ranks-per-group=2", "--parallelism.data_parallel_shard_degree=4"])
-    with pytest.raises(ConfigError, match="expected 1 to"):
-        read_options(["--ranks-per-group=0"])
-    (tmp_path / "config.toml").write_text("[parallelism]\ndata_parallel_shard_degree = 2\n")
-    assert read_options(["--run-dir", str(tmp_path)]).ranks == 2
-    assert read_options(["--run-dir", str(tmp_path), "--ranks-per-group=1"]).ranks == 1, "may differ from before"
-
-
 def test_cores_are_shared_among_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)))
     assert [threads_per_rank(Config(), groups) for groups in (1, 3, 8, 20)] == [8, 2, 1, 1]
     assert threads_per_rank(load_config(None, ["--training.threads=5"]), 3) == 5
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("among", [["--with-others"], ["--lighthouse=10.0.0.1:29510"]])
 def test_resume_command_of_a_multi_host_launch_keeps_its_groups(tmp_path: Path, among: list[str]) -> None:
     semi_sync = ["--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.group_size=2"]
@@ -173,7 +132,6 @@ def test_groups_and_ranks_count_across_hosts_with_nodes_per_group(tmp_path: Path
     assert (resumed.groups, resumed.ranks, resumed.nodes) == (4, 128, 16)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("args", "message"),
     [

@@ -4,7 +4,6 @@ The paths, headers and replies are those in the providers' documentation.
 """
 
 import json
-import queue
 import socket
 import time
 from collections.abc import Iterator
@@ -12,11 +11,10 @@ from email.utils import formatdate
 
 import pytest
 from metadata_server import AWS_NOTICE, MetadataServer
-from runs import eventually
 
 from outlast.errors import ConfigError
 from outlast.launch import preemption_notice
-from outlast.launch.preemption_notice import NoticeSource, poll_for_notice
+from outlast.launch.preemption_notice import NoticeSource
 
 
 @pytest.fixture
@@ -79,14 +77,6 @@ def test_a_plain_url(service: MetadataServer, text: str | None, notice: str) -> 
 def test_other_values_are_rejected(option: str) -> None:
     with pytest.raises(ConfigError, match="expected aws, gcp, azure"):
         NoticeSource(option)
-
-
-def test_errors_are_no_notice_and_are_reported_once(service: MetadataServer) -> None:
-    lines, service.notice = queue.SimpleQueue[str](), "<html>a captive portal</html>"
-    poll_for_notice(NoticeSource(f"aws={service.url}").ask, lines.put, lines.put)
-    eventually(lambda: service.num_replies > 10, "many attempts")
-    service.notice = AWS_NOTICE
-    assert lines.get(timeout=30).startswith("warning: can't ask") and lines.get(timeout=30).startswith("terminate")
 
 
 def test_a_service_that_hangs_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

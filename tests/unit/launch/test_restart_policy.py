@@ -14,7 +14,6 @@ def test_some_exit_codes_prevent_a_restart(code: int, outcome: str) -> None:
 
 BACKS_OFF = [0.0, 0.5, 1.0, 2.0, 4.0, None]
 
-
 AT_ONCE = [0.0] * 6
 
 

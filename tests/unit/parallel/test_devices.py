@@ -10,12 +10,11 @@ from typing import Any
 
 import pytest
 import torch
-from forked import outlast
 from tiny_runs import tiny_config, tiny_trainer
 
 from outlast import run
 from outlast.api.step import Unit
-from outlast.errors import EXIT_REFUSED, ConfigError
+from outlast.errors import ConfigError
 from outlast.launch.options import check_gpus
 from outlast.parallel import Ranks
 from outlast.parallel.devices import (
@@ -239,13 +238,6 @@ def test_a_launch_needs_gpus_for_all_its_groups(
     monkeypatch.setattr("outlast.launch.options.count_gpus", lambda: num_gpus)
     with pytest.raises(ConfigError, match=message) if message else nullcontext():
         check_gpus(read_options(flags.split()), shards=True)
-
-
-@pytest.mark.full
-def test_launch_without_a_gpu_prints_one_line_and_starts_nothing(tmp_path: Path) -> None:
-    done = outlast("launch", "--fault_tolerance.process_group=nccl", cwd=tmp_path, CUDA_VISIBLE_DEVICES="")
-    assert done.returncode == EXIT_REFUSED and not done.stdout and not list(tmp_path.iterdir())
-    assert done.stderr.count("\n") == 1 and "torch sees no GPU" in done.stderr
 
 
 def test_a_script_waits_for_its_loss_and_not_for_the_backward(monkeypatch: pytest.MonkeyPatch) -> None:

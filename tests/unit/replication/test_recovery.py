@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from tiny_runs import digests_of, events_of, tiny_config
+from cases import in_release
+from tiny_runs import digests_of, tiny_config
 from torch import Tensor
 
 from outlast.engine.step_plan import StepPlan
@@ -28,7 +29,7 @@ from outlast.replication.protocol.state_machine import ROOT_LINEAGE, Action, Awa
 from outlast.replication.recovery import Recovery
 from outlast.replication.transfer import snapshot_cache
 from outlast.replication.transfer.client import FetchedPayload
-from outlast.replication.transfer.server import Payload, PayloadServer, pack
+from outlast.replication.transfer.server import PayloadServer
 from outlast.state.checkpoint import host_buffer, manager
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, digest
 from outlast.state.checkpoint.writer import WriterThread
@@ -107,42 +108,6 @@ def started_trainer(run_dir: Path, **overrides: Any) -> SkippingTrainer:
 
 def donor(source: SkippingTrainer) -> dict[str, str]:
     return {"g0:a": json.dumps({"ranks": [source.coordinator.server.address], "token": TOKEN})}
-
-
-@pytest.mark.variations
-@pytest.mark.parametrize("optimizer", ["AdamW", "Muon"])
-def test_replayed_updates_give_a_bitwise_identical_state(
-    tmp_path: Path, optimizer: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The state of step 2 is copied during step 3, and its recipient is three updates behind by then."""
-
-    def slow_pack(name: str, *args: Any) -> Payload:
-        time.sleep(0.3 if name else 0.0)
-        return pack(name, *args)
-
-    monkeypatch.setattr("outlast.replication.transfer.snapshot_cache.pack", slow_pack)
-    source, recipient = (started_trainer(tmp_path / name, optimizer={"name": optimizer}) for name in "ab")
-    source.train_to(2)
-    source.coordinator.behind = ("g1:b",)
-    source.train_to(5)
-    window = {int(s): h for s, h in source.save_facts()["window"].items()}
-    source_metadata = source.save_facts()
-    source.train_to(6)
-    coordinator = recipient.coordinator
-    fetched = coordinator.recovery.heal(effects.FetchState(donor(source), 2, window[2]))
-    assert isinstance(fetched, effects.FetchResult), fetched
-    assert (recipient.step, recipient.digest()) == (2, digests_of(source.config)[2])
-    for step in range(2, 5):  # the sixth update is cached only when the trainer asks for its next step
-        fetched = coordinator.perform(effects.FetchUpdate(donor(source), step, window[step]))
-        assert isinstance(fetched, effects.FetchResult), fetched
-        coordinator.effect = effects.ApplyUpdate(fetched.window[step + 1])
-        missed = StepPlan(coordinator.tasks)
-        recipient.run_step(missed)
-        coordinator.after_update(missed)
-        assert (recipient.step, recipient.digest()) == (step + 1, digests_of(source.config)[step + 1])
-    assert json.dumps({**recipient.save_facts(), "window": 0}) == json.dumps({**source_metadata, "window": 0})
-    assert [e["step"] for e in events_of(recipient.config, "commit")] == [], "a replayed step emits no commit event"
-    assert [e["step"] for e in events_of(source.config, "commit") if e["skipped"]] == [4]
 
 
 def test_the_snapshot_cache_is_bounded_and_released(tmp_path: Path) -> None:
@@ -249,8 +214,7 @@ class TestSharedHostBuffer:
         buffer.wait_until_free(30.0)
         assert buffer._loan() is None, "the joiner downloads into its own buffer, and frees it"
 
-    @pytest.mark.variations
-    @pytest.mark.parametrize("end", ["the joiner is back", "the joiner is silent", "time is up"])
+    @pytest.mark.parametrize("end", ["the joiner is back", *in_release("the joiner is silent", "time is up")])
     def test_a_checkpoint_waits_for_a_heal(self, tmp_path: Path, end: str, monkeypatch: pytest.MonkeyPatch) -> None:
         source = self.start(tmp_path)
         source.train_to(2)
@@ -270,7 +234,6 @@ class TestSharedHostBuffer:
         if end == "time is up":
             self.assert_heals(source, 2)
 
-    @pytest.mark.full
     @pytest.mark.parametrize("disk", ["recovers", "hangs"])
     def test_a_heal_waits_for_a_checkpoint(self, tmp_path: Path, disk: str, monkeypatch: pytest.MonkeyPatch) -> None:
         source, may_write, run = self.start(tmp_path), threading.Event(), WriterThread.run

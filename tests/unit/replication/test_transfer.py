@@ -8,16 +8,9 @@ import dataclasses
 import hashlib
 import hmac
 import http.client
-import math
-import pickle
 import socket
 import threading
-import time
 from collections.abc import Iterator
-from concurrent.futures import Future
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -108,172 +101,11 @@ def test_the_payload_server_requires_the_token() -> None:
         assert fetched.metadata == {"step": 7} and is_state(fetched)
 
 
-class Bomb:
-    """A pickle that creates a file if it is ever loaded."""
-
-    def __init__(self, mark: Path) -> None:
-        self.mark = mark
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return (Path.touch, (self.mark,))
-
-
-@dataclasses.dataclass(frozen=True)
-class Forged(Payload):
-    """A payload with a forged manifest."""
-
-    forged: bytes = b""
-
-    @property
-    def manifest(self) -> bytes:
-        """The forged manifest."""
-        return self.forged
-
-
-@pytest.mark.full
-def test_a_malicious_payload_is_neither_executed_nor_accepted(tmp_path: Path) -> None:
-    mark = tmp_path / "mark"
-    trap = pickle.dumps(Bomb(mark))
-    with donor() as server:
-        genuine = server.payloads[NAME]
-
-        class Impostor(BaseHTTPRequestHandler):
-            """Speaks the protocol, has seen a genuine manifest and its proof, and doesn't know the token."""
-
-            protocol_version = "HTTP/1.1"
-
-            def log_message(self, format: str, *args: Any) -> None: ...
-
-            def do_GET(self) -> None:
-                body = trap if not self.path.endswith("manifest") else manifest
-                self.send_response(200)
-                self.send_header("Content-Length", str(len(body)))
-                self.send_header("X-Proof", proof(TOKEN, "another nonce", genuine.manifest.decode())["X-Proof"])
-                self.end_headers()
-                self.wfile.write(body)
-
-        impostor = ThreadingHTTPServer(("127.0.0.1", 0), Impostor)
-        threading.Thread(target=impostor.serve_forever, args=(0.05,), daemon=True).start()
-        try:
-            for manifest in (genuine.manifest, trap, b"", b"{}"):  # noqa: B007
-                with pytest.raises(TransferError, match="the peer doesn't know the job's token"):
-                    fetch_from(f"127.0.0.1:{impostor.server_port}")
-        finally:
-            impostor.shutdown()
-            impostor.server_close()
-
-        # A donor that knows the token, but whose chunk doesn't match its manifest.
-        for at in (0, CHUNK, len(genuine.body) - len(trap)):
-            server.payloads[NAME] = corrupted(genuine, at, trap)
-            with pytest.raises(TransferError, match=f"chunk {at // CHUNK} of the peer's state is corrupt"):
-                fetch_from(server.address)
-        server.payloads[NAME] = corrupted(genuine, len(genuine.body) - 1, bytes([genuine.body[-1] ^ 1]))  # one bit
-        with pytest.raises(TransferError, match="chunk 3 of the peer's state is corrupt"):
-            fetch_from(server.address)
-        server.payloads[NAME] = with_body(genuine, genuine.body[:-1])
-        with pytest.raises(TransferError, match=r"chunk 3 of the peer's state has \d+ bytes: expected"):
-            fetch_from(server.address)
-
-        # A donor whose manifest is a pickle, or belongs to another model or commit.
-        older = genuine.manifest.replace(b"state/7", b"state/6")
-        assert older != genuine.manifest
-        parts = {field.name: getattr(genuine, field.name) for field in dataclasses.fields(genuine)}
-        for manifest in (trap, b"", b"[]", b"{}", b'{"tensors": [], "hashes": []}', genuine.manifest[:-1], older):
-            server.payloads[NAME] = Forged(**parts, forged=manifest)
-            with pytest.raises(TransferError):
-                fetch_from(server.address)
-        huge = {"name": "w", "dtype": "torch.uint8", "shape": [2**60], "bytes": 2**60}
-        for tensor, expected in (
-            (huge, "this machine has"),
-            (huge | {"bytes": 8}, "don't agree"),
-            (huge | {"shape": [-2, -4], "bytes": 8}, "don't agree"),
-            (huge | {"dtype": "torch.load"}, "is not a dtype"),
-        ):
-            server.payloads[NAME] = dataclasses.replace(genuine, tensors=[tensor])
-            with pytest.raises(TransferError, match=expected):
-                fetch_from(server.address)
-        server.payloads[NAME] = genuine
-        with pytest.raises(TransferError, match="403"):
-            fetch_from(server.address, token="another token")
-        assert is_state(fetch_from(server.address)), "the next donor's state is taken"
-    assert not mark.exists()
-
-
-def corrupted(genuine: Payload, at: int, by: bytes) -> Payload:
-    """Return a copy of the payload with some bytes replaced."""
-    body = bytearray(genuine.body)
-    body[at : at + len(by)] = by
-    return with_body(genuine, memoryview(body))
-
-
 def with_body(genuine: Payload, body: memoryview) -> Payload:
     """Return a payload with another body, but the genuine one's hashes."""
     payload = dataclasses.replace(genuine, body=body)
     vars(payload)["hashes"] = genuine.hashes
     return payload
-
-
-def test_a_client_outlasts_its_timeout_while_the_donor_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is hashed until a client asks, and then a large payload may take longer than a silent donor is given."""
-    monkeypatch.setattr("outlast.replication.transfer.server._HASH_WAIT_S", 0.01)
-    with donor() as server:
-        payload = server.payloads[NAME]
-        assert "hashes" not in vars(payload)
-        hashes, slow = payload.hashes.result(), Future[list[str]]()
-        vars(payload)["hashes"] = slow
-        threading.Timer(1.5, slow.set_result, [hashes]).start()
-        assert is_state(fetch([Donor("g0", server.address, TOKEN)], NAME, io_s=1.0, stall_s=60.0))
-
-
-def test_a_download_ends_when_its_silent_donor_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel of a frozen host still accepts connections."""
-    monkeypatch.setattr("outlast.replication.transfer.client._DONORS_GONE_WAIT_S", 0.2)
-    with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(TransferError, match="no data received"):
-        donors = [Donor("g0", f"127.0.0.1:{frozen.getsockname()[1]}", TOKEN)]
-        fetch(donors, NAME, io_s=1000.0, stall_s=1000.0, has_left=lambda name: name == "g0")
-
-
-def test_a_donor_that_dies_midway_leaves_nothing_behind() -> None:
-    with donor() as server, donor() as other:
-        size = len(server.payloads[NAME].body)
-        for cut_after in (0, 10, 300, 2000, size // 2, size - 1):
-            with relay(server.port, cut_after) as port, pytest.raises(TransferError):
-                fetch_from(f"127.0.0.1:{port}")
-        with relay(server.port, size // 2, hang=True) as port, pytest.raises(TransferError, match="timed out"):
-            fetch_from(f"127.0.0.1:{port}", io_s=0.5)
-        with relay(server.port, size // 2) as port:
-            fetched = fetch_from(f"127.0.0.1:{port}", other.address)
-        assert is_state(fetched) and fetched.donors["b"] >= size // 2 - CHUNK, "another sends the rest"
-
-
-def test_a_donor_that_stops_lets_readers_finish() -> None:
-    """The donor must outlast the pauses between a client's chunk requests."""
-    with donor() as server:
-        path, stop = f"/{NAME}/0", threading.Thread(target=server.close, args=(60.0, 30.0))
-        assert status(server.port, path, proof(TOKEN, "n", path)) == 200
-        stop.start()
-        for _ in range(3):
-            time.sleep(0.1)
-            assert status(server.port, path, proof(TOKEN, "n", path)) == 200
-        while stop.is_alive():
-            server.last_request_at = -math.inf  # the pause is over
-            stop.join(0.1)
-        with pytest.raises(OSError, match="refused"):
-            status(server.port, path, {})
-
-
-@pytest.mark.full
-def test_other_donors_take_over_from_a_corrupt_or_slow_one() -> None:
-    with donor() as honest, donor() as liar, donor(seed=3) as elsewhere:
-        genuine = liar.payloads[NAME]
-        for at in (0, CHUNK, len(genuine.body) - 1):
-            liar.payloads[NAME] = corrupted(genuine, at, bytes([genuine.body[at] ^ 1]))
-            assert is_state(fetch_from(liar.address, honest.address))
-        with relay(honest.port, 100_000, hang=True, hang_s=0.4) as port:  # silent, but within the timeout
-            assert is_state(fetch_from(f"127.0.0.1:{port}", honest.address))
-        # Two different states are never mixed, whichever comes first. Identical chunks may come from either.
-        fetched = fetch_from(honest.address, elsewhere.address)
-        assert is_state(fetched, 1) or is_state(fetched, 3)
 
 
 def test_large_metadata_arrives_in_verified_chunks_with_its_own_donors_tensors() -> None:
@@ -307,45 +139,6 @@ def test_a_complete_download_stays_complete() -> None:
         for name, address in (("a", one.address), ("a", unreachable), ("b", other.address)):
             download.read(Donor(name, address, TOKEN))
         assert is_state(download.run([], lambda _: False))
-
-
-@contextlib.contextmanager
-def relay(target: int, cut_after: int, hang: bool = False, hang_s: float = 10.0) -> Iterator[int]:
-    """Proxy a donor, and break or hang after `cut_after` bytes of its responses."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    over = threading.Event()
-    left, lock = cut_after, threading.Lock()
-
-    def carry(reader: socket.socket) -> None:
-        nonlocal left
-        with reader, socket.create_connection(("127.0.0.1", target)) as to, contextlib.suppress(OSError):
-            threading.Thread(target=pump, args=(reader, to), daemon=True).start()
-            while left and (data := to.recv(min(left, 1 << 16))):
-                with lock:
-                    left -= (count := min(left, len(data)))
-                reader.sendall(data[:count])
-            if hang:
-                over.wait(hang_s)
-            for end in (reader, to):
-                end.shutdown(socket.SHUT_RDWR)  # closing alone waits for the thread that reads from it
-
-    def accept() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                threading.Thread(target=carry, args=(listener.accept()[0],), daemon=True).start()
-
-    def pump(source: socket.socket, to: socket.socket) -> None:
-        with contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
-                to.sendall(data)
-
-    threading.Thread(target=accept, daemon=True).start()
-    try:
-        yield listener.getsockname()[1]
-    finally:
-        over.set()
-        listener.shutdown(socket.SHUT_RDWR)
-        listener.close()
 
 
 # Chunk scheduling, with a simulated clock ----------------------------------------------------------

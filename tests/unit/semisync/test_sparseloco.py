@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import torch
 from plain_sparseloco import compress
-from scripted import ConstantStepTrainer, OddTrainer
+from scripted import ConstantStepTrainer
 from tiny_runs import events_of, tiny_config
 from torch import Tensor, nn
 
@@ -43,7 +43,6 @@ class DriftingTrainer(ConstantStepTrainer):
         return drift(p.shape, self.config.fault_tolerance.replica_id, self.rounds.round) * scale
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(("groups", "absent_in"), [(2, None), (8, None), (3, 2)])
 def test_it_follows_the_algorithm_of_the_paper(tmp_path: Path, groups: int, absent_in: int | None) -> None:
     """A group that misses a round and heals starts with an empty error buffer. The others keep theirs."""
@@ -69,7 +68,6 @@ def test_it_follows_the_algorithm_of_the_paper(tmp_path: Path, groups: int, abse
             torch.testing.assert_close(weights["blocks.1.0"], theta, rtol=1e-4, atol=1e-4)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_vectors_next_to_matrices_are_sent_in_full(tmp_path: Path, fragments: int) -> None:
     config = sparse_config(tmp_path, lr=1.0, steps=2, sync_steps=2, num_fragments=fragments)
@@ -79,21 +77,6 @@ def test_vectors_next_to_matrices_are_sent_in_full(tmp_path: Path, fragments: in
     expected = sum(drift(torch.Size([128]), group, number) for group in range(2) for number in numbers) * -0.5e-3
     torch.testing.assert_close(cluster.trainers[0].rounds.outer.weights["blocks.1.1"], expected, rtol=0, atol=4e-5)
     assert events_of(config, "commit")[0]["sent_bytes"] == (4 * 105 + 4 * 66) // fragments
-
-
-@pytest.mark.full
-def test_batch_norm_statistics_are_averaged_in_full(tmp_path: Path) -> None:
-    """Even at the lowest density, and without the outer learning rate."""
-    results: list[dict[str, Tensor]] = []
-    for method, settings in (("local_sgd", {}), ("sparseloco", {"density": 1e-4, "lr": 0.5})):
-        config = sparse_config(tmp_path / method, semi_sync_method=method, sync_steps=6, **settings)
-        cluster = InProcessGroups(config, OddTrainer)
-        cluster.train()
-        results.append(cluster.trainers[0].rounds.outer.weights)
-    exact, sparse = results
-    assert sparse["norm.num_batches_tracked"] == exact["norm.num_batches_tracked"] == 6
-    for name in ("norm.running_mean", "norm.running_var"):
-        torch.testing.assert_close(sparse[name], exact[name], rtol=0, atol=0.01)
 
 
 def test_eight_groups_gather_the_encodings_and_replay_them_bitwise(

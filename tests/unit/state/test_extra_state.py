@@ -15,7 +15,6 @@ from outlast.errors import DataError, StorageError
 from outlast.state.checkpoint.serialization import unflatten
 from outlast.state.checkpoint.state_dict import StoredState, newest
 from outlast.state.export_restore import export_state, restore_state
-from outlast.state.migration import migrate
 from outlast.state.stateful_objects import StatefulObjects
 
 
@@ -143,17 +142,6 @@ def test_a_state_that_holds_all_entries_is_loaded() -> None:
     other[0].scales = torch.zeros(4)
     restore_state(joiner, exported(donor, also=()))
     assert digest(joiner) == digest(donor)
-
-
-@pytest.mark.full
-def test_a_state_is_loaded_into_other_wrappers() -> None:
-    model = make_model()
-    model[0] = checkpoint_wrapper(model[0])
-    model[1] = torch.compile(model[1])
-    for donor, joiner in ((model, make_model()), (make_model(), model)):
-        objects, stored = StatefulObjects(joiner, []), exported(StatefulObjects(donor, []))
-        assert not [name for name in stored.layout() if "scales" in name]
-        restore_state(objects, migrate(objects, stored, {}))
 
 
 def test_a_process_with_other_values_for_an_omitted_entry_is_rejected() -> None:

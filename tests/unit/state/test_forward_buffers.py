@@ -103,7 +103,6 @@ CASES = {
 }
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("one_by_one", [False, True])
 @pytest.mark.parametrize("case", CASES)
 def test_running_statistics_are_those_of_sequential_pytorch(case, one_by_one):
@@ -114,21 +113,6 @@ def test_running_statistics_are_those_of_sequential_pytorch(case, one_by_one):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_statistics_differ_by_rounding(dtype):
     compare(nn.BatchNorm1d(4).to(dtype), rtol=4 * torch.finfo(dtype).eps, atol=0)
-
-
-@pytest.mark.full
-def test_a_compiled_model_is_traced_once():
-    instance_norm = nn.InstanceNorm1d(4, affine=True, track_running_stats=True)
-    model = nn.Sequential(nn.BatchNorm1d(4), instance_norm, nn.Tanh(), instance_norm)
-    torch.compiler.reset()
-    compiled = torch.compile(model, backend="aot_eager", fullgraph=True)
-
-    def microbatch(m, x):
-        once(compiled if m is model else m, x)
-        torch.compiler.set_stance("fail_on_recompile")
-
-    with torch.compiler.set_stance("default"):
-        compare(model, microbatch, (3, 4, 5))
 
 
 def test_eval_mode_sees_the_microbatchs_own_update_and_warns_about_the_others():

@@ -3,12 +3,11 @@
 import json
 import os
 import time
-from concurrent.futures import CancelledError
 from pathlib import Path
 from typing import Any
 
 import pytest
-from remote_stores import address, bucket, make_store_sync, server, store_config, upload_all, write_checkpoint  # noqa: F401
+from remote_stores import make_store_sync, store_config, upload_all, write_checkpoint
 
 from outlast.cli import main
 from outlast.launch import outputs
@@ -16,7 +15,6 @@ from outlast.launch.outputs import OutputCopier
 from outlast.state.outputs.journal import Journal
 from outlast.state.outputs.selection import find_left_out
 from outlast.state.outputs.transfer import copy_files, copy_logs, join_logs, restore_logs
-from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.script_arguments import changed_arguments
 
@@ -46,19 +44,6 @@ class Host:
         return {name: self.remote.read(name).decode() for name in self.remote.files() if "_appended" not in name}
 
 
-def test_a_log_continues_on_a_new_host_without_a_second_header(tmp_path: Path, address: str) -> None:  # noqa: F811
-    first, second = Host(tmp_path / "a", address), Host(tmp_path / "b", address)
-    first.write("out/loss.csv", "step\n1\n2\n", "log")
-    first.write("out/model", "old")
-    first.copy()
-    second.write("out/loss.csv", "step\n", "log")
-    restore_logs(second.journal)
-    assert not find_left_out(second.journal, second.journal.read(), set())
-    assert second.write("out/loss.csv", "3\n", "log").read_text() == "step\n1\n2\n3\n"
-    assert not (second.cwd / "out/model").exists()
-    assert second.copy() == {"out/loss.csv": "step\n1\n2\n3\n", "out/model": "old"}
-
-
 def test_what_is_not_copied_is_a_trainers_checkpoint_rather_than_its_output_directory(tmp_path: Path) -> None:
     host = Host(tmp_path / "a", tmp_path / "store")
     (host.cwd / "out").mkdir()
@@ -78,12 +63,6 @@ def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatc
     monkeypatch.setattr(sync.store, "send", lambda *args: logs.append(host.remote.read("train.log")) or send(*args))
     upload_all(sync)
     assert logs == [b"step 5\n"]
-
-
-def test_a_cancelled_upload_ends(tmp_path: Path, address: str) -> None:  # noqa: F811
-    (tmp_path / "model").write_bytes(bytes(9 << 20))
-    with pytest.raises(CancelledError):
-        RemoteFS(address, is_cancelled=lambda: True).put(tmp_path / "model", "model")
 
 
 def test_joined_logs_keep_whole_lines() -> None:
@@ -167,24 +146,6 @@ def test_the_last_copy_reports_a_failure_or_its_deadline(tmp_path: Path, monkeyp
     assert not is_copied and "can't all be copied" in line
     monkeypatch.setattr(outputs, "RETRY_DELAYS_S", (1000,))
     assert copier.finish(True, True, lambda: True)[1].endswith("time ran out")
-
-
-def test_download_says_whether_the_run_has_finished(tmp_path: Path, address: str, capsys: Any) -> None:  # noqa: F811
-    assert main(["download", address, str(tmp_path / "none")]) == 2
-    host = Host(tmp_path / "a", address)
-    host.write("out/train.log", "1\n", "log")
-    host.copy()
-    assert main(["download", address, str(tmp_path / "early")]) == 1
-    assert "hasn't finished" in capsys.readouterr().err
-    assert OutputCopier(host.journal).finish(True, True, lambda: False)[0]
-    assert main(["download", address, str(tmp_path / "early")]) == 2
-    assert main(["download", address, str(result := tmp_path / "result")]) == 0
-    assert [str(path.relative_to(result)) for path in result.rglob("*")] == ["out", "out/train.log"]
-    write_checkpoint(host.cwd / "run", 5)  # the run is extended
-    CheckpointStore(address).send(host.cwd / "run/checkpoints/step-00000005", 5)
-    assert main(["download", address, str(tmp_path / "extended")]) == 1
-    assert main(["download", address, str(tmp_path / "other"), "--step=4"]) == 2
-    assert "available steps: 5" in capsys.readouterr().err
 
 
 def test_download_skips_names_that_leave_the_directory(tmp_path: Path) -> None:

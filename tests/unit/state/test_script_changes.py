@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from cases import in_full, in_release
 from torch import Tensor, nn
 from torch.nn.utils import prune
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR
@@ -163,9 +164,8 @@ class HarmlessChanges(Program):
             self.warmup = None
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
-    "program", [Attributes, Lookahead, Counters, ZeroedAtTheTop, FlatGradients, Pruning, HarmlessChanges]
+    "program", [Attributes, *in_full(Lookahead, Counters, ZeroedAtTheTop, FlatGradients, Pruning, HarmlessChanges)]
 )
 def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, program: type[Program]):
     uninterrupted = program().train(tmp_path / "uninterrupted")
@@ -177,15 +177,16 @@ def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, 
     assert list(resumed) == list(uninterrupted), "the order of the parameters affects the rounding of a norm"
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
         (lambda p: p.others.append(CosineAnnealingLR(p.optimizer, 3)), "a scheduler CosineAnnealingLR was created"),
-        (lambda p: p.model.first.bias.register_hook(torch.neg), "a hook was registered on model.first.bias"),
-        (lambda p: setattr(p.model, "act", nn.ReLU()), "model.act was set to ReLU()"),
-        (lambda p: p.model.heads.append(nn.Linear(1, 1, bias=False)), "model.heads.2.weight was added"),
-        (lambda p: setattr(p.model.first, "bias", None), "model.first.bias was removed"),
+        *in_release(
+            (lambda p: p.model.first.bias.register_hook(torch.neg), "a hook was registered on model.first.bias"),
+            (lambda p: setattr(p.model, "act", nn.ReLU()), "model.act was set to ReLU()"),
+            (lambda p: p.model.heads.append(nn.Linear(1, 1, bias=False)), "model.heads.2.weight was added"),
+            (lambda p: setattr(p.model.first, "bias", None), "model.first.bias was removed"),
+        ),
     ],
 )
 def test_a_structural_change_warns_and_blocks_resume(
@@ -202,7 +203,6 @@ def test_a_structural_change_warns_and_blocks_resume(
     assert cause in rejection(capsys, lambda: Changing().train(tmp_path))
 
 
-@pytest.mark.full
 def test_allow_change_permits_resuming_without_a_structural_change(tmp_path: Path):
     class Changing(Program):
         def tail(self, step: int) -> None:
@@ -214,7 +214,6 @@ def test_allow_change_permits_resuming_without_a_structural_change(tmp_path: Pat
     torch.testing.assert_close(Changing().train(tmp_path, allow_change=["structure"]), Changing().plain())
 
 
-@pytest.mark.full
 def test_remaining_differences_from_plain_pytorch_cause_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     class Average(SimpleNamespace):
         def state_dict(self) -> dict[str, Any]:

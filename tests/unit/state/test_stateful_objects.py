@@ -469,7 +469,6 @@ def stopped() -> Iterator[None]:
     assert stop.value.code == 143
 
 
-@pytest.mark.full
 def test_flags_set_before_the_loop_are_those_of_a_new_run(tmp_path: Path) -> None:
     def script(run_dir: str, stop_at: int = 0) -> Any:
         torch.manual_seed(0)

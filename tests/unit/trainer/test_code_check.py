@@ -6,11 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from forked import outlast
+from cases import in_release
 from tiny_runs import tiny_config, trained
 
-from outlast.config import to_toml
-from outlast.errors import EXIT_OK, EXIT_REFUSED, UserError
+from outlast.errors import UserError
 from outlast.trainer import Trainer
 from outlast.trainer.loader import load_trainer
 
@@ -66,14 +65,15 @@ def train(cls: type[Trainer], until: int, run_dir: str = "run", **sections: Any)
     return trained(tiny_config(run_dir, **{"training": {"steps": 4}, **sections}), stopping)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [
         ("square", "abs", "the loss of the first microbatch"),
-        ("Tanh", "ReLU", "the gradient norm of the first"),  # the head starts at zero, so the loss is the same
-        ("momentum=0.9", "momentum=0.8", "the optimizer was SGD"),
-        ("return 0.01", "return 0.01 / step", "the learning rate was"),
+        *in_release(
+            ("Tanh", "ReLU", "the gradient norm of the first"),  # the head starts at zero, so the loss is the same
+            ("momentum=0.9", "momentum=0.8", "the optimizer was SGD"),
+            ("return 0.01", "return 0.01 / step", "the learning rate was"),
+        ),
     ],
 )
 def test_code_that_computes_different_results_is_rejected_unless_allowed(old: str, new: str, reason: str) -> None:
@@ -116,24 +116,3 @@ def test_an_allowed_setting_change_is_not_blamed_on_a_later_edit() -> None:
     seeded: dict[str, Any] = {"training": {"steps": 4, "seed": 99}}
     train(edited(), 2, **seeded, checkpoint={"allow_change": ("training.seed",)})
     assert train(edited("import os", "import os  # a comment"), 4, **seeded).step == 4
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("command", [["train"], ["launch", "--groups=2"]])
-def test_a_finished_run_is_rejected_for_changed_code(command: list[str], tmp_path: Path) -> None:
-    def run(old: str = "", new: str = "") -> tuple[int, str]:
-        """Train the built-in Llama, which skips its initialization where it expects to load weights."""
-        source = "from outlast.trainer import Trainer\nclass Scaled(Trainer):\n    def loss(self, batch):\n"
-        source += "        loss, count = super().loss(batch)\n        return loss * 2, count\n"
-        Path("scaled.py").write_text(source.replace(old, new))
-        done = outlast(*command, "--config=tiny.toml", "--trainer=scaled:Scaled", cwd=tmp_path)
-        return done.returncode, done.stdout + done.stderr
-
-    Path("tiny.toml").write_text(to_toml(tiny_config(tmp_path / "run", training={"steps": 4})))
-    assert run()[0] == EXIT_OK
-    code, output = run()
-    assert code == EXIT_OK and "nothing to do" in output and "recomputing" not in output and "groups" not in output
-    code, output = run("* 2", "* 2.5")
-    assert code == EXIT_REFUSED and "another experiment" in output, output
-    code, output = run("count", "num_targets")
-    assert code == EXIT_OK, output

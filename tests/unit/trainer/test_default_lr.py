@@ -22,7 +22,6 @@ def load_lr(*args: str, file: Path | None = None) -> float:
     return load_config(file, args, check=False).optimizer.lr
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("model", [["--model.weights={}"], ["--model.name=hf", "--model.path={}"]])
 def test_pretrained_weights_default_to_a_low_lr(model: list[str], weights: Path, tmp_path: Path) -> None:
     tuned = [arg.format(weights) for arg in model]

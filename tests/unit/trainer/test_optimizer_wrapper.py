@@ -87,7 +87,6 @@ def test_python_state_aliases_and_noise_survive_a_resume_and_another_microbatch_
     assert train(tmp_path / "resumed", Reversed).digest() == train(tmp_path / "straight", subclass(build)).digest()
 
 
-@pytest.mark.full
 def test_the_digest_covers_python_state(tmp_path: Path) -> None:
     trainer = train(tmp_path, subclass(Optimistic))
     digests = [trainer.digest()]
@@ -104,7 +103,6 @@ def test_the_digest_of_an_optimizer_without_python_state_is_that_of_its_tensors(
     assert trainer.digest() == digest(named_state(trainer.model, trainer.optimizer))
 
 
-@pytest.mark.full
 def test_a_checkpoint_with_only_the_optimizers_tensors_loads(tmp_path: Path) -> None:
     """Earlier releases wrote such checkpoints."""
     old = train(tmp_path / "old", subclass(torch.optim.Adafactor))
@@ -113,7 +111,6 @@ def test_a_checkpoint_with_only_the_optimizers_tensors_loads(tmp_path: Path) -> 
     torch.testing.assert_close(new.optimizer.state_dict()["state"], old.optimizer.state_dict()["state"], rtol=0, atol=0)
 
 
-@pytest.mark.full
 def test_an_option_that_training_did_not_change_follows_the_resuming_code(tmp_path: Path) -> None:
     train(tmp_path, subclass(Optimistic, stop_after=2))
     (group,) = train(tmp_path, subclass(lambda params: Optimistic(params, noise=0.5))).optimizer.param_groups
@@ -135,7 +132,6 @@ def test_an_optimizer_that_needs_a_closure_is_rejected(tmp_path: Path) -> None:
         train(tmp_path, subclass(torch.optim.LBFGS))
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("is_declared", [False, True])
 def test_unfreezing_needs_a_parameter_that_was_built_trainable(tmp_path: Path, is_declared: bool) -> None:
     class Unfreezing(OddTrainer):

@@ -2,7 +2,6 @@
 
 import math
 import random
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -10,15 +9,14 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from forked import outlast
+from cases import in_release
 from scripted import OddTrainer
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
-from torch import Tensor, nn
+from torch import Tensor
 
-from outlast.config import to_toml, with_run_dir
+from outlast.config import with_run_dir
 from outlast.errors import UserError
 from outlast.events import EventLog
-from outlast.parallel.shards import blocks
 from outlast.state.checkpoint import state_dict
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config, load_config
@@ -54,20 +52,6 @@ class NonFinite(Trainer):
         return loss, tokens
 
 
-class WithDropout(Trainer):
-    """Adds dropout after each feed-forward layer."""
-
-    def build_model(self) -> nn.Module:
-        model = super().build_model()
-        for block in blocks(model):
-            block.feed_forward = nn.Sequential(block.get_submodule("feed_forward"), nn.Dropout(0.2))
-        return model
-
-
-class ShuffledWithDropout(WithDropout, Shuffled):
-    """Combines dropout with a shuffled microbatch order."""
-
-
 def losses(config: Config) -> list[float]:
     """Return the logged loss of each step."""
     return [e["loss"] for e in events_of(config, "commit")]
@@ -77,14 +61,6 @@ def run(run_dir: Path, cls: type[Trainer] = Trainer, **overrides: Any) -> tuple[
     """Train a tiny run to the end."""
     config = tiny_config(run_dir, **overrides)
     return config, trained(config, cls)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("mode", ["none", "selective", "full"])
-def test_dropout_is_independent_of_microbatch_order_and_activation_checkpointing(tmp_path: Path, mode: str):
-    _, dropped = run(tmp_path / "a", WithDropout)
-    _, shuffled = run(tmp_path / "b", ShuffledWithDropout, activation_checkpoint={"mode": mode})
-    assert dropped.digests == shuffled.digests != {}
 
 
 @pytest.fixture(scope="module")
@@ -108,34 +84,6 @@ def test_float_accumulation_is_close_to_exact_accumulation(tmp_path: Path, basel
     assert losses(config) == pytest.approx(losses(baseline[0]), rel=1e-4)
     for name, value in baseline[1].state().items():
         assert torch.allclose(trainer.state()[name], value, rtol=1e-2, atol=1e-4), name
-
-
-@pytest.mark.full
-def test_the_seed_is_the_only_source_of_randomness(tmp_path: Path, baseline: tuple[Config, Trainer]):
-    """The state of the global RNGs has no effect."""
-    torch.manual_seed(99)
-    random.seed(99)
-    same, _ = run(tmp_path / "same")
-    other, _ = run(tmp_path / "other", training={"seed": 1})
-    assert digests_of(same) == digests_of(baseline[0])
-    assert not set(digests_of(other).values()) & set(digests_of(same).values())
-
-
-def test_another_process_gives_bitwise_identical_results(tmp_path: Path, baseline: tuple[Config, Trainer]):
-    """The run directory, TensorBoard logging and Python's hash seed don't affect training."""
-    config = tiny_config(tmp_path / "run", metrics={"enable_tensorboard": True, "log_freq": 3})
-    (tmp_path / "in.toml").write_text(to_toml(config))
-    done = outlast("train", "--config", "in.toml", cwd=tmp_path, OUTLAST_CACHE=str(tmp_path))
-    assert (done.returncode, done.stderr) == (0, "")
-    assert digests_of(config) == digests_of(baseline[0])
-    lines = [line for line in done.stdout.splitlines() if line.startswith("step ")]
-    assert [line.split()[1] for line in lines] == ["1/6", "3/6", "6/6"]
-    shown = re.fullmatch(
-        r"step 6/6  loss (\S+)  lr 3.00e-04  grad norm \d+\.\d{3}  [\d,]+ tokens/s(  waiting for data \d+%)?  ETA 0:00",
-        lines[-1],
-    )
-    assert shown and float(shown[1]) == pytest.approx(losses(config)[-1], abs=1e-4)
-    assert list((tmp_path / "run" / "tensorboard").iterdir())
 
 
 def test_a_rejoining_group_skips_weight_initialization(tmp_path: Path) -> None:
@@ -186,17 +134,6 @@ def test_every_sample_is_read_once_in_order_for_any_microbatch_size(tmp_path: Pa
     assert losses(coarse)[0] == pytest.approx(losses(baseline[0])[0], rel=1e-6)
 
 
-@pytest.mark.full
-def test_bf16_training_is_close_to_fp32_and_reproducible(tmp_path: Path, baseline: tuple[Config, Trainer]):
-    found = []
-    for name in ("one", "two"):
-        config, trainer = run(tmp_path / name, training={"mixed_precision_param": "bfloat16"})
-        found.append(digests_of(config))
-        assert losses(config) == pytest.approx(losses(baseline[0]), rel=0.02)
-        assert {v.dtype for v in trainer.state().values()} == {torch.float32}
-    assert found[0] == found[1] != digests_of(baseline[0])
-
-
 def test_gradients_of_bfloat16_parameters_are_clipped(tmp_path: Path):
     class Descent(OddTrainer):
         def build_optimizer(self) -> torch.optim.Optimizer:
@@ -211,27 +148,11 @@ def test_gradients_of_bfloat16_parameters_are_clipped(tmp_path: Path):
     assert weight.dtype == torch.bfloat16 and not torch.equal(moved[0.0].get_parameter("blocks.0.weight"), weight)
 
 
-@pytest.mark.full
-def test_the_loss_falls(tmp_path: Path):
-    """The corpus repeats 13 words in a pattern, so the loss falls far below the 5.5 nats of uniform bytes."""
-    config, _ = run(
-        tmp_path,
-        training={"steps": 60},
-        optimizer={"lr": 2e-2},
-        checkpoint={"enable": False},
-        metrics={"digest_every": 0},
-    )
-    assert losses(config)[0] == pytest.approx(math.log(257), abs=0.5)
-    assert losses(config)[-1] < 2.5
-    assert set(digests_of(config)) == {60}  # the final step always has a digest
-
-
 # --- Non-finite gradients --------------------------------------------------------------------------
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("accumulation", ["exact", "float"])
-@pytest.mark.parametrize("what", ["loss", "gradient"])
+@pytest.mark.parametrize("accumulation", ["exact", *in_release("float")])
+@pytest.mark.parametrize("what", ["loss", *in_release("gradient")])
 def test_a_non_finite_gradient_skips_only_its_update(tmp_path: Path, accumulation: str, what: str):
     cls = type("SpoiltOnce", (NonFinite,), {"bad_steps": (3,), "what": what})
     config, _ = run(tmp_path, cls, training={"accumulation": accumulation})
@@ -245,18 +166,6 @@ def test_a_non_finite_gradient_skips_only_its_update(tmp_path: Path, accumulatio
     assert digests[3] == digests[2]
     assert len(set(digests.values())) == 5
     assert all(math.isfinite(e["loss"]) for e in commits if not e["skipped"])
-
-
-@pytest.mark.full
-def test_skipping_an_update_is_independent_of_microbatch_order(tmp_path: Path):
-    found = []
-    for name, bases in [("one", (NonFinite,)), ("two", (Shuffled, NonFinite))]:
-        cls = type("SpoiltOnce", bases, {"bad_steps": (2, 4)})
-        config = tiny_config(tmp_path / name)
-        trainer = tiny_trainer(config, cls)
-        trainer.train()
-        found.append([bool(e["skipped"]) for e in events_of(config, "commit")])
-    assert found[0] == found[1] == [False, True, False, True, False, False]
 
 
 def test_too_many_skipped_updates_in_a_row_end_the_run(tmp_path: Path):

@@ -34,14 +34,12 @@ def test_synchronous_groups_reject_different_writes_to_a_buffer(tmp_path):
         trainer.commit(trainer.settle())
 
 
-@pytest.mark.full
 def test_a_single_group_writes_them_in_sequence(tmp_path):
     trainer = trained(tiny_config(tmp_path), WithRunningMean)
     samples = (trainer.samples_of(step + 1, unit)[1] for step in range(trainer.steps) for unit in range(trainer.units))
     assert trainer.model.running_mean == sum(trainer.batch(each).float().mean() for each in samples)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("initial", [None, torch.zeros(0)])
 def test_the_warm_up_keeps_a_cache_that_the_forward_pass_builds(tmp_path, initial):
     class WithCache(Trainer):

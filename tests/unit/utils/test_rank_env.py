@@ -1,14 +1,11 @@
 """Reading a process's rank from the environment, and its usable cores from cgroups."""
 
 import os
-import socket
 from pathlib import Path
 
 import pytest
 
-from outlast.errors import ConfigError, StorageError
-from outlast.parallel import rendezvous
-from outlast.parallel.rendezvous import join_rendezvous
+from outlast.errors import ConfigError
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.rank_env import RankEnv
 
@@ -49,28 +46,6 @@ def test_rank_variables_are_parsed_or_rejected(
         RankEnv.from_env()
     assert expected in str(e.value) and "To train in a single process, unset RANK WORLD_SIZE" in str(e.value)
 
-
-@pytest.mark.parametrize("rank", [0, 1])
-def test_rendezvous_names_the_missing_ranks(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], rank: int
-) -> None:
-    """A variable left over in a notebook makes one process wait for ranks that never start."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    for name, value in {"RANK": rank, "WORLD_SIZE": 3, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}.items():
-        monkeypatch.setenv(name, str(value))
-    monkeypatch.setattr(rendezvous, "PATIENCE_S", 0.0)
-    missing = "rank 0 of 3" if rank else "ranks 1-2 of 3"
-    with pytest.raises(StorageError, match=f"^{missing} didn't join within"):
-        join_rendezvous(rank, 3, 0.5)
-    (line,) = capsys.readouterr().out.splitlines()
-    assert (
-        line.startswith(f"waiting for {missing}. ")
-        and f"WORLD_SIZE=3, MASTER_ADDR=127.0.0.1, MASTER_PORT={port}" in line
-    )
-
-
-# --- Cores -----------------------------------------------------------------------------------------
 
 V2 = "30 24 0:26 {top} /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw\n"
 V1 = "33 32 0:30 {top} /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n"

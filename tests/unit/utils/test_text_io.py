@@ -86,7 +86,6 @@ def test_legacy_encoding_is_used_only_as_a_fallback(tmp_path: Path):
     assert find_encoding(tmp_path / "new", "cp1252") == "utf-8"
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_config_saved_on_windows_is_read(tmp_path: Path, encoding: str):
     (tmp_path / "a.toml").write_bytes("[training]\r\nsteps = 7\r\n".encode(encoding))

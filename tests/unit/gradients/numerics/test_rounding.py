@@ -5,6 +5,7 @@ import functools
 import pytest
 import torch
 import torch.nn.functional as F
+from cases import in_full
 from torch import nn
 
 from outlast.gradients.numerics.microbatch_summary import gradient_sums, observing_precision
@@ -69,7 +70,7 @@ def test_the_sums_cover_each_element_once(size):
     assert [square, sum(sums)] == pytest.approx([grad.square().sum().item(), grad.sum().item()], abs=1e-3)
 
 
-@pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("is_compiled", [False, *in_full(True)])
 def test_autocast_is_observed(is_compiled):
     if is_compiled and not hasattr(torch._C._autograd.SavedTensor, "data"):
         pytest.skip("this torch doesn't expose a compiled region's saved tensors")

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -36,7 +35,6 @@ def replay(table: LeaseTable, history: Sequence[Sequence[int]]) -> tuple[list[in
     return committed, tables
 
 
-@pytest.mark.full
 @given(tables, histories, st.integers(1, 5))
 def test_each_unit_is_committed_once_and_the_run_ends(first: LeaseTable, history: list[list[int]], alive: int) -> None:
     """After any history, the run needs only the rounds for the remaining units plus the closing rounds."""
@@ -65,7 +63,6 @@ def test_leases_are_disjoint_and_no_larger_than_needed(
     assert all(a == steps * table.step_units or b == 0 for a, b in pairwise(sizes)), "full, then partial, then empty"
 
 
-@pytest.mark.full
 @given(tables, histories, st.dictionaries(st.sampled_from("abcdef"), st.integers(0, 10**6), min_size=1))
 def test_a_straggler_does_not_slow_down_a_round(
     first: LeaseTable, history: list[list[int]], paces: dict[str, int]

@@ -6,27 +6,23 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from cases import by_check
+from hypothesis import given
 from hypothesis import strategies as st
 
-from outlast.config import MAX_UNITS
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
-from outlast.replication.protocol.assignment import accept_held, assign_units, pace_after_idle_step, smoothed_pace
+from outlast.replication.protocol.assignment import assign_units, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.protocol.member_info import LINEAGE_WINDOW, MemberInfo, ProtocolRules, parse_member
 from outlast.replication.protocol.quorum import (
-    MAX_CATCH_UPS,
-    MAX_DONORS,
-    MAX_HEALS,
     START_WAIT_QUORUMS,
     Attempt,
     Decision,
     Finish,
     Heal,
     Leave,
-    Replay,
     Wait,
     decide,
     next_lineage,
@@ -37,69 +33,9 @@ UNITS, STEPS = 8, 6
 NAMES = tuple(f"g{i}:{c}" for i, c in enumerate("abcdef"))
 
 units_of = st.integers(1, 40)
-claims = st.dictionaries(st.sampled_from(NAMES), st.frozensets(st.integers(0, 11), max_size=12), max_size=6)
 
 
 # --- Assignment ------------------------------------------------------------------------------------
-
-
-@pytest.mark.full
-@given(claims, st.randoms())
-def test_accepted_claims_are_complete_disjoint_and_order_independent(
-    held: dict[str, frozenset[int]], shuffle: Any
-) -> None:
-    accepted = accept_held(held)
-    assert all(held[name] == units and units for name, units in accepted.items())
-    assert sum(map(len, accepted.values())) == len(frozenset().union(*accepted.values()))
-    shuffled = list(held.items())
-    shuffle.shuffle(shuffled)
-    assert accept_held(dict(shuffled)) == accepted
-    taken = frozenset().union(*accepted.values())
-    assert all(not units or units & taken for units in held.values()), "a set that overlaps none was refused"
-    assert not any(held.values()) or max(map(len, accepted.values())) == max(map(len, held.values()))
-
-
-@pytest.mark.full
-@given(st.integers(12, 40), claims, st.sets(st.sampled_from(NAMES), min_size=1))
-def test_validation_units_are_assigned_separately(
-    units: int, held: dict[str, frozenset[int]], others: set[str]
-) -> None:
-    accepted = accept_held({name: h for name, h in held.items() if max(h, default=0) < units})
-    paces = dict.fromkeys([*accepted, *others], 1.0)
-    by = assign_units(units, accepted, paces, 7)
-    assert sorted(u for assigned in by.values() for u in assigned) == list(range(units + 7))
-    assert {name: {u for u in assigned if u < units} for name, assigned in by.items()} == assign_units(
-        units, accepted, paces
-    )
-
-
-@pytest.mark.full
-@given(
-    st.integers(12, 40),
-    claims,
-    st.dictionaries(st.sampled_from(NAMES), st.sampled_from([0, 50, 100, 130, 200, 1000]), min_size=1),
-    st.randoms(),
-)
-def test_every_unit_has_one_owner_and_all_are_done_together(
-    units: int, held: dict[str, frozenset[int]], others: dict[str, int], shuffle: Any
-) -> None:
-    accepted = accept_held(held)
-    paces = {**dict.fromkeys(accepted, 100), **others}
-    by = assign_units(units, accepted, paces)
-    assert by.keys() == paces.keys()
-    assert sorted(u for assigned in by.values() for u in assigned) == list(range(units))
-    assert all(accepted[name] <= by[name] for name in accepted)
-    known = sorted(pace for pace in paces.values() if pace)
-    takes = {name: pace or (known[len(known) // 2] if known else 1) for name, pace in paces.items()}
-    new = {name: len(by[name]) - len(accepted.get(name, ())) for name in by}
-    for name in by:  # no other member could have taken over a unit and finished sooner
-        tried = not paces[name] and new[name] == 1
-        assert all(not new[name] or tried or new[name] * takes[name] <= (new[o] + 1) * takes[o] for o in by)
-    unknown = [name for name in by if not paces[name]]
-    assert sum(map(bool, map(new.get, unknown))) == min(len(unknown), sum(new.values())), "each must get measured"
-    shuffled = list(paces.items())
-    shuffle.shuffle(shuffled)
-    assert assign_units(units, accepted, dict(shuffled)) == by
 
 
 def test_a_member_of_half_speed_gets_half_of_the_units() -> None:
@@ -169,42 +105,6 @@ def make_rules(
     return ProtocolRules(name, UNITS, STEPS, num_groups, min_groups, reproducible, {"seed": "1"}, **fields)
 
 
-@st.composite
-def quorums(draw: st.DrawFn, branches: int = 2) -> tuple[MemberInfo, ...]:
-    """Draw members in arbitrary states."""
-    process_groups = st.sampled_from([None, "1.1.1/x", "2.5.7/y"])
-    out = []
-    for name in draw(st.lists(st.sampled_from(NAMES), min_size=1, max_size=6, unique=True)):
-        step = draw(st.integers(0, STEPS))
-        held = draw(st.frozensets(st.integers(0, UNITS - 1))) if step < STEPS else frozenset[int]()
-        out.append(
-            make_member(
-                name,
-                step,
-                draw(st.integers(0, branches - 1)),
-                held=held,
-                process_group=draw(process_groups),
-                num_quorums=draw(st.integers(1, 30)),
-                heals=draw(st.integers(0, MAX_HEALS)),
-                failures=draw(
-                    st.sampled_from([0, 0, quorum.FAILURES_BEFORE_EXCLUSION, quorum.FAILURES_BEFORE_EXCLUSION + 1])
-                ),
-                exclusions=draw(st.sampled_from([0, 0, 0, 1])),
-                ran=draw(st.booleans()),
-                floor=draw(st.sampled_from([0, 0, 0, 3])),
-                pace=draw(st.sampled_from([0, 100, 100, 250])),
-                cached_from=draw(st.sampled_from([None, 1, step, step + 1])),
-                catch_ups=draw(st.integers(0, MAX_CATCH_UPS)),
-                fingerprint={"seed": draw(st.sampled_from("1112"))},
-            )
-        )
-    same = draw(st.sampled_from([None, None, "live"]))
-    if same:  # all share one process group, so it can be reused
-        names = sorted(m.name for m in out)
-        out = [replace(m, process_group=quorum.process_group_id("7.7.7", names)) for m in out]
-    return tuple(sorted(out, key=lambda m: m.name))
-
-
 def decide_all(members: Sequence[MemberInfo], **rules: Any) -> dict[str, Decision]:
     """Return each member's decision."""
     return {m.name: decide(m, members, make_rules(m.name, **rules)) for m in members}
@@ -240,67 +140,6 @@ def test_heterogeneous_groups_agree_on_a_round_plan(specs: list[tuple[int, str, 
             assert decision.lanes == (m.ranks if same_ranks else 1)
             if len({m.kind for m in active}) == 1:
                 assert len({len(units) for units in decision.assignment.values()}) == 1 or len(active) > work.groups
-
-
-@settings(max_examples=400)
-@given(quorums(), st.booleans(), st.integers(1, 4), st.integers(1, 4), st.randoms())
-def test_all_members_come_to_the_same_plan(
-    members: tuple[MemberInfo, ...], exact: bool, num_groups: int, min_groups: int, shuffle: Any
-) -> None:
-    decisions = decide_all(members, reproducible=exact, num_groups=num_groups, min_groups=min_groups)
-    by_name = {m.name: m for m in members}
-    runs = {name: d for name, d in decisions.items() if isinstance(d, Attempt)}
-    heals = {name: d for name, d in decisions.items() if isinstance(d, Heal)}
-    excluded = [name for name, d in decisions.items() if isinstance(d, Wait) and d.excluded]
-    others = {type(d) for name, d in decisions.items() if name not in excluded} - {Attempt, Heal, Replay, Leave}
-    assert len(excluded) <= 1 and all(by_name[name].failures for name in excluded)
-    assert len(others) + bool(runs) <= 1, "members disagree on whether an attempt takes place"
-
-    for run in runs.values():
-        first = next(iter(runs.values()))
-        assert replace(run, drop=first.drop, joiners=first.joiners) == first
-        assert run.active == tuple(sorted(runs)), "the plan must list exactly the participating members"
-    for name, run in runs.items():
-        me = by_name[name]
-        assert run.drop or me.held <= run.assignment[name]
-        assert len({(by_name[o].step, by_name[o].lineage) for o in run.active}) == 1
-        if exact or not run.exchange:
-            assert sorted(u for units in run.assignment.values() for u in units) in (list(range(UNITS)), [])
-        assert run.exchange == (not [n for n in heals if by_name[n].heals < MAX_HEALS])
-    if runs:
-        kept = [u for name, run in runs.items() if not run.drop for u in by_name[name].held]
-        assert len(kept) == len(set(kept)), "two members keep the same unit"
-        for name, heal in heals.items():
-            me = by_name[name]
-            assert 1 <= len(heal.donors) <= MAX_DONORS
-            for donor in map(by_name.__getitem__, heal.donors):
-                assert (donor.step, donor.lineage, donor.address) == (heal.step, heal.lineage, heal.donors[donor.name])
-                if isinstance(heal, Replay):
-                    assert (
-                        donor.window[me.step] == me.lineage
-                        and donor.cached_from is not None
-                        and donor.cached_from <= me.step + 1
-                    )
-                else:
-                    assert (name in runs[donor.name].joiners) == (me.heals < MAX_HEALS)
-            assert heal.units == next(iter(runs.values())).assignment.get(name, frozenset())
-            assert heal.away == (me.catch_ups < MAX_CATCH_UPS and len(runs) >= min_groups and heal.step < STEPS)
-    shuffled = list(members)
-    shuffle.shuffle(shuffled)
-    assert decide_all(shuffled, reproducible=exact, num_groups=num_groups, min_groups=min_groups) == decisions
-
-
-@pytest.mark.full
-@given(quorums())
-def test_the_highest_step_wins(members: tuple[MemberInfo, ...]) -> None:
-    decisions = decide_all(members, reproducible=False)
-    for name, d in decisions.items():
-        ours = [m for m in members if not isinstance(decisions[m.name], Leave)]
-        top = max(m.step for m in ours)
-        if isinstance(d, Attempt | Finish):
-            assert next(m.step for m in members if m.name == name) == top
-        if isinstance(d, Heal):
-            assert d.step == top
 
 
 @given(
@@ -396,38 +235,7 @@ json_values: st.SearchStrategy[Any] = st.recursive(
 FIELDS = tuple(StepStateMachine(make_rules("x")).request().data)
 
 
-@st.composite
-def participants(draw: st.DrawFn) -> Participant:
-    """Draw a participant: a member with a few fields removed or replaced, or arbitrary data."""
-    if draw(st.integers(0, 4)) == 0:
-        return Participant("stranger", draw(st.integers()), "", "", draw(json_values))
-    data = dict(wire_request(make_machine("g5:s")).data)
-    for key in draw(st.sets(st.sampled_from(FIELDS), max_size=2)):
-        data[key] = draw(odd_values | json_values)
-    for key in draw(st.sets(st.sampled_from(FIELDS), max_size=1)):
-        data.pop(key)
-    if draw(st.booleans()):
-        data["window"] = draw(
-            st.dictionaries(st.sampled_from(["0", "1", "-1", "x", "1.5", ""]), odd_values, max_size=4)
-        )
-    return Participant("stranger", draw(st.sampled_from([0, 0, 0, 1, -1, 2**63 - 1])), "", "", data)
-
-
-@pytest.mark.full
-@settings(max_examples=500, suppress_health_check=[HealthCheck.too_slow], report_multiple_bugs=False)
-@given(participants())
-def test_a_malformed_participant_raises_nothing_but_value_error(p: Participant) -> None:
-    try:
-        m = parse_member(p)
-    except ValueError as e:
-        assert p.name in str(e)
-        return
-    assert m.step in m.window and len(m.window) <= LINEAGE_WINDOW + 1
-    assert all(0 <= u < MAX_UNITS for u in m.held)
-
-
-@pytest.mark.variations
-@pytest.mark.parametrize("field", FIELDS)
+@pytest.mark.parametrize("field", by_check(["format"], full=FIELDS))
 @given(value=odd_values | json_values)
 def test_a_malformed_participant_never_takes_part(field: str, value: Any) -> None:
     peers = [make_machine(name) for name in NAMES[:2]]

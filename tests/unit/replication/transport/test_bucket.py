@@ -1,38 +1,26 @@
 """The bucket transport: verified objects, collectives, outages, and the log of rounds."""
 
-import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from remote_stores import address, bucket, server  # noqa: F401
-from runs import eventually
 
 from outlast.config.timeouts import Timeouts
-from outlast.errors import ConfigError
 from outlast.replication import round_log
 from outlast.replication.round_log import Commit
 from outlast.replication.transport.bucket import BucketExchange, BucketTransport
-from outlast.replication.transport.bucket_store import ROOT, BucketStore, RejectedObjectError
+from outlast.replication.transport.bucket_store import BucketStore
 from outlast.replication.transport.cross_group import TransportError
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS
-from outlast.state.storage.remote_fs import RemoteFS
 from outlast.trainer.config import FaultTolerance
 
 TIMEOUTS = Timeouts.from_config(FaultTolerance(semi_sync_method="diloco"))
-DAMAGE: dict[str, Callable[[bytes], bytes]] = {
-    "empty": lambda data: b"",
-    "truncated": lambda data: data[:-1],
-    "oversized": lambda data: data + bytes(100_000),
-    "altered": lambda data: data[:-2] + bytes([data[-2] ^ 1]) + data[-1:],
-}
 
 
 def never() -> None:
@@ -51,33 +39,6 @@ def join(store: BucketStore, rank: int, size: int, missing: Callable[[], str] = 
 
 def exchange_of(transport: BucketTransport) -> BucketExchange:
     return BucketExchange(transport, None, TIMEOUTS, 60.0)
-
-
-@pytest.mark.variations
-def test_a_damaged_object_is_rejected(address: str) -> None:  # noqa: F811
-    store, files = open_store(address), RemoteFS(address)
-    part = store.put_part("a", b"some bytes", never)
-    store.put_message("a/message", {"step": 12}, never)
-    assert store.get_part(part, never) == b"some bytes" and store.get_message("a/message", never) == {"step": 12}
-    with pytest.raises(RejectedObjectError, match="another OUTLAST_TOKEN"):
-        open_store(address, "other").get_message("a/message", never)
-    files.write(f"{ROOT}/a/renamed", files.read(f"{ROOT}/a/message"))
-    with pytest.raises(RejectedObjectError):
-        store.get_message("a/renamed", never)
-    for name, read in ((part.name, lambda: store.get_part(part, never)), ("a/message", None)):
-        original = files.read(f"{ROOT}/{name}")
-        for damage in DAMAGE.values():
-            files.write(f"{ROOT}/{name}", damage(original))
-            before = store.traffic()[1]
-            with pytest.raises(RejectedObjectError, match=name):
-                read() if read else store.get_message(name, never)
-            assert not read or store.traffic()[1] - before <= part.size + 1
-
-
-@pytest.mark.full
-def test_a_missing_bucket_is_rejected_at_the_start(server: Any) -> None:  # noqa: F811
-    with pytest.raises(ConfigError, match=r"s3://absent/run.*expected an existing bucket"):
-        open_store("s3://absent/run").check_access("g0")
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int4"])
@@ -116,35 +77,6 @@ def test_a_wait_ends_when_a_peer_leaves_unless_its_message_is_there(tmp_path: Pa
     with pytest.raises(TransportError, match="1 of 2 groups uploaded nothing"):
         silent = join(open_store(tmp_path / "silent"), 0, 2)
         BucketExchange(silent, None, replace(TIMEOUTS, exchange=0.01), 0.01).add(one.clone())
-
-
-def test_an_outage_delays_an_upload_for_a_limited_time(tmp_path: Path) -> None:
-    (obstacle := tmp_path / ROOT).touch()
-    with pytest.raises(TransportError, match="has been unavailable") as error:
-        BucketStore(str(tmp_path), "", 0.05, lambda _: None).put_message("a/b", 1, never)
-    assert error.value.unanswered, "so that the others continue without this group if only its access is broken"
-
-    store = open_store(tmp_path, lines=(lines := []))
-    (upload := threading.Thread(target=store.put_message, args=("a/b", 1, never))).start()
-    eventually(lambda: lines, "a warning")
-    obstacle.unlink()
-    upload.join()
-    assert store.get_message("a/b", never) == 1
-    assert len(lines) == 2 and ROOT in lines[0] and lines[1] == ""
-
-
-def test_a_store_that_does_not_answer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outlast.replication.transport.bucket_store.SILENCE_S", 0.0)
-    answer = threading.Event()
-    monkeypatch.setattr("fsspec.implementations.local.LocalFileSystem.rm_file", lambda *_: answer.wait(60))
-    store = open_store(tmp_path, lines=(lines := []))
-    (request := threading.Thread(target=store.remove, args=("a/b", never))).start()
-    eventually(lambda: lines, "a warning")
-    store.names("a", never)
-    assert len(lines) == 1 and "no answer" in lines[0], "another request's success doesn't end the outage"
-    answer.set()
-    request.join()
-    assert lines[1:] == [""]
 
 
 def test_a_group_logs_a_round_that_the_one_before_it_has_not(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ from outlast.state.checkpoint.serialization import References, flatten, memory_o
 LOOKALIKES = (0, 0.0, -0.0, False, np.float64(0), np.int64(0), bytes(8), bytearray(8), torch.zeros(1), "0", None)
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("kind", [list, deque, dict])
 def test_no_change_to_a_long_collection_is_missed(kind: type) -> None:
     rng, cache, earlier = random.Random(0), EncodingCache(), list[tuple[Any, str]]()

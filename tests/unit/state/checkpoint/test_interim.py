@@ -6,14 +6,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from runs import eventually
 from tiny_runs import events_of, tiny_config, tiny_trainer
 
 from outlast.state.checkpoint import interim
 from outlast.state.checkpoint.interim import CheckpointCost, describe_schedule, is_due_by_time
 from outlast.state.checkpoint.writer import WriterThread
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.checkpoint_store import CheckpointStore
 
 seconds = st.floats(0.01, 600)
 
@@ -69,27 +67,6 @@ def wait_for_writes():
     for thread in threading.enumerate():
         if isinstance(thread, WriterThread):
             thread.join()
-
-
-def test_only_the_newest_interim_checkpoint_is_kept_on_disk_and_in_the_store(tmp_path, always_late):
-    _, trainer = start(tmp_path, store=str(tmp_path / "store"), keep_latest_k=2)
-    store = CheckpointStore(str(tmp_path / "store"))
-    for _ in range(14):
-        trainer.train_step()
-        wait_for_writes()
-        eventually(lambda: not trainer.keeper._store.poll(), "the upload has ended")
-    assert checkpoint_files.checkpoint_steps(trainer.run_dir) == store.valid_steps() == [14, 12, 8]
-    trainer.events.close()
-
-
-def test_a_checkpoint_and_its_events_reach_the_store_before_the_next_step(tmp_path):
-    _, trainer = start(tmp_path, store=str(tmp_path / "store"))
-    for _ in range(4):
-        trainer.train_step()
-    eventually(lambda: CheckpointStore(str(tmp_path / "store")).valid_steps() == [4], "the checkpoint is uploaded")
-    logs = (tmp_path / "store/events").iterdir
-    eventually(lambda: any('"action":"store"' in log.read_text().replace(" ", "") for log in logs()), "so is its event")
-    trainer.events.close()
 
 
 def test_a_slow_interim_checkpoint_does_not_move_one_by_step(tmp_path, always_late, monkeypatch):

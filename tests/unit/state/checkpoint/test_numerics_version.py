@@ -1,11 +1,5 @@
 """Tests of the numerics version: a newer outlast resumes older runs, with a notice if its results differ."""
 
-import json
-import os
-import platform
-import subprocess
-import sys
-import tempfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +7,6 @@ from typing import Any
 import pytest
 import torch
 from fake_run import plain_run
-from paths import SUPPORT
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit, compare
@@ -22,28 +15,12 @@ from outlast.events import EventLog, read_events
 from outlast.replication.protocol.effects import QuorumResult
 from outlast.replication.protocol.member_info import PROTOCOL_VERSION
 from outlast.replication.protocol.quorum import Leave
-from outlast.state.checkpoint.numerics_version import NUMERICS
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.data_order import REFERENCE_DATA_ORDER, data_order_hash
 from outlast.trainer.trial_passes import probe_gradients
 from tests.unit.replication.protocol.test_protocol import make_machine, wire_request
 
-TORCH = "2.13.0"
-"""The PyTorch release that produced these digests."""
-DIGESTS = {
-    "0.1.0": {
-        "AdamW": "11d9536b3456f99e",
-        "Muon, bfloat16": "79020c66473dc859",
-        "documents apart, float sums": "cad7d595c3879141",
-    }
-}
-"""Numerics version -> the digests of the tiny runs after three steps."""
-RUNS: dict[str, dict[str, dict[str, Any]]] = {
-    "AdamW": {},
-    "Muon, bfloat16": {"optimizer": {"name": "Muon"}, "training": {"mixed_precision_param": "bfloat16"}},
-    "documents apart, float sums": {"data": {"document_mask": True}, "training": {"accumulation": "float"}},
-}
 ANY_CPU = {
     "ATEN_CPU_CAPABILITY": "default",
     "MKL_CBWR": "COMPATIBLE",
@@ -51,45 +28,6 @@ ANY_CPU = {
     "GLIBC_TUNABLES": "glibc.cpu.hwcaps=-AVX2,-FMA,-AVX2_Usable,-FMA_Usable",
 }
 """Restricts the libraries to baseline x86-64 instructions, so that all x86-64 CPUs give identical results."""
-
-
-def measure() -> dict[str, Any]:
-    """Return the digests of the tiny runs after three steps, and the run fingerprint."""
-    digests, trajectory = {}, {}
-    for name, settings in RUNS.items():
-        with tempfile.TemporaryDirectory() as directory:
-            trainer = tiny_trainer(tiny_config(directory, checkpoint={"enable": False}, **settings))
-            for _ in range(3):
-                trainer.train_step()
-            digests[name], trajectory = trainer.digest()[:16], trainer.trajectory()
-    return {"bits": digests, "trajectory": trajectory}
-
-
-@pytest.fixture(scope="module")
-def next_release() -> dict[str, Any]:
-    """Return `measure()` from a process with another outlast version and baseline CPU instructions."""
-    code = "import outlast; outlast.__version__ = '7.0.0'; "
-    code += "import json, tests.unit.state.checkpoint.test_numerics_version as t; print(json.dumps(t.measure()))"
-    paths = [str(SUPPORT), *sys.path]
-    env = os.environ | ANY_CPU | {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OMP_NUM_THREADS": "1"}
-    done = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
-    return json.loads(done.stdout.splitlines()[-1])
-
-
-def test_changed_results_require_a_new_numerics_version(next_release: dict[str, Any]) -> None:
-    if platform.machine() != "x86_64" or next_release["trajectory"]["torch"].partition("+")[0] != TORCH:
-        pytest.skip(f"the digests were recorded with torch {TORCH} on x86-64")
-    assert next_release["bits"] == DIGESTS.get(NUMERICS), (
-        "the digests changed: if intended, raise NUMERICS in checkpoint/numerics_version.py and add the new digests"
-    )
-
-
-def test_upgrading_outlast_keeps_the_fingerprint(next_release: dict[str, Any], tmp_path: Path) -> None:
-    before = tiny_trainer(tiny_config(tmp_path)).trajectory()
-    assert [before[key] for key in ("outlast", "grain")] == ["0.1.0", REFERENCE_DATA_ORDER[0]], (
-        "as the first release wrote them"
-    )
-    assert all(next_release["trajectory"][key] == before[key] for key in ("outlast", "grain", "torch"))
 
 
 def test_data_order_matches_the_reference_version() -> None:

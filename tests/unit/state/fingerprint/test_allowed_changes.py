@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 import torch
+from cases import by_check
 from torch.optim import lr_scheduler
 
 import outlast
@@ -46,8 +47,7 @@ def train(run_dir: Path, schedule: str, lr: float, weight_decay: float, **option
     return model.weight
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.parametrize("schedule", by_check(["none"], release=SCHEDULES))
 def test_changed_hyperparameters_take_effect(tmp_path: Path, schedule: str):
     model, optimizer, schedulers = build(schedule, 0.01, 0.0)
     faster, faster_schedulers = build(schedule, 0.1, 0.3)[1:]

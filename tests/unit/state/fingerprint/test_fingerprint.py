@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from cases import in_release
 from torch import nn
 from torch.optim import lr_scheduler
 
@@ -242,8 +243,7 @@ def test_an_integration_can_compare_its_experiment_with_a_run_directory(tmp_path
         shutil.rmtree(checkpoint_files.checkpoints_dir(tmp_path), ignore_errors=True)
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("checkpoint", [0, 3, 6])
+@pytest.mark.parametrize("checkpoint", [0, *in_release(3, 6)])
 def test_a_released_run_continues_with_one_notice(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], checkpoint: int
 ) -> None:
@@ -264,7 +264,6 @@ def test_a_released_run_continues_with_one_notice(
     assert both.same and both.other_versions == 6 - checkpoint
 
 
-@pytest.mark.full
 def test_a_released_store_is_usable_only_by_its_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options: dict[str, Any] = {"store": str(tmp_path / "store"), "allow_change": ["steps"]}
     train_as_released(tmp_path / "first", RELEASED_INTEGRATION, build(batch=4), **options)
@@ -277,7 +276,6 @@ def test_a_released_store_is_usable_only_by_its_run(tmp_path: Path, capsys: pyte
         assert f"resumed from step {steps - 3}" in capsys.readouterr().out
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_audit_accepts_a_range_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recomputes: bool) -> None:
     if recomputes:

@@ -30,7 +30,6 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return tmp_path
 
 
-@pytest.mark.full
 def test_run_checkpoints_and_resumes_without_directory_renames(bucket: Path) -> None:
     make_run_dir(bucket / "run")
     config = tiny_config(bucket / "run", checkpoint={"keep_latest_k": 2})
@@ -49,7 +48,6 @@ def test_run_checkpoints_and_resumes_without_directory_renames(bucket: Path) -> 
     ]
 
 
-@pytest.mark.variations
 def test_partly_moved_checkpoint_is_ignored(bucket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The writer dies while moving the files. The checkpoint is later rewritten in the same place."""
     config = tiny_config(bucket)

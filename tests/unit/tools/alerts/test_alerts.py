@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 from fake_run import FakeRun, with_trainer
-from runs import Launch, end_all, eventually
+from runs import end_all
 
 from outlast.config import kept_toml
 from outlast.errors import ConfigError
 from outlast.state.storage.store_outage import SETTLE_S, SILENT_S
 from outlast.tools.alerts import payloads
 from outlast.tools.alerts.deduplication import AlertMarkers
-from outlast.tools.alerts.delivery import Outbox, redact_destination, send
+from outlast.tools.alerts.delivery import Outbox, send
 from outlast.tools.alerts.process import as_json
 from outlast.tools.alerts.rules import MAX_NONFINITE_STEPS, Alert, AlertRules
 from outlast.trainer.commands.launch import read_options
@@ -240,34 +240,6 @@ def hook() -> Iterator[WebhookServer]:
     end_all()
 
 
-@pytest.mark.full
-def test_webhooks_commands_and_services_get_the_message(hook: WebhookServer, tmp_path: Path) -> None:
-    message = as_json(tmp_path / "run", Alert("finished", "finished, at step 4 of 4", False, "k"))
-    assert not send(hook.url, message)
-    assert not send(hook.url.replace("http://", "json://"), message), "apprise's plain service"
-    assert hook.received[0] == message and "finished, at step 4 of 4" in hook.received[1]["message"]
-    script = tmp_path / "notify.sh"
-    script.write_text(f'cat > {tmp_path}/stdin; echo "$1 $2" > {tmp_path}/words')
-    assert not send(f"sh {script} 'to me'", message)
-    assert not send("true http://127.0.0.1/hook", message), "a command may have a URL as an argument"
-    assert json.loads((tmp_path / "stdin").read_text()) == message
-    assert (tmp_path / "words").read_text() == f"to me {message['text']}\n"
-
-
-def test_a_failed_delivery_is_retried_and_reported_without_the_secret(hook: WebhookServer) -> None:
-    hook.statuses = [503]
-    outbox = Outbox([hook.url, "sh -c false"])
-    outbox.put({"text": "hello"})
-    failures = outbox.flush()
-    assert failures == [
-        "failed to send an alert to http://127.0.0.1/…: HTTP status 503",
-        "failed to send an alert to sh: exit code 1",
-    ]
-    assert not outbox.flush(), "the retry is not due yet"
-    assert len(outbox.flush(last=True)) == 1 and hook.received == [{"text": "hello"}]
-    assert redact_destination("tgram://bot-token/chat") == "tgram://…"
-
-
 @pytest.mark.parametrize("code", [301, 302, 303, 307, 308])
 def test_a_redirect_is_a_failure(hook: WebhookServer, code: int) -> None:
     hook.statuses = [code, code]
@@ -353,23 +325,6 @@ def test_an_alert_is_one_line_of_limited_length_without_controls() -> None:
     )
     assert message["text"].startswith(r"a\x1b[2J: bad row \x1b]0;x\x07\x00\ud800x") and len(message["text"]) < 4000
     assert all(str(value).isprintable() for value in message.values())
-
-
-@pytest.mark.full
-def test_a_launch_sends_alerts_and_never_writes_the_url_to_disk(hook: WebhookServer, tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 1, training__steps=6, alerts__to=hook.url)
-    run.end_in_order()
-    assert [(m["cause"], m["needs_you"], m["run"]) for m in hook.received] == [("finished", False, "run")]
-    texts = [f.read_text(errors="replace") for f in (tmp_path).rglob("*") if f.is_file() and f.suffix != ".safetensors"]
-    assert len(texts) > 5 and not any("s3cret" in text for text in texts)
-
-
-def test_a_killed_launcher_alerts(hook: WebhookServer, tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 1, training__steps=100_000, alerts__to=hook.url)
-    run.wait_step(3)
-    run.popen.kill()
-    (message,) = eventually(lambda: hook.received, "the message")
-    assert message["needs_you"] and "launcher was killed" in message["text"]
 
 
 @pytest.mark.parametrize("wrong", ["./s3cret.sh", "http:/127.0.0.1/s3cret", "true 's3cret", "''"])

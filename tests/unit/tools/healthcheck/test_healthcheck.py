@@ -1,62 +1,19 @@
 """Tests that `outlast check` detects faulty hardware and passes healthy hardware of any kind."""
 
-import json
-import os
-import signal
-import time
 from collections import Counter
 from pathlib import Path
 
 import pytest
 import torch
-from runs import Process, alive, children, eventually
 
-from outlast.errors import EXIT_CORRUPTION, EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.errors import EXIT_CORRUPTION, EXIT_FAILED
 from outlast.tools.healthcheck import devices
 from outlast.tools.healthcheck.command import check_command
 from outlast.tools.healthcheck.cpu_topology import core_kinds
 from outlast.tools.healthcheck.results import MULTI_CORE, CheckResult, Component, MemoryResult, WorkerFailure
 from outlast.tools.healthcheck.verdict import judge
-from outlast.tools.healthcheck.worker_processes import run_in_forks
 from outlast.tools.healthcheck.workload import BLOCK, check_memory
 from outlast.utils.memory import available_memory
-
-QUICK = ("--seconds=1", "--memory=0.2")
-
-
-@pytest.mark.full
-def test_a_healthy_host_passes(tmp_path: Path) -> None:
-    process = Process(tmp_path / "out", "check", *QUICK)
-    code, output = process.end(), process.output()
-    assert code == EXIT_OK and output.endswith(": no faults found\n"), output
-
-
-@pytest.mark.full
-def test_a_core_with_intermittent_matmul_errors_is_identified(tmp_path: Path) -> None:
-    process = Process(tmp_path / "out", "--json", *QUICK, module="tests.support.miscomputes")
-    code, output = process.end(), process.output()
-    assert code == EXIT_CORRUPTION, output
-    found = json.loads(output)
-    ((name, reasons),) = [(name, part["wrong"]) for name, part in found["parts"].items() if part["wrong"]]
-    assert found["wrong"] and name == f"core {max(os.sched_getaffinity(0))}"
-    assert len(reasons) == 1 and "matrix products in float32 gave a different result" in reasons[0]
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_no_worker_outlives_the_command(tmp_path: Path, number: signal.Signals) -> None:
-    process = Process(tmp_path / "out", "check", "--seconds=300", "--memory=0.1")
-    cores = len(os.sched_getaffinity(0))
-    working = eventually(lambda: found if len(found := children(process.pid)) == cores else [], "one for each core")
-    os.kill(process.pid, number)
-    assert process.end() == (EXIT_STOPPED if number == signal.SIGINT else -number), process.output()
-    eventually(lambda: not any(map(alive, working)), "the workers exit")
-
-
-@pytest.mark.parametrize("option", ["--seconds=soon", "--seconds=0", "--memory=-1", "--seconds=inf"])
-def test_invalid_options_are_rejected_in_one_line(tmp_path: Path, option: str) -> None:
-    process = Process(tmp_path / "out", "check", option)
-    assert process.end() == EXIT_REFUSED
-    assert f"{option.partition('=')[2]}: expected a positive number" in process.refusal()
 
 
 def test_a_stuck_memory_bit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,23 +29,6 @@ def test_a_stuck_memory_bit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
         m.setattr(torch, "bitwise_not", stuck_bit)
         found = check_memory(cpu, 2 * BLOCK, 1.0)
     assert found.num_bytes >= BLOCK and found.num_passes > 1 and found.wrong_bytes
-
-
-def test_failed_jobs_do_not_affect_the_others_and_hanging_ones_time_out() -> None:
-    def raises() -> int:
-        raise ValueError("not so\nat all")
-
-    jobs = {
-        "works": lambda: 7,
-        "raises": raises,
-        "dies": lambda: os.kill(os.getpid(), signal.SIGKILL),
-    }
-    assert run_in_forks(jobs, 120.0) == {
-        "works": 7,
-        "raises": WorkerFailure("ValueError: not so"),
-        "dies": WorkerFailure("killed by SIGKILL"),
-    }
-    assert run_in_forks({"hangs": lambda: time.sleep(1000)}, 1.0) == {"hangs": WorkerFailure("timed out after 1 s")}
 
 
 # --- The verdict -----------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from cases import in_release
 from tiny_runs import tiny_config, tiny_trainer, trained
 from tokenizer_builders import END, TURN, tokenizer_folder, tokenizer_json
 from torch import Tensor, nn
@@ -50,14 +51,15 @@ def prepare_chat_corpus(template: str, directory: Path) -> Path:
     return directory / "corpus"
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("template", "mixed", "prompt", "generated"),
     [
         (CHATML, False, [*b"01.03.26", 257, *b"user\nMilk?", TURN, *b"\n", 257, *b"assistant\n"], [*b"No.", TURN]),
-        (NAMES, True, [*b"user: Milk?", END, *b"assistant:"], [*b" No.", END]),
-        (SIGNS, False, [*b"[user] Milk?##\n[assistant]"], [*b" No.##\n[user] Tea?"]),
-        (LINES, False, [*b"user: Milk?\nassistant:"], [*b" No.\nuser: Tea?"]),
+        *in_release(
+            (NAMES, True, [*b"user: Milk?", END, *b"assistant:"], [*b" No.", END]),
+            (SIGNS, False, [*b"[user] Milk?##\n[assistant]"], [*b" No.##\n[user] Tea?"]),
+            (LINES, False, [*b"user: Milk?\nassistant:"], [*b" No.\nuser: Tea?"]),
+        ),
     ],
 )
 def test_prompt_uses_the_training_template_and_date(

@@ -179,7 +179,6 @@ def test_chat_documents_have_a_single_bos(tmp_path: Path, capsys: pytest.Capture
     assert "fit the chat template: system prompts were merged into the first user message" in capsys.readouterr().err
 
 
-@pytest.mark.full
 def test_corpus_does_not_depend_on_the_current_date(tmp_path: Path) -> None:
     dated = "{% set day = strftime_now('%d %b %Y') if strftime_now is defined else '' %}  {{ day }}, %-d.%-m" + PLAIN
     dated = dated.replace("%-d.%-m", "{{ strftime_now('%-d.%-m.%y') }}")

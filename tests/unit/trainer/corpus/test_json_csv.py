@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pytest
+from cases import by_check, in_release
 from pyarrow import feather, parquet
 from zip_archives import zipped
 
@@ -47,33 +48,34 @@ def write(file: Path, content: str | bytes) -> Path:
     return file
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize(
     ("name", "content"),
     [
         ("a.jsonl", LINES),
-        ("a.JSONL", LINES),
-        ("a.ndjson", "\ufeff" + LINES.replace("\n", "\r\n")),
-        ("a.json", LINES),
-        ("a.json", ARRAY),
-        ("a.json", json.dumps({"version": 1, "data": ROWS})),
-        ("a.json", json.dumps({"version": 1, "train": ROWS, "labels": [{"id": 1}]})),
-        ("a.json", json.dumps({"documents": ROWS})),
-        ("a.json", json.dumps(TEXTS)),
-        ("a.json", "\n".join(json.dumps(row, indent=2) for row in ROWS)),
-        ("a.csv", CSV),
-        ("a.CSV", "\ufeff" + CSV),
-        ("a.csv", CSV.encode("utf-16")),
-        ("a.csv", CSV.replace("id,text", "id; Text ").replace("1,", "1;").replace("2,", "2;") + ";\r\n\r\n"),
-        ("a.csv", CSV.replace("id,", "id, ").replace("1,", "1, ").replace("2,", "2, ")),
-        ("a.csv", "sep=,\r\n" + CSV),
-        ("a.csv", "Our texts,\r\n,\r\n" + CSV),
-        ("a.tsv", CSV.replace("id,text", "id\ttext").replace("1,", "1\t").replace("2,", "2\t")),
-        ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)),
-        ("my.zip", zipped(LINES.encode(), "a/data.jsonl", "__MACOSX/a/._data.jsonl", "a/.DS_Store")),
-        ("my.zip", zipped(ARRAY.encode(), "data.JSON")),
-        ("my.v2.zip", zipped(CSV.encode(), "data.csv")),
-        ("a.CSV.GZ", gzip.compress(CSV.encode(), mtime=0)),
+        *in_release(
+            ("a.JSONL", LINES),
+            ("a.ndjson", "\ufeff" + LINES.replace("\n", "\r\n")),
+            ("a.json", LINES),
+            ("a.json", ARRAY),
+            ("a.json", json.dumps({"version": 1, "data": ROWS})),
+            ("a.json", json.dumps({"version": 1, "train": ROWS, "labels": [{"id": 1}]})),
+            ("a.json", json.dumps({"documents": ROWS})),
+            ("a.json", json.dumps(TEXTS)),
+            ("a.json", "\n".join(json.dumps(row, indent=2) for row in ROWS)),
+            ("a.csv", CSV),
+            ("a.CSV", "\ufeff" + CSV),
+            ("a.csv", CSV.encode("utf-16")),
+            ("a.csv", CSV.replace("id,text", "id; Text ").replace("1,", "1;").replace("2,", "2;") + ";\r\n\r\n"),
+            ("a.csv", CSV.replace("id,", "id, ").replace("1,", "1, ").replace("2,", "2, ")),
+            ("a.csv", "sep=,\r\n" + CSV),
+            ("a.csv", "Our texts,\r\n,\r\n" + CSV),
+            ("a.tsv", CSV.replace("id,text", "id\ttext").replace("1,", "1\t").replace("2,", "2\t")),
+            ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)),
+            ("my.zip", zipped(LINES.encode(), "a/data.jsonl", "__MACOSX/a/._data.jsonl", "a/.DS_Store")),
+            ("my.zip", zipped(ARRAY.encode(), "data.JSON")),
+            ("my.v2.zip", zipped(CSV.encode(), "data.csv")),
+            ("a.CSV.GZ", gzip.compress(CSV.encode(), mtime=0)),
+        ),
     ],
 )
 def test_rows_are_read_from_every_supported_format(tmp_path: Path, name: str, content: str | bytes):
@@ -251,8 +253,9 @@ EXTRA_FILES = [
 EXTRA_FILES += ["dataset_info.json", "checksums.md5", "notes.txt"]
 
 
-@pytest.mark.variations
-@pytest.mark.parametrize("extra_files", [*([name] for name in EXTRA_FILES), EXTRA_FILES])
+@pytest.mark.parametrize(
+    "extra_files", by_check([["requirements.txt"]], release=[*([name] for name in EXTRA_FILES), EXTRA_FILES])
+)
 def test_splits_stay_separate_despite_extra_files(tmp_path: Path, extra_files: list[str]):
     directory = write(tmp_path / "set" / "train.jsonl", LINES).parent
     write(directory / "test.jsonl", '{"text": "no"}')

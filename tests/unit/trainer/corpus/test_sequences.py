@@ -3,8 +3,6 @@
 import dataclasses
 import hashlib
 import itertools
-import os
-import signal
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
@@ -13,21 +11,19 @@ from typing import Any
 
 import numpy as np
 import pytest
-import runs
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiny_runs import tiny_trainer
 
 from outlast.errors import ConfigError, DataError
-from outlast.trainer.config import Config, Data, Training, check_config, load_config
-from outlast.trainer.corpus import Corpus, prepare, token_store
+from outlast.trainer.config import Config, Data, Training, check_config
+from outlast.trainer.corpus import Corpus, token_store
 from outlast.trainer.corpus.build import RunData, open_data
 from outlast.trainer.corpus.prefetch import Prefetcher
-from outlast.trainer.corpus.sampler import Samples, microbatch_indices, stack_samples
+from outlast.trainer.corpus.sampler import microbatch_indices, stack_samples
 from outlast.trainer.corpus.sequences import PackedDocuments, TokenWindows
 from outlast.trainer.corpus.tokenizer.vocabulary import ByteVocabulary, train_tokenizer
-from outlast.trainer.marks import LAST, is_last, is_target, token
+from outlast.trainer.marks import LAST, is_last
 from outlast.trainer.models import IGNORE, LlamaArgs, check_keeps_documents_apart, read_batch, token_loss
 from outlast.trainer.models.llama import Llama
 
@@ -85,39 +81,6 @@ def test_each_token_is_predicted_once_and_only_from_its_document(lengths: list[i
         assert sum(int(is_last(row).sum()) for row in batch[:, :]) >= len(short)
 
 
-@pytest.mark.full
-@given(lengths, st.integers(2, 16), st.data())
-@settings(max_examples=40, deadline=None)
-def test_examples_are_kept_intact_or_truncated(lengths: list[int], seq_len: int, data: st.DataObject):
-    ids = documents(lengths, end=False)
-    ends = np.cumsum(lengths)
-    marked = ids.copy()
-    marked[ends - 1] |= LAST
-    prompts = [data.draw(st.integers(0, n)) for n in lengths]
-    for end, length, prompt in zip(ends, lengths, prompts, strict=True):
-        marked[end - length : end - length + prompt] ^= -1
-    with tempfile.TemporaryDirectory() as folder:
-        corpus = make_corpus(Path(folder) / "c", marked, token_store.MARKED_DTYPE)
-        assert corpus.has_examples
-        expected: list[int] = []
-        num_truncated = num_dropped = 0
-        for end, length, prompt in zip(ends, lengths, prompts, strict=True):
-            num_truncated += length > seq_len + 1
-            if length > seq_len + 1 and prompt >= seq_len + 1:
-                num_dropped += 1
-                continue
-            expected += ids[end - length : end][: seq_len + 1].tolist()
-        if not expected:
-            with pytest.raises(DataError, match="no completion begins"):
-                PackedDocuments(corpus, seq_len)
-            return
-        packed = PackedDocuments(corpus, seq_len)
-        read = np.concatenate([packed[i] for i in range(len(packed))])
-        assert [i for i in token(read).tolist() if i != END] == expected
-        assert (packed.num_truncated, packed.num_dropped) == (num_truncated, num_dropped)
-        assert is_target(read).tolist().count(True) <= sum(is_target(marked))
-
-
 def test_windows_mark_document_ends(tmp_path: Path):
     corpus = make_corpus(tmp_path / "c", documents([3, 2, 4]))
     assert is_last(TokenWindows(corpus, 10, mark=True)[0]).nonzero()[0].tolist() == [3, 6]
@@ -164,7 +127,6 @@ def test_model_without_document_masking_is_rejected():
 # --- Resuming --------------------------------------------------------------------------------------
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("data", [{}, {"document_mask": True}, {"whole_documents": True}, {"mix": True}])
 def test_samples_are_identical_after_resuming_with_other_group_counts(tmp_path: Path, data: dict[str, Any]):
     """Resumes within the first epoch, at its exact end, and in the second. Each group reopens the data."""
@@ -187,33 +149,6 @@ def test_samples_are_identical_after_resuming_with_other_group_counts(tmp_path: 
         found = {unit: part for group in range(groups) for unit, part in read(step, range(group, 3, groups)).items()}
         expected = [straight[i].tolist() for i in range(6 * (step - 1), 6 * step)]
         assert [sample for unit in range(3) for sample in found[unit]] == expected
-
-
-@pytest.mark.full
-def test_packed_mixture_resumes_bitwise_identically_on_other_group_counts(tmp_path: Path):
-    """Trains in a single process, then on two groups until SIGTERM, then on three groups."""
-    for name, words in [("one", "squares and cubes"), ("two", "a few other words")]:
-        folder = tmp_path / name
-        folder.mkdir()
-        for i in range(40):
-            (folder / f"{i:02}.txt").write_text(f"{i} {words} {i * i}" * (1 + i % 3))
-        prepare([folder], tmp_path / f"{name}.corpus")
-    mix = f"{tmp_path}/one.corpus=0.7,{tmp_path}/two.corpus=0.3"
-    data = {"data__path": "", "data__mix": mix, "data__document_mask": "true", "data__whole_documents": "true"}
-    overrides = {**data, "training__steps": 30}  # The first launch is stopped long before this.
-
-    config = load_config(None, [*runs.settings(**overrides), f"--job.run_dir={tmp_path}/run"])
-    trainer = tiny_trainer(config)
-    trainer.begin()
-    while trainer.step < 5:
-        trainer.train_step()
-    trainer.finish()
-
-    run = runs.Launch(tmp_path / "run", 2, training__min_unit_ms=60, **overrides)
-    run.wait_step(8)
-    os.kill(run.pid, signal.SIGTERM)
-    run.end_in_order(143)
-    runs.Launch(tmp_path / "run", 3, **overrides).same_bits(**overrides)
 
 
 def test_prefetcher_returns_the_requested_range():
@@ -239,20 +174,6 @@ def open_with(path: str = "", seq_len: int = 4, **data: Any) -> RunData:
     config = Config(data=Data(path=path, **data), training=Training(seq_len=seq_len))
     config.data.check()
     return open_data(config)
-
-
-@pytest.mark.full
-@given(st.lists(st.tuples(st.integers(1, 30), st.floats(0.05, 20)), min_size=2, max_size=4), st.integers(0, 2**40))
-@settings(max_examples=25, deadline=None)
-def test_mixture_follows_its_weights_and_reads_complete_epochs(parts: list[tuple[int, float]], seed: int):
-    corpora = [[np.array([part, i]) for i in range(count)] for part, (count, _) in enumerate(parts)]
-    samples = Samples(corpora, seed, [weight for _, weight in parts])  # type: ignore[arg-type]
-    read = [samples[i].tolist() for i in range(600)]
-    for part, (count, weight) in enumerate(parts):
-        indices = [index for source, index in read if source == part]
-        assert len(indices) == pytest.approx(600 * weight / sum(w for _, w in parts), rel=0.02, abs=len(parts))
-        for epoch in range(len(indices) // count):
-            assert sorted(indices[epoch * count :][:count]) == list(range(count))
 
 
 def test_mixture_fingerprint_depends_on_contents_and_weights_not_paths(tmp_path: Path):

@@ -3,13 +3,10 @@
 from pathlib import Path
 from typing import Any
 
-import pytest
-from forked import outlast
 from tiny_runs import tiny_config
 from tokenizer_builders import tokenizer_folder, tokenizer_json
 from transformers import AutoTokenizer
 
-from outlast.errors import DataError
 from outlast.trainer.config import Data
 from outlast.trainer.corpus import Corpus, open_corpus, prepare
 from outlast.trainer.corpus.build import open_data
@@ -49,21 +46,3 @@ def test_adding_a_chat_template_does_not_change_tokenizer_identity(tmp_path: Pat
     assert open_corpus(Data(path=str(new.path), tokenizer=str(model))).hash == new.hash
     mixed = {"path": "", "mix": (f"{new.path}=1", f"{old.path}=1")}
     assert open_data(tiny_config(tmp_path / "run", data=mixed)).corpus.hash == new.hash
-
-
-@pytest.mark.full
-def test_mismatched_tokenizer_is_rejected_before_anything_is_created(tmp_path: Path) -> None:
-    model = tokenizer_folder(tmp_path / "model", tokenizer_with_merges("t h", "th e"))
-    (model / "model.safetensors").write_bytes(b"never read")
-    corpus = make_corpus(
-        tmp_path / "corpus", tokenizer_folder(tmp_path / "words", tokenizer_with_merges("h e", "t he")), "the one "
-    )
-    files_before = sorted(tmp_path.iterdir())
-    args = (f"--data.path={corpus.path}", "--model.name=hf", "--model.path=model")
-    for command in ("launch", "train"):
-        result = outlast(command, *args, cwd=tmp_path)
-        assert result.returncode == 2 and result.stdout == ""
-        assert "prepared with a different tokenizer than model/tokenizer.json, so its token ids" in result.stderr
-        assert result.stderr.count("\n") == 1 and sorted(tmp_path.iterdir()) == files_before
-    with pytest.raises(DataError, match=r"prepared with tokenizer tokenizer.json .*, but data.tokenizer is"):
-        open_corpus(Data(path=str(corpus.path), tokenizer=str(model)))

@@ -34,7 +34,6 @@ def test_future_keys_and_earlier_documents_are_skipped() -> None:
     assert [(b.keys.start, b.keys.stop) for b in blocks] == [(0, 64), (0, 128), (100, 192), (100, 256)]
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str, tmp_path: Path) -> None:
     def digest(blocks: bool, mode: str) -> str:
@@ -49,7 +48,6 @@ def test_block_attention_changes_rounding_but_recomputation_does_not(dtype: str,
     assert digest(True, "none") == digest(True, "selective") == digest(True, "full") != digest(False, "none")
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("before", [False, True])
 def test_block_attention_is_fingerprinted_only_when_enabled_and_fixed_on_resume(before: bool, tmp_path: Path) -> None:
     run = trained(tiny_config(tmp_path, model={"block_attention": before}, training={"steps": 2}))

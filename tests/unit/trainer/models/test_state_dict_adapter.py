@@ -3,7 +3,6 @@
 import itertools
 import json
 import shutil
-import signal
 import sys
 from collections.abc import Callable
 from importlib.metadata import version
@@ -13,20 +12,17 @@ from typing import Any
 import pytest
 import torch
 from packaging.version import Version
-from runs import Launch, Train, end_all, settings
 from safetensors.torch import load_file, save_file
-from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
+from tiny_runs import tiny_config, tiny_corpus, trained
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 from outlast.errors import UserError
-from outlast.events import read_events
 from outlast.trainer.commands.export import export, export_command
 from outlast.trainer.commands.import_hf import import_command
-from outlast.trainer.commands.sample import RunModel
 from outlast.trainer.config import Config, Model, load_config
 from outlast.trainer.corpus import prepare
 from outlast.trainer.corpus.tokenizer.hf_format import byte_tokenizer
-from outlast.trainer.models import Llama, build, check_keeps_documents_apart, flops_per_token, make_model
+from outlast.trainer.models import build, check_keeps_documents_apart, flops_per_token, make_model
 from outlast.trainer.models.hf import Transformers
 from outlast.trainer.models.hf_weights import HFWeights
 from outlast.trainer.models.state_dict_adapter import PretrainedWeights, args_from_hf
@@ -37,7 +33,6 @@ TOKENS = torch.arange(24).mul(101).remainder(250).view(2, 12)
 # --- Export ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.variations
 @pytest.mark.parametrize("tied", ["no", "yes"])
 def test_an_exported_run_gives_the_same_logits_in_transformers(tied: str, tmp_path: Path) -> None:
     run = trained(tiny_config(tmp_path / "run", model={"tie_embeddings": tied, "rope_factor": 32.0}))
@@ -142,32 +137,6 @@ def test_an_imported_llama_gives_the_same_logits(tied: bool, tmp_path: Path) -> 
         assert torch.allclose(builtin(TOKENS), expected, atol=1e-4, rtol=0) and expected.std() > 0.1
 
 
-@pytest.mark.full
-def test_training_continues_from_imported_weights_on_another_corpus(tmp_path: Path) -> None:
-    save_hf_llama(tmp_path / "hub")
-    config = import_(tmp_path / "hub", tmp_path / "config.toml")
-    prepare([tiny_corpus().parent / "text.txt"], tmp_path / "corpus", tmp_path / "hub" / "tokenizer.json")
-
-    def start(run: str, corpus: Path) -> Config:
-        return tiny_config(tmp_path / run, data={"path": str(corpus)}, model=vars(config.model))
-
-    trainer = trained(start("run", tmp_path / "corpus"))
-    assert trainer.step == 6
-    weights_hash = trainer.trajectory()["model.weights"]
-    export(tmp_path / "run", tmp_path / "out")
-    assert AutoTokenizer.from_pretrained(tmp_path / "out").model_max_length == 64, "not the 16 of this run"
-    with pytest.raises(UserError, match=r"prepare --tokenizer \S+/hub/tokenizer.json"):
-        tiny_trainer(start("bytes", tiny_corpus()))
-
-    shutil.move(tmp_path / "hub", tmp_path / "moved")
-    assert isinstance(RunModel(tmp_path / "run").model, Llama), "sampling doesn't need the pretrained weights"
-    with pytest.raises(UserError, match="no such directory"):
-        tiny_trainer(start("run", tmp_path / "corpus"))
-    shutil.move(tmp_path / "moved", tmp_path / "hub")
-    save_hf_llama(tmp_path / "hub", initializer_range=0.1)
-    assert tiny_trainer(start("run", tmp_path / "corpus")).trajectory()["model.weights"] != weights_hash
-
-
 def edit_config(**values: Any) -> Callable[[Path], None]:
     def change(folder: Path) -> None:
         file = folder / "config.json"
@@ -233,6 +202,7 @@ def test_import_rejects_an_unusable_directory(
 
 
 # --- transformers models ---------------------------------------------------------------------------
+
 
 GPT2 = {"model_type": "gpt2", "n_embd": 32, "n_layer": 2, "n_head": 2, "n_positions": 16, "vocab_size": 300}
 QWEN = {
@@ -341,28 +311,6 @@ def test_settings_of_the_other_model_family_are_rejected(tmp_path: Path, monkeyp
         make_model(Model(name="hf", path=write_model_config(tmp_path, GPT2)), 257, 12)
 
 
-LLAMA_SETTINGS = ("flavor", "dim", "n_layers", "n_heads", "n_kv_heads", "ffn_dim")
-
-
-@pytest.mark.full
-def test_transformers_model_is_bitwise_identical_after_a_kill(tmp_path: Path) -> None:
-    """Trains on two groups of two ranks, then samples from and exports the unsharded model."""
-    overrides: dict[str, Any] = {f"model__{name}": getattr(Model(), name) for name in LLAMA_SETTINGS}
-    overrides |= {"model__name": "hf", "model__path": write_model_config(tmp_path, QWEN | {"attention_dropout": 0.1})}
-    overrides |= {"training__steps": 12}
-    try:
-        both = {"fault_tolerance__min_replica_size": 2, "training__min_unit_ms": 100}
-        run = Launch(tmp_path / "run", 2, ranks=2, chaos="kill g1 at step 1", **both, **overrides)
-        run.same_bits(**overrides)
-        assert [e["group"] for e in run.events("died") if e["code"] == -signal.SIGKILL] == [1]
-    finally:
-        end_all()
-    assert RunModel(tmp_path / "run").complete("1 squared", 4)
-    done = export(tmp_path / "run", tmp_path / "out", dtype="bfloat16")
-    assert done.difference < 1e-4
-    assert AutoModelForCausalLM.from_pretrained(tmp_path / "out").dtype == torch.bfloat16
-
-
 def test_weights_hash_covers_both_ends_of_a_tensor(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{}")
     found = set()
@@ -384,20 +332,3 @@ def test_row_ranges_load_independently(tmp_path: Path) -> None:
         cuts = [0, 5, 6, 13, size]
         parts = [rows(name, lo, hi) for lo, hi in itertools.pairwise(cuts)]
         assert torch.equal(torch.cat(parts), rows(name, 0, size))
-
-
-@pytest.mark.full
-def test_two_ranks_start_from_the_same_weights_as_one(tmp_path: Path) -> None:
-    save_hf_llama(tmp_path / "hub", vocab_size=257)
-    (tmp_path / "hub" / "tokenizer.json").write_bytes(byte_tokenizer())  # The same ids as a byte-level corpus.
-    model = vars(import_(tmp_path / "hub", tmp_path / "config.toml").model)
-    overrides: dict[str, Any] = {f"model__{key}": value for key, value in model.items()} | {"training__steps": 2}
-    trained(load_config(None, [*settings(**overrides), f"--job.run_dir={tmp_path / 'one'}"]))
-    try:
-        two = Train(tmp_path / "two", 2, **overrides)
-        assert two.end() == 0, two.output()
-    finally:
-        end_all()
-    losses = [[e["loss"] for e in read_events(tmp_path / run) if e["kind"] == "commit"] for run in ("one", "two")]
-    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
-    assert export(tmp_path / "two", tmp_path / "out").difference < 1e-4

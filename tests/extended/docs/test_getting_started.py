@@ -1,0 +1,113 @@
+"""The loops of docs/getting-started.md and docs/own-loop.md match plain PyTorch, also through a kill."""
+
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from cases import in_full
+from forked import Forked
+from manual import code_block, command
+from runs import Shell, end_all
+
+PREAMBLE = """\
+import copy
+import math
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+torch.manual_seed(1)
+model = nn.Linear(6, 3)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+inputs = torch.randn(64, 6)
+loader = DataLoader(TensorDataset(inputs, inputs[:, :3].argmax(1)), BATCH_SIZE)
+val_loader = DataLoader(TensorDataset(inputs, inputs[:, :3].argmin(1)), 16)
+"""
+"""Defines the names that the pages assume. The validation loss only rises, so the best weights must survive a kill."""
+PLAIN_EPOCHS = """\
+best_loss = math.inf
+for epoch in range(10):
+    losses = []
+    for x, y in loader:
+        optimizer.zero_grad()
+        (loss := F.cross_entropy(model(x), y)).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        losses.append(loss.item())
+    scheduler.step()
+    val_loss = sum(F.cross_entropy(model(x), y).item() for x, y in val_loader) / len(val_loader)
+    if val_loss < best_loss:
+        best_loss = val_loss
+        torch.save(model.state_dict(), "best.pt")
+    print(epoch, sum(losses) / len(losses), val_loss, sep=",", file=open("log.csv", "a"))
+"""
+"""The script that docs/own-loop.md converts."""
+KILL = '--chaos "kill all at step 20"'
+
+
+def write(directory: Path, code: str, batch_size: int = 8) -> Path:
+    """Write `train.py` into a new directory, and return the directory."""
+    directory.mkdir()
+    (directory / "train.py").write_text(PREAMBLE.replace("BATCH_SIZE", str(batch_size)) + code)
+    return directory
+
+
+def python(directory: Path) -> Path:
+    """Run `python train.py` in a directory, and return the directory."""
+    out = directory / "out.txt"
+    assert Forked(["train.py"], out, None, os.environ, directory).wait(120.0) == 0, out.read_text()
+    return directory
+
+
+def shell(directory: Path, line: str) -> str:
+    """Run a command in a directory, and return its output."""
+    process = Shell(directory / f"{line.split()[1]}.out", line, directory)
+    try:
+        assert process.end() == 0, f"{line}\n{process.output()}"
+    finally:
+        end_all()
+    return process.output()
+
+
+def read_log(directory: Path) -> list[list[float]]:
+    return [[*map(float, line.split(","))] for line in (directory / "log.csv").read_text().splitlines()]
+
+
+def test_tutorial_trains_the_original_weights_through_a_kill(tmp_path: Path) -> None:
+    before = python(write(tmp_path / "before", code_block("getting-started", "range(10)"), batch_size=16))
+    after = write(tmp_path / "after", code_block("getting-started", "outlast.run"))
+    shell(after, command("getting-started", "outlast rehearse"))
+    launch = command("getting-started", "outlast launch").replace("kill every 30s", "kill g0 at step 5")
+    assert "killed by SIGKILL" in shell(after, launch)
+    shell(after, command("getting-started", "outlast audit"))
+    torch.testing.assert_close(torch.load(after / "model.pt"), torch.load(before / "model.pt"))
+
+
+@pytest.mark.parametrize("stops_early", [False, *in_full(True)])
+def test_guide_keeps_the_best_weights_through_a_kill(tmp_path: Path, stops_early: bool) -> None:
+    plain = python(write(tmp_path / "plain", PLAIN_EPOCHS))
+    code = code_block("own-loop", "best_weights")
+    if stops_early:
+        stop = "".join(f"        {line}\n" for line in code_block("own-loop", "bad_epochs").splitlines())
+        code = "bad_epochs = 0\n" + code.replace("\nif run.is_leader", f"{stop}if run.is_leader")
+    alone, groups = python(write(tmp_path / "alone", code)), write(tmp_path / "groups", code)
+    torch.testing.assert_close(torch.load(alone / "best.pt"), torch.load(plain / "best.pt"))
+    torch.testing.assert_close(read_log(alone), read_log(plain)[: 4 if stops_early else 10], rtol=1e-5, atol=0)
+
+    launch = f"{command('own-loop', 'outlast launch')} --checkpoint.interval=5 {KILL}"
+    assert "killed by SIGKILL" in shell(groups, launch)
+    torch.testing.assert_close(torch.load(groups / "best.pt"), torch.load(alone / "best.pt"), rtol=0, atol=0)
+    assert {*map(tuple, read_log(groups))} <= {*map(tuple, read_log(alone))}
+
+
+def test_guide_extends_a_finished_run(tmp_path: Path) -> None:
+    code = code_block("own-loop", "best_weights")
+    directory = python(write(tmp_path / "run", code))
+    arguments = code_block("own-loop", "allow_change").strip().removeprefix("outlast.run(..., ")
+    script = directory / "train.py"
+    script.write_text(script.read_text().replace("epochs=10)", arguments))
+    assert [row[0] for row in read_log(python(directory))] == [*range(20)]

@@ -1,0 +1,96 @@
+"""Follows docs/spot.md with a tiny model. The bucket and the cloud's metadata service are stand-ins on loopback."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from manual import code_block, command
+from metadata_server import AWS_NOTICE, MetadataServer
+from remote_stores import bucket, server  # noqa: F401 (fixtures)
+from runs import Shell, end_all, eventually, groups_of
+
+from outlast.events import read_events
+
+STEPS, MICROBATCHES, TIMEOUT_S = 8, 16, 600.0
+PACE = """import os, time
+trainer.model.register_forward_hook(lambda *_: time.sleep(float(os.environ["PAUSE_S"])))
+trainer.train()"""
+"""Slows the first machine down, so that its notice arrives before the last step."""
+
+
+class Reader:
+    """Types the guide's commands on machines that each have only the script and the data."""
+
+    def __init__(self, directory: Path, cloud: MetadataServer) -> None:
+        self.directory, self.cloud, self.count = directory, cloud, 0
+
+    def start(self, machine: str, marker: str, prefix: str = "mine", flags: str = "") -> Shell:
+        disk = self.directory / machine
+        if not disk.exists():
+            disk.mkdir()
+            (disk / "train.py").write_text(code_block("spot", "SFTTrainer").replace("trainer.train()", PACE))
+            rows = ({"prompt": f"{i} times two is", "completion": f" {2 * i}."} for i in range(MICROBATCHES * STEPS))
+            (disk / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        line = command("spot", marker).replace("Qwen/Qwen2.5-7B", str(self.directory / "model"))
+        line = line.replace("bucket/mine", f"bucket/{prefix}").replace(" -- ", f" {flags} -- ")
+        line = line.replace("--preemption-notice aws", f"--preemption-notice aws={self.cloud.url}")
+        assert line.count("--preemption-notice") == line.count(self.cloud.url), "only the stand-in may be asked"
+        self.count += 1
+        env = {"OUTLAST_TOKEN": "secret", "HF_HUB_OFFLINE": "1", "HF_HOME": str(self.directory / "hf")}
+        env["PAUSE_S"] = "0.1" if machine == "first" else "0"
+        return Shell(self.directory / f"{self.count}-{machine}.out", line, disk, env)
+
+    def commits(self, machine: str) -> list[dict]:
+        runs = [events.parent for events in (self.directory / machine).glob("runs/*/events")]
+        return [event for run in runs for event in read_events(run) if event["kind"] == "commit"]
+
+
+@pytest.fixture
+def reader(tmp_path: Path, bucket: str) -> Iterator[Reader]:  # noqa: F811
+    from hf_trainer import byte_level_tokenizer
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = LlamaConfig(vocab_size=257, bos_token_id=None, eos_token_id=256, pad_token_id=256, **sizes)
+    LlamaForCausalLM(config).save_pretrained(tmp_path / "model")
+    byte_level_tokenizer().save_pretrained(tmp_path / "model")
+    with MetadataServer() as cloud:
+        yield Reader(tmp_path, cloud)
+        end_all()
+
+
+def succeeds(shell: Shell) -> str:
+    assert shell.end(TIMEOUT_S) == 0, shell.output()
+    return shell.output()
+
+
+def test_a_preempted_machine_and_then_a_pool_train_the_undisturbed_adapter(
+    reader: Reader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    succeeds(reader.start("undisturbed", "outlast launch", prefix="undisturbed"))
+
+    first = reader.start("first", "outlast launch")
+    eventually(lambda: reader.commits("first")[1:] or first.popen.poll() is not None, "two steps end", TIMEOUT_S)
+    reader.cloud.notice = AWS_NOTICE
+    assert first.end(TIMEOUT_S) == 143, first.output()
+    reader.cloud.notice = None
+    stopped_at = reader.commits("first")[-1]["step"]
+
+    watch = reader.start("laptop", "outlast watch")
+    eventually(lambda: f"step {stopped_at}/{STEPS}" in watch.output(), "watch shows the last step")
+    watch.popen.kill()
+
+    flags = "--fault_tolerance.interface=lo --fault_tolerance.min_replica_size=2"
+    for host in [reader.start(name, "--with-others", flags=flags) for name in ("second", "third")]:
+        assert "warning:" not in succeeds(host)
+    commits = reader.commits("second")
+    assert commits[0]["step"] > stopped_at and any(len(groups_of(commit)) == 2 for commit in commits)
+
+    assert "all checks passed" in succeeds(reader.start("laptop", "outlast audit"))
+    succeeds(reader.start("laptop", "outlast download"))
+    adapter = "out/adapter_model.safetensors"
+    assert (tmp_path / "laptop/result" / adapter).read_bytes() == (tmp_path / "undisturbed" / adapter).read_bytes()
+    monkeypatch.chdir(tmp_path / "laptop")
+    exec(code_block("spot", "merge_and_unload"), {})
+    assert {"model.safetensors", "tokenizer.json"} <= {file.name for file in (tmp_path / "laptop/merged").iterdir()}

@@ -1,0 +1,21 @@
+"""Runs the commands of docs/trainer.md, data.md and extending.md with a small corpus and model."""
+
+from pathlib import Path
+
+from manual import code_block, command
+
+from tests.system.docs.test_trainer_page import SMALL_RUN_FLAGS, run, write_texts
+
+
+def test_data_page_prepares_text_and_chats(tmp_path: Path) -> None:
+    write_texts(tmp_path)
+    (tmp_path / "chats.jsonl").write_text(code_block("data", '"messages"').splitlines()[-1])
+    for line in (code_block("data", "--vocab-size") + code_block("data", "chat_template.jinja")).splitlines():
+        run(line, tmp_path)
+    assert (tmp_path / "chats").is_dir()
+
+
+def test_extending_page_launches_its_subclass(tmp_path: Path) -> None:
+    write_texts(tmp_path)
+    run(command("data", "--vocab-size"), tmp_path)
+    assert "step 4/4" in run(command("extending", "--trainer"), tmp_path, f"{SMALL_RUN_FLAGS} --data.path=corpus")

@@ -1,0 +1,325 @@
+"""Long fault tests: many seeds, many kills at random times, long outages and a full disk.
+
+As in `test_faults.py`, each run must be bitwise identical to an uninterrupted single process.
+"""
+
+import contextlib
+import json
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cases import by_check, in_full
+from paths import ROOT
+from runs import (
+    STEPS,
+    UNITS,
+    Event,
+    Launch,
+    alive,
+    command_line,
+    end_all,
+    eventually,
+    float_reference,
+    groups_of,
+    name_of,
+    reference,
+    same_bits,
+    tiny_disk,
+    wasted,
+)
+
+from outlast.audit import audit
+from outlast.events import from_ranges, read_events
+from outlast.state.storage import checkpoint_files
+from outlast.utils.startup_notices import NO_SHARES
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+# Lighthouse ----------------------------------------------------------------------------------------
+
+
+def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
+    run = Launch(tmp_path / "run", 3, "kill lighthouse every 930ms", training__min_unit_ms=60)
+    report = run.same_bits()
+    assert not [e for e in run.events("died") if e["code"]] and report.lives == 3, "the same three processes"
+    # On a busy machine a new lighthouse may hear from a group late. That group misses a step and heals, but nothing is
+    # computed twice.
+    assert report.redone_units == 0 and len(run.events("heal")) <= 2
+    began = run.events("commit")[0]["t"]
+    assert sum(e["t"] > began for e in run.events("chaos")) >= 10
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, *in_full(signal.SIGSTOP)])
+def test_a_long_lighthouse_outage(tmp_path: Path, number: signal.Signals) -> None:
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30)
+    run.wait_step(10)
+    os.kill(run.pid, signal.SIGSTOP)  # so that the launcher can't restart the lighthouse
+    os.kill(run.lighthouse_pid(), number)
+    time.sleep(5.0)  # the current step may still commit
+    before = run.step()
+    time.sleep(15.0 if number == signal.SIGKILL else 20.0)  # longer than the timeout of one request
+    assert run.step() == before < STEPS
+    if number == signal.SIGSTOP:
+        os.kill(run.lighthouse_pid(), signal.SIGCONT)
+    os.kill(run.pid, signal.SIGCONT)
+    report = run.same_bits()
+    assert report.lives == 3 and not [e for e in run.events("died") if e["code"]]
+    assert report.redone_units == 0
+
+
+# Many kills ----------------------------------------------------------------------------------------
+
+
+def test_twenty_chaos_seeds_give_one_digest(tmp_path: Path) -> None:
+    digests: set[str | None] = {reference().final_digest}
+    for seed in range(20):
+        chaos = f"kill every {1300 + seed % 5 * 100}ms; kill at step 25; kill lighthouse at step {10 + seed}"
+        checkpoints: dict[str, Any] = {"checkpoint__interval": 1 + seed % 4}
+        run = Launch(tmp_path / f"seed{seed}", 3, chaos, seed, training__min_unit_ms=40, **checkpoints)
+        digests.add(run.same_bits().final_digest)
+        assert sum(e["action"] == "kill" and e["target"] != "lighthouse" for e in run.events("chaos")) >= 2
+        end_all()
+    assert len(digests) == 1
+
+
+BIG: dict[str, Any] = {
+    "model__dim": 256,
+    "model__n_layers": 4,
+    "model__n_heads": 4,
+    "model__ffn_dim": 768,
+    "training__steps": 40,
+}
+"""3.3M parameters, so that exchanges and heals take long enough for kills to hit them."""
+
+
+@pytest.mark.parametrize("seed", range(by_check(1, full=3)))
+def test_kills_in_the_middle_of_exchanges_and_heals(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    reference(**BIG)
+    run = Launch(tmp_path / "run", 3, checkpoint__interval=10, **BIG)
+    run.wait_step(1)
+    kills = 0
+    while kills < 12 and run.step() < BIG["training__steps"] - 8:
+        group, choice = rng.randrange(3), rng.random()
+        since = run.events()[-1]["t"]
+        eventually(lambda group=group: alive(run.pid_of(group)), f"g{group} is back after its backoff")
+        if kills < 2:  # a group that is still starting takes part in no exchange
+            eventually(lambda g=group, t=since: is_training(run, g, t), f"g{group} trains with peers")
+        pid = run.kill(group)
+        kills += 1
+        eventually(lambda group=group, pid=pid: run.pid_of(group) != pid, f"g{group} is back")
+        if choice < 0.3:  # kill it again, between its start and the end of its heal
+            time.sleep(rng.uniform(0.0, 0.6))
+            run.kill(group)
+        elif choice < 0.7:  # kill its donor, before or during the transfer
+            events = eventually(lambda g=group, t=since: snapshot_or_commit(run, g, t), "a donor, or none needed")
+            time.sleep(rng.uniform(0.0, 0.15))
+            with contextlib.suppress(ProcessLookupError):  # it may be waiting for its restart
+                run.kill(events[-1]["group"])
+        run.wait_step(run.step() + rng.randrange(1, 3))
+        time.sleep(rng.uniform(0.0, 0.4))
+    run.same_bits(**BIG)
+    assert kills >= 5 and run.events("retry")
+
+
+LARGE: dict[str, Any] = {
+    "model__dim": 512,
+    "model__n_layers": 8,
+    "model__n_heads": 4,
+    "model__ffn_dim": 2400,
+    "training__steps": 12,
+}
+"""A state of 400 MB: 35M parameters with two moments each."""
+
+
+def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path) -> None:
+    run = Launch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
+    run.wait_step(2)
+    killed = run.kill(2)
+    donor = eventually(lambda: run.events("snapshot"), "a donor")[0]
+    pid = run.pid_of(donor["group"])
+    eventually(lambda: bytes_sent(pid) > 40e6, "part of the state is sent")
+    os.kill(pid, signal.SIGKILL)
+    run.wait_back(2, killed)
+    run.same_bits(**LARGE)
+    heals = run.events("heal")
+    assert donor["bytes"] > 400e6 and {e["group"] for e in heals} == {2, donor["group"]}
+    assert all({*e["donors"]} - {name_of(donor)} for e in heals), "another donor sent the dead one's share"
+
+
+def bytes_sent(pid: int) -> int:
+    """Return the most bytes that a process has sent on any one connection."""
+    output = subprocess.run(["ss", "-Htinp"], capture_output=True, text=True, check=True).stdout
+    lines = [line for line in output.replace("\n\t", " ").splitlines() if f"pid={pid}," in line]
+    return max((int(n) for line in lines for n in re.findall(r"bytes_sent:(\d+)", line)), default=0)
+
+
+def is_training(run: Launch, group: int, t: float) -> bool:
+    """Return whether the group has begun a step with peers since `t`."""
+    return any(e["group"] == group and e["t"] > t and e["exchange"] and e["active"][1:] for e in run.events("plan"))
+
+
+def snapshot_or_commit(run: Launch, group: int, t: float) -> list[Event]:
+    """Return the snapshots served since `t`, or the group's commits if it resumed from a checkpoint instead."""
+    spawned = [e["t"] for e in run.events("spawn") if e["group"] == group][-1]
+    commits = [e for e in run.events("commit") if e["group"] == group and e["t"] > spawned]
+    return [e for e in run.events("snapshot") if e["t"] > t] or commits
+
+
+def test_pauses_at_any_moment(tmp_path: Path) -> None:
+    chaos = (
+        "stop every 1900ms for 700ms times 9; stop 2 every 4300ms for 900ms times 3; "
+        "stop 1 at step 20 for 3s; kill at step 30"
+    )
+    timing: dict[str, Any] = {"training__min_unit_ms": 60, "fault_tolerance__process_group_timeout_ms": 1000}
+    run = Launch(tmp_path / "run", 3, chaos, chaos_seed=5, **timing)
+    run.same_bits()
+    assert sum(e["action"] == "stop" for e in run.events("chaos")) >= 5
+
+
+def test_the_launcher_is_killed_repeatedly(tmp_path: Path) -> None:
+    at = 0
+    for groups in (2, 3, 1):
+        run = Launch(tmp_path / "run", groups, training__min_unit_ms=60, checkpoint__interval=1)
+        run.wait_step(at + 8)
+        run.popen.kill()
+        run.popen.wait()
+        eventually(lambda run=run: not run.left(), "no process of the run is left")
+        at = run.step()
+    Launch(tmp_path / "run", 3).same_bits()
+
+
+def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FORKED_EXECS_CHILDREN", "1")
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30, checkpoint__interval=4)
+    for step in (10, 25):
+        run.wait_step(step)
+        ranks = [run.pid_of(g) for g in range(3)]
+        fork_server = int(Path(f"/proc/{ranks[0]}/stat").read_text().rsplit(")", 1)[1].split()[1])
+        assert "outlast.launch.forkserver" in command_line(fork_server)
+        os.kill(fork_server, signal.SIGKILL)
+        eventually(lambda ranks=ranks: not any(map(alive, ranks)), "its groups exit with it")
+    run.same_bits()
+    assert len([e for e in run.events("checkpoint") if e["action"] == "load"]) >= 6
+
+
+def test_no_step_commits_with_fewer_than_min_replica_size_groups(tmp_path: Path) -> None:
+    chaos = "kill g1 at step 10; kill g0 at step 20; stop g1 for 2s at step 30; kill lighthouse every 2s"
+    timing: dict[str, Any] = {"training__min_unit_ms": 30, "fault_tolerance__process_group_timeout_ms": 1000}
+    run = Launch(tmp_path / "run", 2, chaos, **timing, fault_tolerance__min_replica_size=2)
+    run.same_bits()
+    assert {len(groups_of(e)) for e in run.events("commit")} == {2}
+
+
+@pytest.mark.parametrize("groups", [3, *in_full(4)])
+def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: int) -> None:
+    """If the microbatches divide evenly among the groups, faults change no bit either."""
+    floats: dict[str, Any] = {"training__accumulation": "float"}
+    expected = reference(**floats)
+    chaos = "kill every 1700ms times 4; stop g1 for 1s at step 15; kill lighthouse at step 20"
+    run = Launch(tmp_path / "run", groups, chaos, training__min_unit_ms=40, **floats)
+    assert (NO_SHARES in run.end_in_order(0)) == bool(UNITS % groups)
+    if not UNITS % groups:
+        same_bits(run.run_dir, float_reference(groups))
+    report = audit(run.events())
+    assert report.broken == () and report.finished and report.samples_exactly_once
+    same = ("step", "samples", "data", "tokens", "lr", "skipped")
+    for actual, wanted in zip(report.history, expected.history, strict=True):
+        assert [getattr(actual, name) for name in same] == [getattr(wanted, name) for name in same]
+        assert actual.loss == pytest.approx(wanted.loss, rel=1e-4)
+
+
+def test_graceful_stops_lose_no_microbatch(tmp_path: Path) -> None:
+    rng = random.Random(1)
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=40)
+    for _ in range(6):
+        run.wait_step(run.step() + 3)
+        time.sleep(rng.uniform(0.0, 0.2))
+        gone = {e["pid"] for e in run.events("died")}
+        group = min(e["group"] for e in run.events("spawn") if e["pid"] not in gone)
+        pid = run.kill(group, signal.SIGTERM)
+        run.join()
+        eventually(lambda pid=pid: [e for e in run.events("died") if e["pid"] == pid], f"g{group} leaves")
+    report = run.same_bits()
+    assert report.redone_units == 0
+    assert sorted(e["code"] for e in run.events("exit")) == [0] * 3 + [143] * 6
+
+
+# A full disk ---------------------------------------------------------------------------------------
+
+
+def fill(disk: Path) -> Path:
+    """Fill the disk with one file, and return its path."""
+    ballast = disk / "ballast"
+    with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as f:
+        while True:
+            f.write(bytes(4096))
+    return ballast
+
+
+def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
+    """Training continues while the disk is full. If it stays full, the run exits with a reason and can be resumed."""
+    with tiny_disk(tmp_path / "disk", "16m") as disk:
+        often: dict[str, Any] = {"checkpoint__interval": 5, "checkpoint__keep_latest_k": 2}
+        run = Launch(disk / "run", 3, out=tmp_path, training__min_unit_ms=60, **often)
+        run.wait_step(12)
+        ballast = fill(disk)
+        eventually(lambda: re.search(r"the checkpoint of step \d+ FAILED.*No space left", run.output()), "the warning")
+        ballast.unlink()
+        report = run.same_bits()
+        assert report.lives == 3, "no group died"
+
+        run = Launch(
+            disk / "other", 2, out=tmp_path, training__min_unit_ms=60, **often, checkpoint__max_unsaved_steps=10
+        )
+        run.wait_step(6)
+        ballast = fill(disk)
+        output = run.end_in_order(3)
+        assert (
+            "no checkpoint could be written for 1" in output
+            and "restarts" in output
+            and "resuming from the checkpoint" not in output
+        )
+        ballast.unlink()
+        Launch(disk / "other", 2, out=tmp_path).end_in_order()
+        # The groups lost their last events at different points, so the audit may find a step without its microbatches.
+        assert checkpoint_files.done_marker(disk / "other")["digest"] == reference().final_digest
+        end_all()
+
+
+# The cost of a death -------------------------------------------------------------------------------
+
+
+def test_only_the_dead_groups_microbatches_are_recomputed(tmp_path: Path) -> None:
+    command = [sys.executable, "bench/gap.py", "--kills=12", "--stops=0", "--hangs=0", f"--folder={tmp_path}"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stdout + done.stderr
+    results = json.loads(done.stdout)
+    print(results)
+    events = read_events(tmp_path / "kill")
+    report = audit(events)
+    kills = [i for i in report.incidents if i.kind == "kill"]
+    assert len(kills) >= results["kill"]["n"] >= 10, "a kill before the first commit has no gap to measure"
+    assert {i.group for i in kills} == {0, 1, 2}
+    shares = {
+        (e["step"], name_of(e)): from_ranges(e["units"]) | from_ranges(e["held"]) for e in events if e["kind"] == "plan"
+    }
+    pids = {e["pid"] for e in events if e["kind"] == "chaos"}
+    killed = {name_of(e): e for e in events if e["kind"] == "start" and e["pid"] in pids}
+    for name in {name_of(e) for e in events if e["kind"] == "unit"} - killed.keys():
+        assert not wasted(events, name), "a survivor keeps its microbatches"
+    for name in killed:
+        lost = wasted(events, name)
+        assert len({step for step, _ in lost}) <= 1, "at most one step's microbatches are lost"
+        assert all(unit in shares[step, name] for step, unit in lost)
+    assert report.redone_units == sum(len(wasted(events, name)) for name in killed)
+    assert report.redone_units == sum(i.redone_units or 0 for i in kills)

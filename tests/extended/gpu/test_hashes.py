@@ -1,0 +1,46 @@
+"""Hashes that are compared depend on the bytes alone, and a stored run is verified with the hashes that it has.
+
+Release 0.2.0 wrote `compat/gpu_run` on the simulated GPU, with `STOP_AT=2 python paged_optimizer.py`.
+"""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from paths import DATA_DIR, PROGRAMS_DIR
+from simgpu.runner import Runner
+
+from outlast.audit import audit, compare
+from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.events import read_events
+
+SCRIPT, RELEASED = PROGRAMS_DIR / "paged_optimizer.py", DATA_DIR / "gpu_run"
+RECORDED_TORCH = json.loads(next(RELEASED.rglob("state.json")).read_text())["trajectory"]["torch"]
+has_recorded_torch = pytest.mark.skipif(torch.__version__ != RECORDED_TORCH, reason=f"recorded with {RECORDED_TORCH}")
+
+
+def test_an_optimizer_may_move_its_state_when_it_loads(gpu: Runner, tmp_path: Path) -> None:
+    assert gpu.python(SCRIPT, cwd=tmp_path / "whole").code == EXIT_OK
+    assert gpu.python(SCRIPT, cwd=tmp_path / "stopped", env={"STOP_AT": "2"}).code == EXIT_STOPPED
+    result = gpu.python(SCRIPT, cwd=tmp_path / "stopped")
+    assert result.code == EXIT_OK, result.output
+    compared = compare(*(audit(read_events(tmp_path / name / "run")) for name in ("whole", "stopped")))
+    assert compared.same and compared.common_digests == 4
+
+
+@has_recorded_torch
+def test_a_released_run_is_verified_with_its_own_hashes(gpu: Runner, tmp_path: Path) -> None:
+    shutil.copytree(RELEASED, tmp_path / "run")
+    for name, text in (("weight", "initial weights"), ("bias", "initial frozen parameters")):
+        rejected = gpu.python(SCRIPT, cwd=tmp_path, env={"CHANGE": name})
+        assert rejected.code == EXIT_REFUSED and text in rejected.output, rejected.output
+    resumed, whole = gpu.python(SCRIPT, cwd=tmp_path), gpu.python(SCRIPT, cwd=tmp_path / "whole")
+    assert resumed.code == EXIT_OK and "verified the resume: step 3" in resumed.output, resumed.output
+    assert resumed.output.splitlines()[-1] == whole.output.splitlines()[-1]
+    report, expected = audit(read_events(tmp_path / "run")), audit(read_events(tmp_path / "whole/run"))
+    assert report.finished and not report.broken and report.final_digest == expected.final_digest
+    assert report.digests[2] != expected.digests[2] and compare(report, expected).same
+    replay = gpu.outlast("replay", "run", "--verify", "--steps=1:4", SCRIPT, cwd=tmp_path)
+    assert replay.code == EXIT_OK and "4 state digests" in replay.output, replay.output

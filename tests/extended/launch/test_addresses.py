@@ -1,0 +1,124 @@
+"""The addresses and ports that the hosts of a pool advertise, in network namespaces without a route out."""
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from forked import outlast
+from hosts import Network, ip
+from runs import Shell, eventually
+
+from outlast.events import read_events
+
+SCRIPT = """
+import time, torch, outlast
+
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with outlast.run("unused", model, optimizer, steps=10**6, microbatches=2) as run:
+    for step in run:
+        for _ in step:
+            time.sleep(0.3)
+            model(torch.randn(4, 8)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+
+
+@pytest.fixture
+def network() -> Iterator[Network]:
+    """Yield two hosts whose `eth1` are connected, without a default route."""
+    with Network().made() as made:
+        yield made
+
+
+def add_interface(host: str, name: str, address: str, *, is_default: bool = True) -> None:
+    """Give a host an interface that leads nowhere."""
+    ip("-n", host, "link", "add", name, "up", "type", "bridge")
+    ip("-n", host, "address", "add", address, "dev", name, *["nodad"] * (":" in address))
+    if is_default:
+        ip("-n", host, "-6" if ":" in address else "-4", "route", "add", "default", "dev", name)
+
+
+def inside(host: str, *command: str) -> str:
+    return subprocess.run(["ip", "netns", "exec", host, *command], check=True, capture_output=True, text=True).stdout
+
+
+def launch(network: Network, side: int, directory: Path, flags: str = "") -> Shell:
+    (disk := directory / str(side)).mkdir()
+    (disk / "train.py").write_text(SCRIPT)
+    line = f"outlast launch train.py --groups 1 --with-others --checkpoint.store ../store --page off {flags}"
+    return Shell(directory / f"{side}.out", line, disk, {"OUTLAST_TOKEN": "secret"}, network.names[side])
+
+
+def wait_for_line(launcher: Shell, text: str) -> str:
+    return eventually(lambda: [line for line in launcher.output().splitlines() if text in line], text)[0]
+
+
+def test_a_routable_address_is_preferred_to_a_link_local_one_and_to_a_bridge(network: Network) -> None:
+    def chosen(towards: str = "") -> str:
+        code = f"from outlast.utils.sockets import address_towards; print(address_towards({towards!r}))"
+        return inside(host, sys.executable, "-c", code).strip()
+
+    host = network.names[0]
+    add_interface(host, "docker0", "172.17.0.1/16", is_default=False)
+    ip("-n", host, "link", "del", "eth1")
+    network.add_link()  # so that it is listed after the bridge
+    assert chosen() == "10.0.1.1"
+    add_interface(host, "v4if0", "169.254.172.2/22")
+    add_interface(host, "eth0", "fd00:1::2/64")
+    assert (chosen(), chosen("10.9.9.9"), chosen("169.254.172.1")) == ("fd00:1::2", "fd00:1::2", "169.254.172.2")
+
+
+@pytest.mark.parametrize(
+    ("is_connected", "remedy"), [(True, "--fault_tolerance.interface=eth1"), (False, "--network host")]
+)
+def test_a_joiner_probes_the_candidates_and_names_a_remedy(network, tmp_path, is_connected, remedy) -> None:
+    for host in network.names:
+        add_interface(host, "eth0", "172.17.0.2/16")
+    network.plug("up" if is_connected else "down")
+    wait_for_line(launch(network, 0, tmp_path), "lighthouse at 172.17.0.2:")
+    assert remedy in wait_for_line(launch(network, 1, tmp_path), "network partition")
+
+
+def test_a_public_address_is_reported_once_unless_it_was_chosen(network: Network, tmp_path: Path) -> None:
+    for side, flags in enumerate(("", "--fault_tolerance.interface=eth0")):
+        add_interface(network.names[side], "eth0", "11.0.0.1/24")
+        (directory := tmp_path / str(side)).mkdir()
+        wait_for_line(launcher := launch(network, side, directory, flags), "lighthouse at 11.0.0.1:")
+        assert launcher.output().count("11.0.0.1 is a public address") == (not flags)
+
+
+def test_all_listeners_stay_in_the_port_range(network: Network, tmp_path: Path) -> None:
+    """The first host has the kernel's default range, and the second follows the advice that the first is given."""
+
+    def outside(side: int) -> list[str]:
+        found = [address for address in network.listeners(side) if not address.startswith("127.")]
+        assert len(found) >= 4
+        return [address for address in found if not 30000 <= int(address.rpartition(":")[2]) <= 30999]
+
+    def has_trained_together() -> bool:
+        events = [e for log in tmp_path.glob("1/runs/*/events") for e in read_events(log.parent)]
+        return any(e["kind"] == "commit" and len(e["by"]) == 2 for e in events)
+
+    first = launch(network, 0, tmp_path, flag := "--fault_tolerance.port_range=30000-30999")
+    (advice,) = re.findall(r"ip_local_port_range='(.*)'", wait_for_line(first, "warning: Gloo"))
+    assert re.search(r"10\.0\.0\.1:30\d{3},", wait_for_line(first, "lighthouse at"))
+    inside(network.names[1], "sh", "-c", f"echo {advice} > /proc/sys/net/ipv4/ip_local_port_range")
+    second = launch(network, 1, tmp_path, flag)
+    eventually(has_trained_together, "both hosts train")
+    assert not outside(1) and "warning: Gloo" not in second.output()
+    assert len(network.listeners(0)) - len(outside(0)) >= 5, "the relay, the lighthouse, two stores and the heals"
+
+
+@pytest.mark.parametrize("value", ["30000", "30999-30000", "30000-30005", "80-999", "65000-70000"])
+def test_a_malformed_port_range_is_rejected_in_one_line(tmp_path: Path, value: str) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    flags = "--with-others", "--run-dir=run", "--fault_tolerance.host=127.0.0.1"
+    done = outlast("launch", "train.py", *flags, f"--fault_tolerance.port_range={value}", cwd=tmp_path)
+    (line,) = done.stderr.splitlines()
+    assert done.returncode == 2 and "like 30000-30999" in line

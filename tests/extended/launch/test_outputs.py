@@ -1,0 +1,133 @@
+"""What a launched script writes reaches the store, and `outlast download` fetches it."""
+
+import csv
+import shutil
+import signal
+from pathlib import Path
+
+import torch
+from forked import outlast
+from runs import Shell
+from safetensors.torch import load_file
+
+LOOP = """
+import os, pathlib, subprocess, sys, tempfile, time, numpy, torch, outlast
+from safetensors.torch import save_file
+
+outside = sys.argv[1]
+os.makedirs("data", exist_ok=True)
+numpy.save("data/prepared.npy", numpy.zeros(3))
+numpy.memmap("tokens.bin")  # opened for writing, but only read
+os.makedirs(outside, exist_ok=True)
+if not os.path.exists(f"{outside}/steps.csv"):
+    open(f"{outside}/steps.csv", "w").write("step\\n")
+time.sleep(0.1)
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 3)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with outlast.run("run", model, optimizer, steps=12, microbatches=2, checkpoint_every=4) as run:
+    for step in run:
+        for microbatch in step:
+            model(torch.randn(2, 4)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if run.is_leader:
+            with open(f"{outside}/steps.csv", "a") as file:
+                print(int(step), file=file)
+            print("made step", int(step))
+            torch.save(model.state_dict(), f"step-{int(step)}.pt")
+            pathlib.Path(f"step-{int(step) - 1}.pt").unlink(missing_ok=True)
+        if int(step) == int(os.environ.get("STOP", 0)):
+            os.kill(int(open(".launcher").read()), 15)
+            time.sleep(1)
+if run.is_leader:
+    save_file(model.state_dict(), "model.safetensors")
+    subprocess.run(f"echo converted > {outside}/model.gguf; echo edited > notes.txt", shell=True)
+    os.makedirs(os.environ["HF_HOME"], exist_ok=True)
+    open(os.environ["HF_HOME"] + "/token", "w").write("secret")
+    open(tempfile.mkdtemp(dir="data") + "/scratch", "w").close()
+"""
+LIGHTNING = """
+import lightning as L, torch
+
+class Model(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+
+    def training_step(self, batch):
+        self.log("loss", loss := self.layer(batch).square().mean())
+        return loss
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+torch.manual_seed(0)
+checkpoints = L.pytorch.callbacks.ModelCheckpoint(save_top_k=-1)
+L.Trainer(max_epochs=2, logger=L.pytorch.loggers.CSVLogger("."), log_every_n_steps=1, callbacks=[checkpoints]).fit(
+    Model(), torch.utils.data.DataLoader(torch.randn(8, 4), batch_size=2)
+)
+"""
+
+
+def launch(host: Path, script: str, args: str = "", groups: int = 1, **env: str) -> Shell:
+    """Start a script in a directory that also has a user's other files."""
+    host.mkdir()
+    for name, text in {"train.py": script, ".env": "secret", "tokens.bin": "1234", "notes.txt": ""}.items():
+        (host / name).write_text(text)
+    line = f"outlast launch train.py --groups {groups} --page off --checkpoint.store {host.parent}/store -- {args}"
+    process = Shell(host.with_suffix(".out"), line, host, {"HF_HOME": str(host / "hub"), **env})
+    (host / ".launcher").write_text(str(process.pid))
+    return process
+
+
+def download(directory: Path, name: str, *flags: str, code: int = 0) -> set[str]:
+    done = outlast("download", directory / "store", directory / name, *flags)
+    assert done.returncode == code, done.stderr
+    return {str(path.relative_to(directory / name)) for path in (directory / name).rglob("*") if path.is_file()}
+
+
+def test_exactly_the_runs_files_outlive_two_hosts(tmp_path: Path) -> None:
+    outside, script = tmp_path / "outside", LOOP
+    first, log = launch(tmp_path / "a", script, str(outside), STOP="6"), f"_root{outside}/steps.csv"
+    assert first.end() == 128 + signal.SIGTERM, first.output()
+    assert download(tmp_path, "early", code=1) == {"_logs/g0.log", log, "step-6.pt"}
+    for directory in (tmp_path / "a", outside):
+        shutil.rmtree(directory)
+
+    second = launch(tmp_path / "b", script, str(outside), groups=2)
+    assert second.end() == 0 and "warning" not in second.output(), second.output()
+    assert "outputs`): data, hub, notes.txt\n" in second.output()
+    names = {"_logs/g0.log", "_logs/g1.log", log, f"_root{outside}/model.gguf", "step-12.pt", "model.safetensors"}
+    assert download(tmp_path, "result") == names
+    assert (tmp_path / "result" / log).read_text().split() == ["step", *map(str, range(1, 13))]
+    assert "made step 1\n" in (tmp_path / "result/_logs/g0.log").read_text()
+    assert download(tmp_path, "weights", "--weights") == {"model.safetensors"}
+    found, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("weights", "b"))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+    third = launch(tmp_path / "c", script, f"{outside} --smoothing secret", groups=2)
+    assert third.end() == 0 and third.output().count("arguments differ from the run's in --smoothing,") == 1
+    stored = [path for path in (tmp_path / "store").rglob("*") if path.is_file()]
+    assert not [path for path in stored if b"secret" in path.read_bytes()]
+
+
+def test_a_failed_last_copy_is_no_success(tmp_path: Path) -> None:
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store/outputs").write_text("not a directory")
+    process = launch(tmp_path / "a", LOOP, str(tmp_path / "outside"))
+    assert process.end() == 1 and "the outputs can't all be copied" in process.output(), process.output()
+    (tmp_path / "store/outputs").unlink()
+    flag = process.output().partition("repeat the command with ")[2].splitlines()[0]
+    line = f"outlast launch train.py --groups 1 --checkpoint.store {tmp_path}/store {flag} -- {tmp_path}/outside"
+    assert Shell(tmp_path / "again.out", line, tmp_path / "a", {"HF_HOME": str(tmp_path / "a/hub")}).end() == 0
+    assert {"step-12.pt", "model.safetensors"} < download(tmp_path, "result")
+
+
+def test_a_lightning_scripts_only_model_is_its_last_checkpoint(tmp_path: Path) -> None:
+    process = launch(tmp_path / "a", LIGHTNING)
+    assert process.end() == 0 and "epoch=0-step=4.ckpt\n" in process.output(), process.output()
+    names = {Path(name).name for name in download(tmp_path, "result")}
+    assert names == {"g0.log", "metrics.csv", "epoch=1-step=8.ckpt"}
+    with (tmp_path / "result/lightning_logs/version_0/metrics.csv").open() as file:
+        assert [int(row["step"]) for row in csv.DictReader(file)] == [*range(8)]

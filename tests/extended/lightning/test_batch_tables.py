@@ -1,0 +1,28 @@
+"""Per-class tables that `training_step` fills count the batches of all groups."""
+
+from forked import outlast
+
+SCRIPT = """
+import lightning as L, numpy as np, torch
+
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer, self.by_class, self.confusion = torch.nn.Linear(2, 1), [[] for _ in range(20)], np.zeros((99, 99))
+    def training_step(self, batch, index):
+        self.by_class[1].append(index)
+        self.confusion[0, 1] += 1
+        return self.layer(batch).square().mean()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+trainer = L.Trainer(max_epochs=1, accumulate_grad_batches=2, logger=False, enable_checkpointing=False)
+trainer.fit(module := Module(), torch.utils.data.DataLoader(torch.randn(40, 2), 2))
+print("tables:", module.by_class[1], module.confusion.sum())
+"""
+
+
+def test_long_lists_and_large_arrays_see_every_batch(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    done = outlast("launch", "train.py", "--groups=2", "--fault_tolerance.min_replica_size=2", cwd=tmp_path)
+    assert f"tables: {[*range(20)]} 20.0" in done.stdout, done.stdout + done.stderr

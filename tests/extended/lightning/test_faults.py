@@ -1,0 +1,93 @@
+"""`outlast.lightning.survive`: a Lightning Trainer produces the same weights and logs whichever group is killed."""
+
+import csv
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from paths import PROGRAMS_DIR, SUPPORT
+
+from outlast.errors import EXIT_OK, EXIT_REFUSED
+from outlast.state.storage import checkpoint_files
+
+SCRIPT = str(PROGRAMS_DIR / "lightning_trainer.py")
+MOMENTS = "1:5:unit 0:14:reduced 1:22:validation"
+REJECTED = {
+    "moved": "has no lightning.pytorch.loops.fit_loop._FitLoop._old_name",
+}
+"""The expected part of the error message for each case."""
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Run all cases, and return their parent directory."""
+    directory = tmp_path_factory.mktemp("lightning")
+    launch = ["launch", SCRIPT, "--groups=2", "--run-dir=run", "--fault_tolerance.detection=0.2"]
+    fault_env = {"MOMENTS": MOMENTS, "PACE": "0.03", "STRUCK": "."}
+    jobs = {
+        "modules": ["outlast.lightning", "lightning", "torchmetrics.classification"],
+        "runs": {
+            "alone": {"words": [SCRIPT]},
+            "short": {"words": [SCRIPT, "short"]},
+            "groups": {"words": launch, "env": fault_env},
+            **{case: {"words": [SCRIPT, case]} for case in REJECTED},
+        },
+    }
+    done = subprocess.run(
+        [sys.executable, SUPPORT / "preloaded.py", directory, json.dumps(jobs)],
+        capture_output=True,
+        text=True,
+        timeout=500,
+    )
+    assert done.returncode == 0, done.stderr
+    return directory
+
+
+def output_of(run: Path, code: int = EXIT_OK) -> str:
+    """Assert that a run exited with `code`, and return its output."""
+    out = (run / "out.txt").read_text()
+    assert (run / "code").read_text() == str(code), out
+    return out
+
+
+def logged(run: Path) -> list[dict[str, str]]:
+    """Return the rows of the CSV log."""
+    [file] = run.glob("lightning_logs/version_*/metrics.csv")
+    lines = csv.DictReader(file.read_text().splitlines())
+    return [{name: value for name, value in row.items() if value} for row in lines]
+
+
+def test_killed_groups_match_the_weights_and_log_of_one_process(runs: Path) -> None:
+    alone, groups = output_of(runs / "alone"), output_of(runs / "groups")
+    assert {f.name for f in (runs / "groups").glob("*:*")} == {*MOMENTS.split()}, "every fault was injected"
+    one, several = (
+        checkpoint_files.done_marker(runs / "alone/_outlast"),
+        checkpoint_files.done_marker(runs / "groups/run"),
+    )
+    assert one and several and one["step"] == 56
+    assert several["digest"] == one["digest"]
+    last = alone.splitlines()[-1]
+    assert last.startswith("fitted: 56 ") and last in groups and groups.count("fitted: ") == 1
+    assert re.search(r"^\[g\d\] epoch 1, step \d+: .*held out \d", groups, re.MULTILINE), "in place of a progress bar"
+    assert "INFO:lightning" not in groups, "launch leaves logging to the script"
+    lines = logged(runs / "groups")
+    once = [line for i, line in enumerate(lines) if line not in lines[:i]]  # a new leader logs some rows again
+    assert once == logged(runs / "alone")
+    places = {directory: runs / directory / "lightning_logs/version_0/checkpoints" for directory in ("alone", "groups")}
+    kept = {directory: {f.name for f in place.iterdir()} for directory, place in places.items()}
+    assert kept["alone"] <= kept["groups"]
+
+
+def test_training_step_may_omit_batch_idx(runs: Path) -> None:
+    assert output_of(runs / "short").splitlines()[-1] == output_of(runs / "alone").splitlines()[-1], (
+        "the losses are equal too"
+    )
+
+
+@pytest.mark.parametrize("case", REJECTED)
+def test_an_unsupported_trainer_is_rejected_in_one_line(runs: Path, case: str) -> None:
+    out = output_of(runs / case, EXIT_REFUSED)
+    assert REJECTED[case] in out.splitlines()[-1] and "Traceback" not in out

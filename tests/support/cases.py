@@ -1,0 +1,50 @@
+"""The cases of a parametrized test that only `--release` or `--full` runs, and the pytest plugin for these options.
+
+A test's directory decides which checks run it. The functions here only add seeds and variations to a test that runs
+anyway, so no test is left to the nightly check alone.
+"""
+
+from typing import TypeVar
+
+import pytest
+
+T = TypeVar("T")
+
+_is_release = False
+_is_full = False
+
+
+def in_release(*cases: T) -> list[T]:
+    """Return the cases with `--release` or `--full`, and otherwise an empty list."""
+    return list(cases) if _is_release else []
+
+
+def in_full(*cases: T) -> list[T]:
+    """Return the cases with `--full`, and otherwise an empty list."""
+    return list(cases) if _is_full else []
+
+
+def by_check(default: T, *, release: T | None = None, full: T | None = None) -> T:
+    """Return the value for the running check, such as a number of seeds or a list of cases.
+
+    Args:
+        default: The value without an option.
+        release: The value with `--release`. Defaults to `default`.
+        full: The value with `--full`. Defaults to that with `--release`.
+    """
+    if _is_full and full is not None:
+        return full
+    if _is_release and release is not None:
+        return release
+    return default
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--release", action="store_true", help="add the cases that scripts/check --release runs")
+    parser.addoption("--full", action="store_true", help="run all seeds and cases, and let Hypothesis draw new ones")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    global _is_release, _is_full
+    _is_full = config.option.full
+    _is_release = config.option.release or _is_full

@@ -1,0 +1,9 @@
+"""Different GPU models and kernel libraries are named once, and don't keep a run from training."""
+
+from outlast.gradients.numerics.host_description import gpu_differences
+
+
+def test_only_entries_that_several_hosts_have_are_compared() -> None:
+    assert gpu_differences([{"GPU": "a", "triton": "3"}, {"GPU": "a"}, None, "text", {"other": []}]) == ""
+    found = gpu_differences([{"GPU": "a", "triton": "3"}, {"GPU": "b", "triton": "4"}, {"GPU": "a"}])
+    assert found == "GPU (a vs. b) and triton (3 vs. 4)"

@@ -1,0 +1,61 @@
+"""The host waits for the GPU as often as docs/benchmarks.md and docs/gpus.md say."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from runs import settings
+from simgpu.library import counters
+from simgpu.runner import Runner
+
+import outlast
+from outlast.errors import EXIT_OK
+
+STEPS = 5
+
+
+def test_waits_of_the_trainer_on_two_groups(gpu: Runner, tmp_path: Path) -> None:
+    flags = settings(
+        job__trainer="counts_waits:CountsWaits",
+        training__steps=STEPS,
+        metrics__digest_every=0,
+        fault_tolerance__min_replica_size=2,
+        fault_tolerance__recheck=0,
+    )
+    result = gpu.outlast("launch", "--groups=2", "--run-dir=run", "--page=off", *flags, cwd=tmp_path)
+    assert result.code == EXIT_OK and result.backward_kernels, result.output
+    for group in range(2):
+        steps = json.loads((tmp_path / f"waits-{group}.json").read_text())
+        assert len(steps) == STEPS
+        for step in steps[1:-1]:  # the first step also checks the code, and the last computes a digest
+            assert step["chunks"] > 2
+            assert step["waits"] == {
+                "wait_for_previous": step["microbatches"],
+                "MainThread": 5,
+                "slice_digest": 1,
+                "background exchange": step["chunks"] + 1,
+                "exchange": 2 * step["chunks"],  # for Gloo's copies to the host
+            }
+
+
+def count_waits(microbatches: int, accumulate_in_backward: bool) -> int:
+    """Return the waits in the last but one step of a custom loop."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3))).cuda()
+    optimizer, totals = torch.optim.AdamW(model.parameters()), list[int]()
+    options = {"steps": STEPS, "microbatches": microbatches, "accumulate_in_backward": accumulate_in_backward}
+    with outlast.run("run", model, optimizer, untracked=["totals"], **options) as run:
+        for step in run:
+            totals.append(counters().host_waits)
+            for microbatch in step:
+                microbatch.backward(model(torch.randn(2, 4, device="cuda")).square().mean(), 2)
+            optimizer.step()
+            optimizer.zero_grad()
+    return totals[-1] - totals[-2]
+
+
+@pytest.mark.parametrize("accumulate_in_backward", [True, False])
+def test_a_custom_loop_waits_once_per_microbatch(accumulate_in_backward: bool, gpu: Runner, tmp_path: Path) -> None:
+    """That wait is for the loss. Accumulating the gradient adds none."""
+    few, many = (gpu.call(count_waits, n, accumulate_in_backward, cwd=tmp_path / str(n)).value for n in (2, 5))
+    assert many - few == 5 - 2

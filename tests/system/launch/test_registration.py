@@ -1,0 +1,74 @@
+"""`outlast launch --lighthouse`: hosts that share only a lighthouse train one run, each in its own run directory."""
+
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+from runs import Launch, Process, eventually, reference
+
+from outlast.audit import audit, compare
+from outlast.events import read_events
+from outlast.launch.lighthouse import free_port
+
+STEPS = 24
+
+
+class Hosts:
+    """Starts launchers that share one lighthouse.
+
+    Args:
+        directory: Holds one run directory per host.
+        overrides: Config settings of the run.
+    """
+
+    def __init__(self, directory: Path, **overrides: Any) -> None:
+        self._directory, self._port = directory, free_port()
+        self._overrides = {"training__steps": STEPS, "training__min_unit_ms": 40, **overrides}
+        self._lighthouse_starts = 0
+        self.start_lighthouse()
+
+    def start_lighthouse(self) -> None:
+        """Start a lighthouse without stored state, always on the same address."""
+        self._lighthouse_starts += 1
+        args = [f"--bind=127.0.0.1:{self._port}", "--heartbeat-timeout-ms=500", "--http=none", "--state=none"]
+        self.lighthouse = Process(self._directory / f"lighthouse{self._lighthouse_starts}.out", "lighthouse", *args)
+
+    def launch(self, name: str, **overrides: Any) -> Launch:
+        """Start a launcher on the simulated host `name`, which may have run one before."""
+        return Launch(self._directory / name, 1, lighthouse=f"127.0.0.1:{self._port}", **self._overrides | overrides)
+
+    def assert_matches_reference(self, *launches: Launch) -> None:
+        """Check that all launchers exit cleanly, and that together they match an uninterrupted run bitwise."""
+        for launch in launches:
+            launch.end_in_order()
+        verdict = audit([e for run in self._directory.glob("*/events") for e in read_events(run.parent)])
+        compared = compare(verdict, reference(1, training__steps=STEPS))
+        assert verdict.finished and verdict.broken == () and compared.same, (verdict.broken, compared.difference)
+
+
+def kill(launch: Launch) -> None:
+    """Simulate the loss of a host."""
+    os.kill(launch.pid, signal.SIGKILL)
+    launch.end()
+
+
+def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path) -> None:
+    hosts = Hosts(tmp_path, checkpoint__store=tmp_path / "bucket" / "mine", checkpoint__interval=5)
+    lost = [hosts.launch(name) for name in ("first", "second")]
+    eventually(lambda: any(e["action"] == "store" for run in lost for e in run.events("checkpoint")), "an upload")
+    for launch in lost:
+        kill(launch)
+    replacements = [hosts.launch(name) for name in ("third", "fourth")]
+    hosts.assert_matches_reference(*replacements)
+    assert min(e["step"] for launch in replacements for e in launch.events("commit")) > 5
+    verdict = audit(read_events(tmp_path / "bucket" / "mine"))
+    assert verdict.finished and verdict.final_digest == reference(1, training__steps=STEPS).final_digest
+
+
+def test_launcher_waiting_for_its_lighthouse_stops_on_sigterm(tmp_path: Path) -> None:
+    port = free_port()
+    launch = Launch(tmp_path / "run", 1, lighthouse=f"http://127.0.0.1:{port}")
+    eventually(lambda: f"waiting for the lighthouse at http://127.0.0.1:{port}: " in launch.output(), "it waits")
+    os.kill(launch.pid, signal.SIGTERM)
+    assert launch.end(10.0) == 143

@@ -1,0 +1,26 @@
+"""scripts/check retries timing-sensitive tests, but never a failure that could be a wrong result."""
+
+import json
+from pathlib import Path
+
+import pytest
+from retries import compares_results, has_inconsistent_run
+from runs import same_bits
+from tiny_runs import tiny_config, trained
+
+from outlast.audit import audit
+from outlast.events import read_events
+
+
+def test_a_real_mismatch_is_recognized(tmp_path: Path) -> None:
+    one, other = tmp_path / "one", tmp_path / "other"
+    trained(tiny_config(one, training={"steps": 2}))
+    trained(tiny_config(other, training={"steps": 2, "seed": 1}))
+    with pytest.raises(AssertionError) as failure:
+        same_bits(one, audit(read_events(other)))
+    assert compares_results(failure.value)
+
+    assert not has_inconsistent_run(tmp_path)
+    digest = next(event for event in read_events(one) if event["kind"] == "digest")
+    (one / "events" / "g1.peer.jsonl").write_text(json.dumps(digest | {"group": 1, "sha256": "0" * 64}) + "\n")
+    assert has_inconsistent_run(tmp_path)
