@@ -103,7 +103,7 @@ def reference(ranks: int = 1, **trajectory: Any) -> Audit:
 def float_reference(groups: int, ranks: int = 1, **trajectory: Any) -> Audit:
     """Return the audit of an uninterrupted run with float accumulation, which has a term for each of its groups."""
     run_dir = Path(tempfile.mkdtemp(prefix="float-", dir=scratch()))
-    Launch(run_dir, groups, ranks=ranks, training__accumulation="float", **trajectory).end_in_order()
+    TrainerLaunch(run_dir, groups, ranks=ranks, training__accumulation="float", **trajectory).end_in_order()
     report = audit(read_events(run_dir))
     assert report.finished and not report.broken
     return report
@@ -301,7 +301,7 @@ def _stub_dir() -> Path:
     return directory
 
 
-class Launch(Process):
+class TrainerLaunch(Process):
     """Runs `outlast launch`, and follows the run through its events.
 
     Args:

@@ -11,8 +11,8 @@ from cases import in_full
 from paths import ROOT
 from runs import (
     TIMEOUT_S,
-    Launch,
     Shell,
+    TrainerLaunch,
     alive,
     children,
     command_line,
@@ -91,7 +91,7 @@ def test_default_is_the_plain_trainer_on_one_rank(tmp_path: Path) -> None:
 
 def test_group_with_another_rank_count_is_rejected_and_the_run_continues(tmp_path: Path) -> None:
     endless: dict[str, Any] = {"training__steps": 100_000}
-    run = Launch(tmp_path / "run", 2, **endless)
+    run = TrainerLaunch(tmp_path / "run", 2, **endless)
     run.wait_step(1)
     job = run.job()
     args = settings(**endless, job__run_dir=tmp_path / "wider", fault_tolerance__lighthouse=job["lighthouse"])

@@ -3,7 +3,7 @@
 import shlex
 from pathlib import Path
 
-from runs import Launch, Process, Train, reference, same_bits
+from runs import Process, Train, TrainerLaunch, reference, same_bits
 
 from outlast.events import read_events
 from outlast.state.storage import checkpoint_files
@@ -23,7 +23,7 @@ def finish(out: Path, *args: str) -> None:
 
 def test_branch_of_a_live_run_survives_a_kill(tmp_path: Path) -> None:
     slow = {"training__min_unit_ms": 30, "checkpoint__interval": 10, "checkpoint__keep_latest_k": 0}
-    parent = Launch(tmp_path / "run", 3, "kill g1 at step 5", checkpoint__store=tmp_path / "store", **slow)
+    parent = TrainerLaunch(tmp_path / "run", 3, "kill g1 at step 5", checkpoint__store=tmp_path / "store", **slow)
     parent.wait_step(26)
     command = branch(parent.run_dir, tmp_path / "new", "--skip", "21:23,30")
     assert command == ["launch", "--run-dir", str(tmp_path / "new"), "--groups", "3"]
@@ -35,7 +35,7 @@ def test_branch_of_a_live_run_survives_a_kill(tmp_path: Path) -> None:
 
 
 def test_branch_of_sharded_groups_between_checkpoints(tmp_path: Path) -> None:
-    Launch(tmp_path / "run", 1, ranks=2, training__steps=12, checkpoint__interval=5).end_in_order()
+    TrainerLaunch(tmp_path / "run", 1, ranks=2, training__steps=12, checkpoint__interval=5).end_in_order()
     finish(tmp_path / "new.out", *branch(tmp_path / "run", tmp_path / "new", "--skip", "8"))
     same_bits(tmp_path / "new", reference(2, training__steps=12, data__skip_batches="8"))
     assert {e["ranks"] for e in read_events(tmp_path / "new") if e["kind"] == "start"} == {2}

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import Launch
+from runs import TrainerLaunch
 
 
 def test_no_group_is_killed_when_all_stall(tmp_path: Path) -> None:
@@ -12,7 +12,7 @@ def test_no_group_is_killed_when_all_stall(tmp_path: Path) -> None:
     for group in (0, 1):
         (tmp_path / f"run.{group}.5").write_text("8")
     overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 10}
-    run = Launch(tmp_path / "run", 2, **overrides, fault_tolerance__process_group_timeout_ms=5000)
+    run = TrainerLaunch(tmp_path / "run", 2, **overrides, fault_tolerance__process_group_timeout_ms=5000)
     run.same_bits(**overrides)
     assert not [e for e in run.events("died") if e["code"]]
 
@@ -27,7 +27,9 @@ def test_the_first_batch_of_a_new_size_may_be_slow(tmp_path: Path) -> None:
     }
     overrides |= {"training__global_batch_size": 12, "training__min_unit_ms": 50}
     overrides |= {"validation__enable": "true", "validation__interval": 1, "validation__samples": 11}
-    run = Launch(tmp_path / "run", 3, "leave g2 at step 5", **overrides, fault_tolerance__process_group_timeout_ms=3000)
+    run = TrainerLaunch(
+        tmp_path / "run", 3, "leave g2 at step 5", **overrides, fault_tolerance__process_group_timeout_ms=3000
+    )
     run.end_in_order()
     assert [e["group"] for e in run.events("died") if e["code"]] == [2], "only the group that left exited"
 
@@ -35,7 +37,9 @@ def test_the_first_batch_of_a_new_size_may_be_slow(tmp_path: Path) -> None:
 @pytest.mark.timing
 def test_other_groups_do_not_wait_for_a_long_evaluation(tmp_path: Path) -> None:
     overrides: dict[str, Any] = {"job__trainer": "hangs:Evaluates", "training__steps": 30, "metrics__evaluate_every": 5}
-    run = Launch(tmp_path / "run", 3, **overrides, training__min_unit_ms=80, fault_tolerance__join_timeout_ms=1000)
+    run = TrainerLaunch(
+        tmp_path / "run", 3, **overrides, training__min_unit_ms=80, fault_tolerance__join_timeout_ms=1000
+    )
     run.same_bits(**overrides)
     events = run.events()
     (long,) = (e for e in events if e["kind"] == "evaluation" and e["seconds"] > 4)

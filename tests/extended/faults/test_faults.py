@@ -1,7 +1,7 @@
 """End-to-end fault tests with real processes and signals.
 
 Groups are killed, paused, added or rejected, and every step of the run must be bitwise identical to that of an
-uninterrupted single process (`Launch.same_bits`). The long tests are in `test_faults_long.py`.
+uninterrupted single process (`TrainerLaunch.same_bits`). The long tests are in `test_faults_long.py`.
 """
 
 import os
@@ -18,8 +18,8 @@ from cases import in_full
 from runs import (
     TARGETS,
     UNITS,
-    Launch,
     Process,
+    TrainerLaunch,
     alive,
     eventually,
     groups_of,
@@ -44,7 +44,7 @@ def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> 
     timing: dict[str, Any] = {"training__min_unit_ms": 200, "fault_tolerance__detection": "wan"}
     timing |= {"fault_tolerance__process_group_timeout_ms": 5000}
     longer: dict[str, Any] = {"training__steps": 45}
-    run = Launch(tmp_path / "run", 3, chaos, **timing, **longer)
+    run = TrainerLaunch(tmp_path / "run", 3, chaos, **timing, **longer)
     report = run.same_bits(**longer)
     events = run.events()
     faults = [(e["action"], e["target"], e["t"]) for e in events if e["kind"] == "chaos"]
@@ -91,13 +91,13 @@ def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> 
 def test_all_groups_die_before_the_first_checkpoint(tmp_path: Path) -> None:
     """The run starts over from the same initial weights."""
     both = "kill g0 at step 4; kill g1 at step 4"
-    run = Launch(tmp_path / "run", 2, both, checkpoint__interval=1000, training__min_unit_ms=20)
+    run = TrainerLaunch(tmp_path / "run", 2, both, checkpoint__interval=1000, training__min_unit_ms=20)
     assert run.same_bits().twice_committed, "steps were redone"
 
 
 def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
     overrides: dict[str, Any] = {"training__steps": 36}
-    run = Launch(
+    run = TrainerLaunch(
         tmp_path / "run", 4, "kill g3 at step 5", checkpoint__enable="false", training__min_unit_ms=90, **overrides
     )
     run.wait_step(6)
@@ -152,7 +152,7 @@ def test_the_launcher_gives_up_on_a_group_that_keeps_failing_at_one_step(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     overrides: dict[str, Any] = {"job__trainer": "breaks:Breaks"}
     overrides |= {"fault_tolerance__min_replica_size": 2}  # the run waits for it
-    run = Launch(tmp_path / "run", 2, "kill g1 at step 3", training__min_unit_ms=20, **overrides)
+    run = TrainerLaunch(tmp_path / "run", 2, "kill g1 at step 3", training__min_unit_ms=20, **overrides)
     eventually(lambda: [e for e in run.events("died") if e["restart_in"] is None], "the launcher gives up on g1")
     run.join()
     assert run.end_in_order().count("ValueError: this machine can't read them") >= 6
@@ -167,7 +167,7 @@ def test_the_launcher_gives_up_on_a_group_that_keeps_failing_at_one_step(
 
 
 def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 2, training__min_unit_ms=100, fault_tolerance__detection=3.0)
+    run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=100, fault_tolerance__detection=3.0)
     run.wait_step(1)
     seed = run.stranger("seed", run.job()["token"], training__seed=1)
     job = run.stranger("job", "another job's token", training__steps=3, fault_tolerance__group_size=1)
@@ -190,7 +190,7 @@ def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -
         assert not wasted(run.events(), incarnation), "no microbatch was wasted"
     stopped_at = run.step()
 
-    again = Launch(run.run_dir, 3)
+    again = TrainerLaunch(run.run_dir, 3)
     again.same_bits()
     loads = [e["step"] for e in again.events("checkpoint") if e["action"] == "load"]
     assert stopped_at in loads, "no step was lost"
@@ -198,7 +198,7 @@ def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -
 
 
 def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leave(tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 2, training__min_unit_ms=20, checkpoint__interval=1000)
+    run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=20, checkpoint__interval=1000)
     run.wait_step(3)
     run.kill(1)
     run.kill(0, signal.SIGTERM)
@@ -209,10 +209,12 @@ def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leav
 
 
 def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
-    lost = Launch(tmp_path / "lost", 2, "kill all at step 3", checkpoint__enable="false", training__min_unit_ms=20)
+    lost = TrainerLaunch(
+        tmp_path / "lost", 2, "kill all at step 3", checkpoint__enable="false", training__min_unit_ms=20
+    )
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        in_use = Launch(tmp_path / "in-use", 2, fault_tolerance__lighthouse=f"http://127.0.0.1:{port}")
+        in_use = TrainerLaunch(tmp_path / "in-use", 2, fault_tolerance__lighthouse=f"http://127.0.0.1:{port}")
         assert f"port {port} is in use" in in_use.refusal(1)
     nowhere = {"lighthouse": f"http://127.0.0.1:{port}", "detection": 0.1, "join_timeout_ms": 200}
     args = settings(job__run_dir=tmp_path / "nowhere", **{f"fault_tolerance__{k}": v for k, v in nowhere.items()})

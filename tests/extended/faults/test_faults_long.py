@@ -22,7 +22,7 @@ from runs import (
     STEPS,
     UNITS,
     Event,
-    Launch,
+    TrainerLaunch,
     alive,
     command_line,
     end_all,
@@ -48,7 +48,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 
 def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 3, "kill lighthouse every 930ms", training__min_unit_ms=60)
+    run = TrainerLaunch(tmp_path / "run", 3, "kill lighthouse every 930ms", training__min_unit_ms=60)
     report = run.same_bits()
     assert not [e for e in run.events("died") if e["code"]] and report.lives == 3, "the same three processes"
     # On a busy machine a new lighthouse may hear from a group late. That group misses a step and heals, but nothing is
@@ -60,7 +60,7 @@ def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, *in_full(signal.SIGSTOP)])
 def test_a_long_lighthouse_outage(tmp_path: Path, number: signal.Signals) -> None:
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30)
+    run = TrainerLaunch(tmp_path / "run", 3, training__min_unit_ms=30)
     run.wait_step(10)
     os.kill(run.pid, signal.SIGSTOP)  # so that the launcher can't restart the lighthouse
     os.kill(run.lighthouse_pid(), number)
@@ -84,7 +84,7 @@ def test_twenty_chaos_seeds_give_one_digest(tmp_path: Path) -> None:
     for seed in range(20):
         chaos = f"kill every {1300 + seed % 5 * 100}ms; kill at step 25; kill lighthouse at step {10 + seed}"
         checkpoints: dict[str, Any] = {"checkpoint__interval": 1 + seed % 4}
-        run = Launch(tmp_path / f"seed{seed}", 3, chaos, seed, training__min_unit_ms=40, **checkpoints)
+        run = TrainerLaunch(tmp_path / f"seed{seed}", 3, chaos, seed, training__min_unit_ms=40, **checkpoints)
         digests.add(run.same_bits().final_digest)
         assert sum(e["action"] == "kill" and e["target"] != "lighthouse" for e in run.events("chaos")) >= 2
         end_all()
@@ -105,7 +105,7 @@ BIG: dict[str, Any] = {
 def test_kills_in_the_middle_of_exchanges_and_heals(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     reference(**BIG)
-    run = Launch(tmp_path / "run", 3, checkpoint__interval=10, **BIG)
+    run = TrainerLaunch(tmp_path / "run", 3, checkpoint__interval=10, **BIG)
     run.wait_step(1)
     kills = 0
     while kills < 12 and run.step() < BIG["training__steps"] - 8:
@@ -142,7 +142,7 @@ LARGE: dict[str, Any] = {
 
 
 def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
+    run = TrainerLaunch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
     run.wait_step(2)
     killed = run.kill(2)
     donor = eventually(lambda: run.events("snapshot"), "a donor")[0]
@@ -163,12 +163,12 @@ def bytes_sent(pid: int) -> int:
     return max((int(n) for line in lines for n in re.findall(r"bytes_sent:(\d+)", line)), default=0)
 
 
-def is_training(run: Launch, group: int, t: float) -> bool:
+def is_training(run: TrainerLaunch, group: int, t: float) -> bool:
     """Return whether the group has begun a step with peers since `t`."""
     return any(e["group"] == group and e["t"] > t and e["exchange"] and e["active"][1:] for e in run.events("plan"))
 
 
-def snapshot_or_commit(run: Launch, group: int, t: float) -> list[Event]:
+def snapshot_or_commit(run: TrainerLaunch, group: int, t: float) -> list[Event]:
     """Return the snapshots served since `t`, or the group's commits if it resumed from a checkpoint instead."""
     spawned = [e["t"] for e in run.events("spawn") if e["group"] == group][-1]
     commits = [e for e in run.events("commit") if e["group"] == group and e["t"] > spawned]
@@ -181,7 +181,7 @@ def test_pauses_at_any_moment(tmp_path: Path) -> None:
         "stop 1 at step 20 for 3s; kill at step 30"
     )
     timing: dict[str, Any] = {"training__min_unit_ms": 60, "fault_tolerance__process_group_timeout_ms": 1000}
-    run = Launch(tmp_path / "run", 3, chaos, chaos_seed=5, **timing)
+    run = TrainerLaunch(tmp_path / "run", 3, chaos, chaos_seed=5, **timing)
     run.same_bits()
     assert sum(e["action"] == "stop" for e in run.events("chaos")) >= 5
 
@@ -189,18 +189,18 @@ def test_pauses_at_any_moment(tmp_path: Path) -> None:
 def test_the_launcher_is_killed_repeatedly(tmp_path: Path) -> None:
     at = 0
     for groups in (2, 3, 1):
-        run = Launch(tmp_path / "run", groups, training__min_unit_ms=60, checkpoint__interval=1)
+        run = TrainerLaunch(tmp_path / "run", groups, training__min_unit_ms=60, checkpoint__interval=1)
         run.wait_step(at + 8)
         run.popen.kill()
         run.popen.wait()
         eventually(lambda run=run: not run.left(), "no process of the run is left")
         at = run.step()
-    Launch(tmp_path / "run", 3).same_bits()
+    TrainerLaunch(tmp_path / "run", 3).same_bits()
 
 
 def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORKED_EXECS_CHILDREN", "1")
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30, checkpoint__interval=4)
+    run = TrainerLaunch(tmp_path / "run", 3, training__min_unit_ms=30, checkpoint__interval=4)
     for step in (10, 25):
         run.wait_step(step)
         ranks = [run.pid_of(g) for g in range(3)]
@@ -215,7 +215,7 @@ def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: p
 def test_no_step_commits_with_fewer_than_min_replica_size_groups(tmp_path: Path) -> None:
     chaos = "kill g1 at step 10; kill g0 at step 20; stop g1 for 2s at step 30; kill lighthouse every 2s"
     timing: dict[str, Any] = {"training__min_unit_ms": 30, "fault_tolerance__process_group_timeout_ms": 1000}
-    run = Launch(tmp_path / "run", 2, chaos, **timing, fault_tolerance__min_replica_size=2)
+    run = TrainerLaunch(tmp_path / "run", 2, chaos, **timing, fault_tolerance__min_replica_size=2)
     run.same_bits()
     assert {len(groups_of(e)) for e in run.events("commit")} == {2}
 
@@ -226,7 +226,7 @@ def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: i
     floats: dict[str, Any] = {"training__accumulation": "float"}
     expected = reference(**floats)
     chaos = "kill every 1700ms times 4; stop g1 for 1s at step 15; kill lighthouse at step 20"
-    run = Launch(tmp_path / "run", groups, chaos, training__min_unit_ms=40, **floats)
+    run = TrainerLaunch(tmp_path / "run", groups, chaos, training__min_unit_ms=40, **floats)
     assert (NO_SHARES in run.end_in_order(0)) == bool(UNITS % groups)
     if not UNITS % groups:
         same_bits(run.run_dir, float_reference(groups))
@@ -240,7 +240,7 @@ def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: i
 
 def test_graceful_stops_lose_no_microbatch(tmp_path: Path) -> None:
     rng = random.Random(1)
-    run = Launch(tmp_path / "run", 3, training__min_unit_ms=40)
+    run = TrainerLaunch(tmp_path / "run", 3, training__min_unit_ms=40)
     for _ in range(6):
         run.wait_step(run.step() + 3)
         time.sleep(rng.uniform(0.0, 0.2))
@@ -270,7 +270,7 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
     """Training continues while the disk is full. If it stays full, the run exits with a reason and can be resumed."""
     with tiny_disk(tmp_path / "disk", "16m") as disk:
         often: dict[str, Any] = {"checkpoint__interval": 5, "checkpoint__keep_latest_k": 2}
-        run = Launch(disk / "run", 3, out=tmp_path, training__min_unit_ms=60, **often)
+        run = TrainerLaunch(disk / "run", 3, out=tmp_path, training__min_unit_ms=60, **often)
         run.wait_step(12)
         ballast = fill(disk)
         eventually(lambda: re.search(r"the checkpoint of step \d+ FAILED.*No space left", run.output()), "the warning")
@@ -278,7 +278,7 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
         report = run.same_bits()
         assert report.lives == 3, "no group died"
 
-        run = Launch(
+        run = TrainerLaunch(
             disk / "other", 2, out=tmp_path, training__min_unit_ms=60, **often, checkpoint__max_unsaved_steps=10
         )
         run.wait_step(6)
@@ -290,7 +290,7 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
             and "resuming from the checkpoint" not in output
         )
         ballast.unlink()
-        Launch(disk / "other", 2, out=tmp_path).end_in_order()
+        TrainerLaunch(disk / "other", 2, out=tmp_path).end_in_order()
         # The groups lost their last events at different points, so the audit may find a step without its microbatches.
         assert checkpoint_files.done_marker(disk / "other")["digest"] == reference().final_digest
         end_all()

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from runs import UNITS, Launch, float_reference, reference, same_bits
+from runs import UNITS, TrainerLaunch, float_reference, reference, same_bits
 
 from outlast.audit import audit, compare
 from outlast.errors import EXIT_OK
@@ -39,7 +39,7 @@ def test_the_trainer(
     expected = reference(ranks, **settings) if mode == "exact" else float_reference(groups, ranks, **settings)
     settings["training__accumulation"] = mode
     monkeypatch.setenv("MOMENTS", faults)
-    run = Launch(tmp_path / "run", groups, ranks=ranks, fault_tolerance__min_replica_size=groups, **settings)
+    run = TrainerLaunch(tmp_path / "run", groups, ranks=ranks, fault_tolerance__min_replica_size=groups, **settings)
     assert run.end() == EXIT_OK, run.output()
     same_bits(tmp_path / "run", expected)
     assert_work_is_kept(tmp_path, faults)

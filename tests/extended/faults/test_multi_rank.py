@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from runs import Launch, groups_of
+from runs import TrainerLaunch, groups_of
 
 STEPS: dict[str, Any] = {"training__steps": 12, "model__n_layers": 2}
 
@@ -13,7 +13,7 @@ def test_single_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> Non
     # the run can't finish before the killed groups rejoin
     overrides: dict[str, Any] = {"fault_tolerance__min_replica_size": 3}
     overrides["parallelism__keep_gathered_mb"] = 0  # As with a large model, weights are gathered twice.
-    run = Launch(tmp_path / "run", 3, chaos, ranks=2, **overrides, training__min_unit_ms=100, **STEPS)
+    run = TrainerLaunch(tmp_path / "run", 3, chaos, ranks=2, **overrides, training__min_unit_ms=100, **STEPS)
     report = run.same_bits(**STEPS)
     assert [i.kind for i in report.incidents].count("kill") == 3, "a rank's death kills its group"
     died = [e for e in run.events("died") if e["code"]]
@@ -22,7 +22,7 @@ def test_single_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> Non
 
 def test_ten_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> None:
     chaos = "kill rank every 2500ms times 10; kill g1 at step 130"
-    run = Launch(tmp_path / "run", 3, chaos, ranks=2, training__min_unit_ms=120, training__steps=150)
+    run = TrainerLaunch(tmp_path / "run", 3, chaos, ranks=2, training__min_unit_ms=120, training__steps=150)
     run.same_bits(timeout_s=400, training__steps=150)
     assert len(run.events("chaos")) == 11
     assert len([e for e in run.events("died") if e["code"] == -9]) >= 11
@@ -30,7 +30,7 @@ def test_ten_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> None:
 
 def test_groups_that_start_together_share_the_first_step(tmp_path: Path) -> None:
     for number in range(20):
-        run = Launch(tmp_path / f"run{number}", 2, ranks=2, training__steps=5, fault_tolerance__detection=4.0)
+        run = TrainerLaunch(tmp_path / f"run{number}", 2, ranks=2, training__steps=5, fault_tolerance__detection=4.0)
         run.same_bits(training__steps=5)
         assert not run.events("retry", "heal") and not [e for e in run.events("died") if e["code"]]
         assert groups_of(run.events("commit")[0]) == {0, 1}, "both groups take part in the first step"

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from cases import in_full
 from hosts import ip
-from runs import Launch, Shell, eventually, groups_of, reference, same_bits, settings
+from runs import Shell, TrainerLaunch, eventually, groups_of, reference, same_bits, settings
 
 from outlast.events import EventTail
 from outlast.sim.faults import crash, cut
@@ -97,7 +97,7 @@ def test_other_groups_train_while_one_warms_up(tmp_path: Path) -> None:
     """After a kill, the group warms up with one training and one validation microbatch."""
     overrides: dict[str, Any] = {"job__trainer": "slow_to_begin:SlowToBegin", "training__steps": 40}
     overrides |= {"validation__enable": "true", "validation__interval": 4, "validation__samples": 3}
-    run = Launch(tmp_path / "run", 3, "kill g1 at step 5", **overrides, training__min_unit_ms=40)
+    run = TrainerLaunch(tmp_path / "run", 3, "kill g1 at step 5", **overrides, training__min_unit_ms=40)
     run.same_bits(**overrides)
     assert [e["group"] for e in run.events("died") if e["code"]] == [1], "it wasn't restarted for being slow"
     back = run.events("heal")[-1]["t"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from cases import in_full
-from runs import STEPS, Launch, float_reference, reference
+from runs import STEPS, TrainerLaunch, float_reference, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit
@@ -27,7 +27,7 @@ def test_a_corrupting_host_is_quarantined_and_the_result_is_correct(
     (tmp_path / "run.wrong").write_text(fault)
     overrides = {"job__trainer": "computes_wrong:ComputesWrong", "fault_tolerance__recheck": share}
     overrides["training__accumulation"] = mode
-    run = Launch(tmp_path / "run", 3, checkpoint__interval=3, training__min_unit_ms=5, **overrides)
+    run = TrainerLaunch(tmp_path / "run", 3, checkpoint__interval=3, training__min_unit_ms=5, **overrides)
     output = run.end_in_order()
     group = int(fault[0])
     assert re.search(rf"other groups detected silent data corruption on .*(group |GPU simulated-){group}; ", output)

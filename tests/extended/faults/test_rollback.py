@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from cases import in_full
-from runs import Launch, reference
+from runs import TrainerLaunch, reference
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.audit import audit
@@ -105,10 +105,10 @@ def test_load_step_on_a_new_machine_rolls_back_the_store(tmp_path: Path, branche
 
 def test_groups_apply_load_step_once_through_kills(tmp_path: Path):
     run_dir = tmp_path / "run"
-    Launch(run_dir, 1, checkpoint__interval=10, checkpoint__keep_latest_k=0).same_bits()
+    TrainerLaunch(run_dir, 1, checkpoint__interval=10, checkpoint__keep_latest_k=0).same_bits()
     changed: dict[str, Any] = {"optimizer__lr": 1e-4, "checkpoint__allow_change": "optimizer.lr"}
     rules: dict[str, Any] = {"checkpoint__interval": 10, "checkpoint__load_step": 20, "training__min_unit_ms": 10}
-    run = Launch(run_dir, 2, chaos="kill all at step 36", **changed, **rules)
+    run = TrainerLaunch(run_dir, 2, chaos="kill all at step 36", **changed, **rules)
     run.end_in_order()
     report = audit(read_events(run_dir))
     assert report.finished and report.broken == () and report.final_digest != reference().final_digest

@@ -13,7 +13,7 @@ import torch
 from cases import in_full
 from hypothesis import given
 from hypothesis import strategies as st
-from runs import Launch, Process, eventually, reference, same_bits, settings
+from runs import Process, TrainerLaunch, eventually, reference, same_bits, settings
 
 from outlast.config.timeouts import Timeouts
 from outlast.launch.restart_policy import MAX_FAILURES
@@ -50,7 +50,7 @@ SLOW: dict[str, Any] = {"job__trainer": "hangs:SlowSample", "training__steps": 8
 SEMI_SYNC: dict[str, Any] = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 2}
 
 
-def kills(run: Launch) -> list[int]:
+def kills(run: TrainerLaunch) -> list[int]:
     return [e["group"] for e in run.events("died") if e["code"] == -signal.SIGKILL]
 
 
@@ -70,7 +70,7 @@ def test_a_run_gets_past_a_microbatch_that_exceeds_the_timeout(
     tmp_path: Path, groups: int, ranks: int, sample: int, mode: dict[str, Any]
 ) -> None:
     (tmp_path / "run.slow").write_text(f"{sample} 3")
-    run = Launch(
+    run = TrainerLaunch(
         tmp_path / "run",
         groups,
         ranks=ranks,
@@ -93,7 +93,7 @@ def test_no_group_is_killed_for_a_microbatch_that_is_slow_in_all(tmp_path: Path,
     (tmp_path / "run.slow").write_text("90 8")
     overrides = SLOW | {"training__steps": 30}
     timing: dict[str, Any] = {"training__min_unit_ms": 30, "fault_tolerance__process_group_timeout_ms": 3000}
-    run = Launch(tmp_path / "run", 2, **overrides, **timing, fault_tolerance__min_replica_size=min_groups)
+    run = TrainerLaunch(tmp_path / "run", 2, **overrides, **timing, fault_tolerance__min_replica_size=min_groups)
     run.same_bits(**overrides)
     assert not kills(run)
 
@@ -101,7 +101,7 @@ def test_no_group_is_killed_for_a_microbatch_that_is_slow_in_all(tmp_path: Path,
 @pytest.mark.timing
 def test_a_group_that_recompiles_in_each_incarnation_is_killed_only_once(tmp_path: Path) -> None:
     timing: dict[str, Any] = {"training__min_unit_ms": 30, "fault_tolerance__process_group_timeout_ms": 2500}
-    run = Launch(tmp_path / "run", 2, job__trainer="hangs:Recompiles", training__steps=100_000, **timing)
+    run = TrainerLaunch(tmp_path / "run", 2, job__trainer="hangs:Recompiles", training__steps=100_000, **timing)
     (died, *_) = eventually(lambda: run.events("died"), "the kill")
     run.wait_commits(1, 15, after=died["t"])
     assert kills(run) == [1] and "while another group took over its work" in run.output()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from cases import by_check, in_full
-from runs import Event, Launch, Process, Train, eventually, reference
+from runs import Event, Process, Train, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit
 from outlast.events import last_commit, read_events
@@ -23,14 +23,14 @@ FAULTY: dict[str, Any] = {"job__trainer": "computes_wrong:ComputesWrong", "check
 FAULTY |= {"checkpoint__async_mode": "disabled"}  # so that a checkpoint exists from the next step on
 
 
-def launch(run_dir: Path, fault: str, groups: int = 3, **overrides: Any) -> Launch:
+def launch(run_dir: Path, fault: str, groups: int = 3, **overrides: Any) -> TrainerLaunch:
     """Start a run with a fault in the format of `computes_wrong.py`, in which half of the work is rechecked."""
     run_dir.with_suffix(".wrong").write_text(fault)
     defaults = {"fault_tolerance__recheck": 0.5, "fault_tolerance__min_replica_size": 2}
-    return Launch(run_dir, groups, **FAULTY | defaults | overrides)
+    return TrainerLaunch(run_dir, groups, **FAULTY | defaults | overrides)
 
 
-def assert_cleared(run: Launch, other_events: Sequence[Event] = (), **trajectory: Any) -> None:
+def assert_cleared(run: TrainerLaunch, other_events: Sequence[Event] = (), **trajectory: Any) -> None:
     """Assert that a host was found faulty, and that the run still ended like one without faults."""
     output, report = run.end_in_order(), audit([*run.events(), *other_events])
     assert run.events("wrong") and "suspect" not in output.replace(str(run.run_dir), "")
@@ -136,7 +136,7 @@ def test_suspect_steps_follow_the_weights_until_they_are_rolled_back(tmp_path: P
     run.end_in_order()
     (suspect,) = audit(run.events()).suspect
     assert 12 < suspect.first <= suspect.last < 50
-    assert suspect.describe(run.run_dir) in Launch(run.run_dir, 2, **options).end_in_order(), "already finished"
+    assert suspect.describe(run.run_dir) in TrainerLaunch(run.run_dir, 2, **options).end_in_order(), "already finished"
 
     elsewhere = tmp_path / "elsewhere"
     shutil.copytree(*(checkpoint_files.checkpoint_path(run_dir, 70) for run_dir in (run.run_dir, elsewhere)))
@@ -144,7 +144,7 @@ def test_suspect_steps_follow_the_weights_until_they_are_rolled_back(tmp_path: P
     assert alone.end() == 0 and suspect.describe(elsewhere) in alone.output()
     assert [*audit(read_events(elsewhere)).suspect] == rollback.stored_suspects(elsewhere) == [suspect]
 
-    again = Launch(run.run_dir, 2, checkpoint__load_step=10, **options)
+    again = TrainerLaunch(run.run_dir, 2, checkpoint__load_step=10, **options)
     assert "are suspect" not in again.end_in_order()
     assert audit(again.events()).broken == () and not rollback.stored_suspects(run.run_dir)
 

@@ -11,7 +11,7 @@ import pytest
 from browser import CHROMIUM, DRIVER, SKIP_REASON, browser, emulate_phone
 from cases import in_full
 from fake_run import FakeRounds, FakeRun, with_trainer, write_run
-from runs import Launch, eventually
+from runs import TrainerLaunch, eventually
 from selenium.webdriver import ActionChains, Chrome
 from selenium.webdriver.common.by import By
 
@@ -44,7 +44,7 @@ def test_a_live_run_shows_a_kill_and_the_recovery(page: Chrome, tmp_path: Path) 
     validation = {"validation__enable": "true", "validation__interval": 10, "validation__samples": 2}
     slow = {"training__steps": 100_000, "training__min_unit_ms": 20}
     prompts = {"validation__prompts": MARKUP, "validation__prompt_tokens": 5}
-    run = Launch(tmp_path / "run", 3, **validation, **slow, **prompts)
+    run = TrainerLaunch(tmp_path / "run", 3, **validation, **slow, **prompts)
     address = eventually(lambda: re.search(r"dashboard: (http://\S+)", run.output()), "the dashboard's address")[1]
     page.get(address)
     eventually(lambda: is_drawn(page), "the charts")

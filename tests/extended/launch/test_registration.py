@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from hosts import LIGHTHOUSE, Network
-from runs import Launch, Shell, reference, settings
+from runs import Shell, TrainerLaunch, reference, settings
 
 from outlast.audit import audit
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
@@ -13,7 +13,7 @@ from outlast.launch.lighthouse import free_port
 from tests.system.launch.test_registration import STEPS, Hosts, kill
 
 
-def groups(launch: Launch) -> set[int]:
+def groups(launch: TrainerLaunch) -> set[int]:
     """Return the launcher's groups that have committed a step."""
     return {e["group"] for e in launch.events("commit")}
 

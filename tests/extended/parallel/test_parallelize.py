@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from paths import PROGRAMS_DIR
-from runs import Launch, Process, reference, scratch
+from runs import Process, TrainerLaunch, reference, scratch
 
 from outlast.trainer.commands.sample import RunModel
 
@@ -116,7 +116,7 @@ def test_all_features_together_survive_a_kill(tmp_path: Path, monkeypatch: pytes
         "training__steps": 60,
     }
     reference(2, **settings)
-    run = Launch(
+    run = TrainerLaunch(
         tmp_path / "run", 2, ranks=2, fault_tolerance__min_replica_size=2, training__min_unit_ms=100, **settings
     )
     run.wait_step(5)
@@ -131,7 +131,7 @@ def test_a_killed_rank_takes_muons_state_from_its_peer(tmp_path: Path) -> None:
     """One rank orthogonalizes each matrix for both, and healing transfers the momentum."""
     settings: dict[str, Any] = {"optimizer__name": "Muon", "training__steps": 12}
     both: dict[str, Any] = {"fault_tolerance__min_replica_size": 2}  # the run waits for the killed group to rejoin
-    run = Launch(tmp_path / "run", 2, ranks=2, **both, training__min_unit_ms=100, **settings)
+    run = TrainerLaunch(tmp_path / "run", 2, ranks=2, **both, training__min_unit_ms=100, **settings)
     run.wait_step(3)
     first = next(e for e in run.events("spawn") if e["group"] == 1)
     os.kill(first["pids"][1], signal.SIGKILL)
@@ -147,7 +147,7 @@ def test_run_resumes_with_other_numbers_of_groups_and_ranks(tmp_path: Path) -> N
     def train_briefly(run_dir: Path, groups: int) -> None:
         """Train a few steps with the given number of two-rank groups."""
         before = time.time()
-        run = Launch(run_dir, groups, ranks=2, training__min_unit_ms=200, **trajectory)
+        run = TrainerLaunch(run_dir, groups, ranks=2, training__min_unit_ms=200, **trajectory)
         run.wait_commits(0, 3, after=before)
         os.kill(run.pid, signal.SIGTERM)
         run.end_in_order(143)
@@ -155,9 +155,9 @@ def test_run_resumes_with_other_numbers_of_groups_and_ranks(tmp_path: Path) -> N
     train_briefly(tmp_path / "run", 3)
     train_briefly(tmp_path / "run", 2)
     shutil.copytree(tmp_path / "run", tmp_path / "single")
-    single = Launch(tmp_path / "single", 3, **trajectory)
+    single = TrainerLaunch(tmp_path / "single", 3, **trajectory)
     single.end_in_order()
-    run = Launch(tmp_path / "run", 1, ranks=2, **trajectory)
+    run = TrainerLaunch(tmp_path / "run", 1, ranks=2, **trajectory)
     run.same_bits(**trajectory)
 
     by_step = [{e["step"]: e for e in launch.events("commit")} for launch in (run, single)]

@@ -18,7 +18,7 @@ from forked import outlast
 from paths import ROOT
 from planted_document import BAD_DOCUMENT, SPIKE_MICROBATCH, SPIKE_STEP, STEPS, planted_config, spikes
 from replays import rejection, replay_json
-from runs import Launch, Process, Train, alive, children, corpus, eventually, settings
+from runs import Process, Train, TrainerLaunch, alive, children, corpus, eventually, settings
 from tiny_runs import tiny_config, tiny_trainer, trained
 
 from outlast.audit import audit
@@ -83,7 +83,7 @@ def test_one_wrong_microbatch_that_no_recheck_saw_is_located(tmp_path, value):
     run_dir, step, index = tmp_path / "run", 8, 4
     run_dir.with_suffix(".once").write_text(f"{(step - 1) * 6 + index} {value}")
     options = {"training__steps": 12, "checkpoint__interval": 5, "fault_tolerance__min_replica_size": 2}
-    Launch(run_dir, 2, job__trainer="replays:WrongOnce", **options).end_in_order()
+    TrainerLaunch(run_dir, 2, job__trainer="replays:WrongOnce", **options).end_in_order()
     assert not audit(read_events(run_dir)).broken
     report = replay_json(run_dir, "--verify", code=5)
     assert (report["verdict"], report["difference"]["step"], report["matched_steps"]) == ("mismatch", step, step - 1)
@@ -128,7 +128,7 @@ def test_changed_settings_and_a_rollback_are_followed_without_their_checkpoints(
     changed = {"optimizer__lr": 0.01, "training__steps": 14, "checkpoint__allow_change": "optimizer.lr,training.steps"}
     assert Train(run_dir, checkpoint__load_step=8, **changed, **every).end() == 0
     changed |= {"training__steps": 18, "checkpoint__keep_latest_k": 1}
-    Launch(run_dir, 2, "kill g1 at step 16", ranks=2, **changed).end_in_order()
+    TrainerLaunch(run_dir, 2, "kill g1 at step 16", ranks=2, **changed).end_in_order()
     report = replay_json(run_dir, "--step", "17")
     assert (report["checkpoint"], report["matched_steps"], report["matched_digests"]) == (0, 17, 17)
     assert [len(microbatch["samples"]) for microbatch in report["step"]["microbatches"]] == [2, 2, 2]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from cases import in_full
-from runs import Launch, Train, end_all
+from runs import Train, TrainerLaunch, end_all
 from tiny_runs import digests_of, events_of, tiny_config, trained
 
 from outlast.events import from_ranges, read_events
@@ -57,7 +57,9 @@ def test_groups_share_the_work_and_a_kill_changes_nothing(tmp_path: Path, accumu
     plain = Train(tmp_path / "plain", ranks, **settings)
     assert plain.end() == 0, plain.output()
     min_two_groups: dict[str, Any] = {"fault_tolerance__min_replica_size": 2}  # a busy machine may start one much later
-    launch = Launch(tmp_path / "groups", 4 - ranks, "kill g1 at step 4", ranks=ranks, **min_two_groups, **settings)
+    launch = TrainerLaunch(
+        tmp_path / "groups", 4 - ranks, "kill g1 at step 4", ranks=ranks, **min_two_groups, **settings
+    )
     try:
         assert launch.end() == 0, launch.output()
     finally:
@@ -73,7 +75,7 @@ def test_groups_share_the_work_and_a_kill_changes_nothing(tmp_path: Path, accumu
 
 
 def test_a_group_with_other_validation_settings_is_rejected(tmp_path: Path) -> None:
-    launch = Launch(tmp_path / "run", 1, training__steps=10_000, validation__enable="true")
+    launch = TrainerLaunch(tmp_path / "run", 1, training__steps=10_000, validation__enable="true")
     try:
         launch.wait_step(1)
         job = launch.job()

@@ -6,14 +6,14 @@ from typing import Any
 import psutil
 import pytest
 from cases import in_full
-from runs import Launch, eventually
+from runs import TrainerLaunch, eventually
 
 from outlast.audit import audit
 
 STEPS, BATCH = 96, 4
 
 
-def launch(directory: Path, name: str = "run", has_bucket: bool = True, ranks: int = 1, **more: Any) -> Launch:
+def launch(directory: Path, name: str = "run", has_bucket: bool = True, ranks: int = 1, **more: Any) -> TrainerLaunch:
     settings = {
         "fault_tolerance__detection": 4.0,  # a busy machine may stall a group for seconds
         "fault_tolerance__semi_sync_method": "diloco",
@@ -25,10 +25,10 @@ def launch(directory: Path, name: str = "run", has_bucket: bool = True, ranks: i
         "checkpoint__interval": 1000,
         **({"fault_tolerance__bucket": directory / "bucket"} if has_bucket else {}),
     }
-    return Launch(directory / name, 2, ranks=ranks, **settings | more)
+    return TrainerLaunch(directory / name, 2, ranks=ranks, **settings | more)
 
 
-def finish(run: Launch) -> str:
+def finish(run: TrainerLaunch) -> str:
     """Wait for the run to end, assert that it violated no guarantee, and return its final digest."""
     assert "Traceback" not in (output := run.end_in_order()), output
     report = audit(run.events())
@@ -36,7 +36,7 @@ def finish(run: Launch) -> str:
     return run.events("digest")[-1]["sha256"]
 
 
-def kill_and_restart(run: Launch) -> None:
+def kill_and_restart(run: TrainerLaunch) -> None:
     """Kill g1 after the second round, and wait until it is running again."""
     run.wait_step(8)
     run.kill(1)

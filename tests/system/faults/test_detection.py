@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from runs import Launch, eventually, groups_of
+from runs import TrainerLaunch, eventually, groups_of
 from torch import Tensor
 from torch._C._distributed_c10d import TCPStore
 
@@ -218,7 +218,7 @@ def test_a_hung_group_is_restarted_and_a_slow_one_is_waited_for(tmp_path: Path) 
     (tmp_path / "run.1.9").write_text("1e6")
     overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 40}
     timing: dict[str, Any] = {"training__min_unit_ms": 80, "fault_tolerance__process_group_timeout_ms": 5000}
-    run = Launch(tmp_path / "run", 3, **overrides, **timing)
+    run = TrainerLaunch(tmp_path / "run", 3, **overrides, **timing)
     run.same_bits(**overrides)
     events = run.events()
     commits = [e for e in events if e["kind"] == "commit"]

@@ -1,7 +1,7 @@
 """End-to-end fault tests with real processes and signals.
 
 Groups are killed, paused, added or rejected, and every step of the run must be bitwise identical to that of an
-uninterrupted single process (`Launch.same_bits`). The long tests are in `test_faults_long.py`.
+uninterrupted single process (`TrainerLaunch.same_bits`). The long tests are in `test_faults_long.py`.
 """
 
 from pathlib import Path
@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from runs import (
     UNITS,
-    Launch,
     Process,
+    TrainerLaunch,
     eventually,
     groups_of,
     settings,
@@ -25,7 +25,7 @@ from outlast.state.storage.checkpoint_files import newest_step
 @pytest.mark.timing
 def test_groups_join_fail_and_all_die(tmp_path: Path) -> None:
     overrides: dict[str, Any] = {"training__steps": 50}
-    run = Launch(tmp_path / "run", 2, training__min_unit_ms=160, checkpoint__interval=5, **overrides)
+    run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=160, checkpoint__interval=5, **overrides)
     run.wait_step(2)
     assert "added g2" in run.join()  # one more than expected
     thirds = [UNITS // 3] * 3
@@ -64,7 +64,7 @@ def test_groups_join_fail_and_all_die(tmp_path: Path) -> None:
     assert "groups outnumber microbatches by 1: spares" in run.output()
 
 
-def is_in_a_step(run: Launch, group: int) -> bool:
+def is_in_a_step(run: TrainerLaunch, group: int) -> bool:
     """Return whether a group still has a microbatch to compute."""
     events = [e for e in run.events("plan", "unit", "commit") if e["group"] == group]
     return events[-1]["kind"] == "plan" and events[-1]["exchange"]

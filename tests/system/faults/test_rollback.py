@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from cases import in_full
-from runs import Launch, reference
+from runs import TrainerLaunch, reference
 from simgpu.device import DEVICE
 from tiny_runs import tiny_config, tiny_trainer, trained
 
@@ -87,11 +87,11 @@ def test_the_checkpoint_that_a_recheck_could_roll_back_to_is_kept():
 # --- A flipped bit ---------------------------------------------------------------------------------
 
 
-def launch_with_flip(tmp_path: Path, fault: str, groups: int, **others: Any) -> Launch:
+def launch_with_flip(tmp_path: Path, fault: str, groups: int, **others: Any) -> TrainerLaunch:
     (tmp_path / "run.flip").write_text(fault)
     defaults = {"job__trainer": "flips:Flips", "checkpoint__interval": 10, "checkpoint__store": tmp_path / "store"}
     defaults |= {"fault_tolerance__min_replica_size": groups, "fault_tolerance__recheck": 0}
-    return Launch(tmp_path / "run", groups, **UNTIED, **defaults | others)
+    return TrainerLaunch(tmp_path / "run", groups, **UNTIED, **defaults | others)
 
 
 def digest_of(saved: state_dict.SavedCheckpoint) -> str:
@@ -99,7 +99,7 @@ def digest_of(saved: state_dict.SavedCheckpoint) -> str:
     return state_dict.digest({name: t.to(DEVICE) for name, t in saved.tensors().items()})
 
 
-def assert_clean(run: Launch, *rolled_back_to: int) -> None:
+def assert_clean(run: TrainerLaunch, *rolled_back_to: int) -> None:
     run.end_in_order()
     report = audit(run.events())
     assert {e["step"] for e in run.events("undo")} == {*rolled_back_to}

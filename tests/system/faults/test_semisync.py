@@ -11,7 +11,7 @@ from typing import Any
 import dies_at
 import pytest
 from cases import in_full
-from runs import Launch
+from runs import TrainerLaunch
 
 from outlast.audit import audit
 from outlast.events import from_ranges
@@ -30,7 +30,7 @@ SEMI_SYNC: dict[str, Any] = {
 }
 
 
-def assert_finished(run: Launch, steps: int = STEPS, batch: int = BATCH) -> dict[int, dict[str, Any]]:
+def assert_finished(run: TrainerLaunch, steps: int = STEPS, batch: int = BATCH) -> dict[int, dict[str, Any]]:
     """Wait for the run to finish, assert that it violated no guarantee, and return its commits by round."""
     output = run.end_in_order()
     assert "Traceback" not in output, output
@@ -111,7 +111,7 @@ def test_a_group_dies_in_an_exchange(
         "fault_tolerance__fragment_sync_delay": delay,
         "fault_tolerance__fragment_update_alpha": 0.5 if delay else 0,
     }
-    run = Launch(tmp_path / "run", groups, ranks=ranks, **settings)
+    run = TrainerLaunch(tmp_path / "run", groups, ranks=ranks, **settings)
     rounds = assert_finished(run, 4 * steps, batch)
     died = [e for e in run.events("died") if e["code"] == -signal.SIGKILL]
     assert [e["group"] for e in died] == [victim]
@@ -132,7 +132,7 @@ def test_the_grid_has_every_pair() -> None:
 def test_a_paused_group_rejoins_and_a_slow_one_takes_fewer_steps(tmp_path: Path) -> None:
     settings = {**SEMI_SYNC, "fault_tolerance__sync_seconds": 0.4, "training__min_unit_ms": 20}
     settings |= {"fault_tolerance__process_group_timeout_ms": 2000, "fault_tolerance__detection": "lan"}
-    run = Launch(tmp_path / "run", 3, **settings)
+    run = TrainerLaunch(tmp_path / "run", 3, **settings)
     run.wait_step(4)
     paused = run.kill(1, signal.SIGSTOP)
     before = run.step()

@@ -5,7 +5,7 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from runs import Launch, Process, eventually, reference
+from runs import Process, TrainerLaunch, eventually, reference
 
 from outlast.audit import audit, compare
 from outlast.events import read_events
@@ -34,11 +34,13 @@ class Hosts:
         args = [f"--bind=127.0.0.1:{self._port}", "--heartbeat-timeout-ms=500", "--http=none", "--state=none"]
         self.lighthouse = Process(self._directory / f"lighthouse{self._lighthouse_starts}.out", "lighthouse", *args)
 
-    def launch(self, name: str, **overrides: Any) -> Launch:
+    def launch(self, name: str, **overrides: Any) -> TrainerLaunch:
         """Start a launcher on the simulated host `name`, which may have run one before."""
-        return Launch(self._directory / name, 1, lighthouse=f"127.0.0.1:{self._port}", **self._overrides | overrides)
+        return TrainerLaunch(
+            self._directory / name, 1, lighthouse=f"127.0.0.1:{self._port}", **self._overrides | overrides
+        )
 
-    def assert_matches_reference(self, *launches: Launch) -> None:
+    def assert_matches_reference(self, *launches: TrainerLaunch) -> None:
         """Check that all launchers exit cleanly, and that together they match an uninterrupted run bitwise."""
         for launch in launches:
             launch.end_in_order()
@@ -47,7 +49,7 @@ class Hosts:
         assert verdict.finished and verdict.broken == () and compared.same, (verdict.broken, compared.difference)
 
 
-def kill(launch: Launch) -> None:
+def kill(launch: TrainerLaunch) -> None:
     """Simulate the loss of a host."""
     os.kill(launch.pid, signal.SIGKILL)
     launch.end()
@@ -68,7 +70,7 @@ def test_new_hosts_resume_from_the_store_after_all_hosts_are_lost(tmp_path: Path
 
 def test_launcher_waiting_for_its_lighthouse_stops_on_sigterm(tmp_path: Path) -> None:
     port = free_port()
-    launch = Launch(tmp_path / "run", 1, lighthouse=f"http://127.0.0.1:{port}")
+    launch = TrainerLaunch(tmp_path / "run", 1, lighthouse=f"http://127.0.0.1:{port}")
     eventually(lambda: f"waiting for the lighthouse at http://127.0.0.1:{port}: " in launch.output(), "it waits")
     os.kill(launch.pid, signal.SIGTERM)
     assert launch.end(10.0) == 143

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import torch
-from runs import Launch, end_all
+from runs import TrainerLaunch, end_all
 from scripted import Odd
 
 from outlast.state.checkpoint import state_dict
@@ -13,7 +13,7 @@ from tests.unit.semisync.test_semisync import _one_thread as _one_thread
 def test_a_killed_group_recovers_the_full_state(tmp_path: Path) -> None:
     """The model is `Odd`, and the groups are separate processes."""
     (tmp_path / "run.dies").write_text("1 2 before")
-    run = Launch(
+    run = TrainerLaunch(
         tmp_path / "run",
         3,
         job__trainer="dies_at:OddDiesAt",

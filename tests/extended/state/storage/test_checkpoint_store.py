@@ -20,7 +20,7 @@ from remote_stores import (
     server,  # noqa: F401
     store_config,
 )
-from runs import Launch, eventually, reference
+from runs import TrainerLaunch, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.errors import UnsavedError, UserError
@@ -68,11 +68,11 @@ def test_fresh_host_resumes_from_the_store(
 
 def test_groups_lost_with_their_host_resume_on_another(tmp_path: Path):
     overrides: dict[str, Any] = {"checkpoint__store": tmp_path / "store", "checkpoint__interval": 5}
-    lost = Launch(tmp_path / "lost", 2, training__min_unit_ms=30, **overrides)
+    lost = TrainerLaunch(tmp_path / "lost", 2, training__min_unit_ms=30, **overrides)
     eventually(lambda: any(e["action"] == "store" for e in lost.events("checkpoint")), "a checkpoint is in the store")
     lost.popen.kill()  # and its groups with it
     lost.end()
-    run = Launch(tmp_path / "elsewhere", 2, **overrides)
+    run = TrainerLaunch(tmp_path / "elsewhere", 2, **overrides)
     assert run.end() == 0, run.output()
     assert min(e["step"] for e in run.events("commit")) > 5
     assert run.events("digest")[-1]["sha256"] == reference().final_digest

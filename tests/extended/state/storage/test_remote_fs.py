@@ -14,7 +14,7 @@ from typing import Any
 import fsspec
 import pytest
 from cases import in_full
-from runs import Launch, end_all, eventually
+from runs import TrainerLaunch, end_all, eventually
 
 from outlast.audit import audit
 from outlast.state.storage import remote_fs as remote_module
@@ -87,7 +87,7 @@ def test_a_run_writes_each_record_once_and_outlasts_expired_credentials(s3: S3Se
     settings: dict[str, Any] = {f"fault_tolerance__{key}": value for key, value in ft.items()}
     settings |= {"training__steps": 40, "training__global_batch_size": 2, "alerts__to": f'["{notify}"]'}
     try:
-        run = Launch(tmp_path / "run", 2, **settings)
+        run = TrainerLaunch(tmp_path / "run", 2, **settings)
         eventually(lambda: len(records) >= 8, "some rounds")
         assert len(records) == len({*records}), "R2 rejects a second write to a key within a second"
         expired.set()

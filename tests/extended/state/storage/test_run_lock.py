@@ -4,7 +4,7 @@ import os
 import signal
 from pathlib import Path
 
-from runs import Launch, Train, eventually
+from runs import Train, TrainerLaunch, eventually
 
 
 def test_duplicate_tasks_with_one_run_directory_are_rejected(tmp_path: Path) -> None:
@@ -18,7 +18,7 @@ def test_run_directory_admits_one_run_at_a_time(tmp_path: Path) -> None:
     eventually(lambda: "step 1/" in first.output(), "training starts")
     second = Train(tmp_path / "run", training__steps=3)
     assert second.end() == 2 and "in use by another `outlast train`" in second.output()
-    launched = Launch(tmp_path / "run", 1, training__steps=3)
+    launched = TrainerLaunch(tmp_path / "run", 1, training__steps=3)
     assert launched.end() == 2 and "in use by an `outlast train`" in launched.output()
     os.kill(first.pid, signal.SIGKILL)
     assert Train(tmp_path / "run", training__steps=1, checkpoint__allow_change="training.steps").end() == 0

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from runs import Launch
+from runs import TrainerLaunch
 
 from outlast.tools.alerts.delivery import send
 from outlast.tools.alerts.process import as_json
@@ -26,7 +26,7 @@ def test_webhooks_commands_and_services_get_the_message(hook: WebhookServer, tmp
 
 
 def test_a_launch_sends_alerts_and_never_writes_the_url_to_disk(hook: WebhookServer, tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 1, training__steps=6, alerts__to=hook.url)
+    run = TrainerLaunch(tmp_path / "run", 1, training__steps=6, alerts__to=hook.url)
     run.end_in_order()
     assert [(m["cause"], m["needs_you"], m["run"]) for m in hook.received] == [("finished", False, "run")]
     texts = [f.read_text(errors="replace") for f in (tmp_path).rglob("*") if f.is_file() and f.suffix != ".safetensors"]

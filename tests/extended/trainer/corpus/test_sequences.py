@@ -72,11 +72,11 @@ def test_packed_mixture_resumes_bitwise_identically_on_other_group_counts(tmp_pa
         trainer.train_step()
     trainer.finish()
 
-    run = runs.Launch(tmp_path / "run", 2, training__min_unit_ms=60, **overrides)
+    run = runs.TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=60, **overrides)
     run.wait_step(8)
     os.kill(run.pid, signal.SIGTERM)
     run.end_in_order(143)
-    runs.Launch(tmp_path / "run", 3, **overrides).same_bits(**overrides)
+    runs.TrainerLaunch(tmp_path / "run", 3, **overrides).same_bits(**overrides)
 
 
 @given(st.lists(st.tuples(st.integers(1, 30), st.floats(0.05, 20)), min_size=2, max_size=4), st.integers(0, 2**40))

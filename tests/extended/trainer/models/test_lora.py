@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 from peft import AutoPeftModelForCausalLM
-from runs import Launch, end_all, same_bits, settings
+from runs import TrainerLaunch, end_all, same_bits, settings
 from safetensors.torch import load_file, save_file
 from tiny_runs import trained
 from transformers import AutoModelForCausalLM
@@ -47,7 +47,7 @@ def run(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     run_dir = tmp_path_factory.mktemp("lora") / "run"
     both = {"fault_tolerance__min_replica_size": 2, "training__min_unit_ms": 50}
     try:
-        launch = Launch(run_dir, 2, chaos="kill g1 at step 1", **both, **lora_settings(base))
+        launch = TrainerLaunch(run_dir, 2, chaos="kill g1 at step 1", **both, **lora_settings(base))
         launch.end_in_order()
         assert [e["group"] for e in launch.events("died") if e["code"] == -signal.SIGKILL] == [1]
     finally:
@@ -67,7 +67,7 @@ def test_healing_transfers_only_the_adapter_and_is_bitwise_identical(run: Path, 
 
 def test_multi_rank_groups_are_bitwise_identical_after_a_kill(base: Path, tmp_path: Path) -> None:
     try:
-        Launch(tmp_path / "run", 2, ranks=2, chaos="kill g1 at step 1", **lora_settings(base)).same_bits(
+        TrainerLaunch(tmp_path / "run", 2, ranks=2, chaos="kill g1 at step 1", **lora_settings(base)).same_bits(
             **lora_settings(base)
         )
     finally:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from runs import Launch, Train, end_all, settings
+from runs import Train, TrainerLaunch, end_all, settings
 from tiny_runs import tiny_config, tiny_corpus, tiny_trainer, trained
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -57,7 +57,7 @@ def test_transformers_model_is_bitwise_identical_after_a_kill(tmp_path: Path) ->
     overrides |= {"training__steps": 12}
     try:
         both = {"fault_tolerance__min_replica_size": 2, "training__min_unit_ms": 100}
-        run = Launch(tmp_path / "run", 2, ranks=2, chaos="kill g1 at step 1", **both, **overrides)
+        run = TrainerLaunch(tmp_path / "run", 2, ranks=2, chaos="kill g1 at step 1", **both, **overrides)
         run.same_bits(**overrides)
         assert [e["group"] for e in run.events("died") if e["code"] == -signal.SIGKILL] == [1]
     finally:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from runs import Launch, eventually
+from runs import TrainerLaunch, eventually
 
 from outlast.tools.alerts.delivery import Outbox, redact_destination
 from tests.unit.tools.alerts.test_alerts import WebhookServer
@@ -24,7 +24,7 @@ def test_a_failed_delivery_is_retried_and_reported_without_the_secret(hook: Webh
 
 
 def test_a_killed_launcher_alerts(hook: WebhookServer, tmp_path: Path) -> None:
-    run = Launch(tmp_path / "run", 1, training__steps=100_000, alerts__to=hook.url)
+    run = TrainerLaunch(tmp_path / "run", 1, training__steps=100_000, alerts__to=hook.url)
     run.wait_step(3)
     run.popen.kill()
     (message,) = eventually(lambda: hook.received, "the message")
