@@ -1,4 +1,4 @@
-"""A simulated GPU for the CPU build of torch. CONTRIBUTING.md shows how tests use it.
+"""A simulated GPU for the CPU build of torch. tests/README.md shows how tests use it.
 
 Tensors report the device "cuda", `torch.cuda` is unchanged, and torch's CPU kernels do the arithmetic.
 

@@ -1,4 +1,4 @@
-"""One generated program on the simulated GPU. `scripts/check --full` runs all of tests/parity/test_parity.py there."""
+"""One generated program on the simulated GPU. `scripts/check --full` runs all of parity/test_parity.py there."""
 
 from pathlib import Path
 

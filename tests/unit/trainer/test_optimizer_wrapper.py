@@ -1,4 +1,4 @@
-"""Custom optimizers of `Trainer` subclasses. tests/parity covers PyTorch's and third-party ones."""
+"""Custom optimizers of `Trainer` subclasses. The generated programs cover PyTorch's and third-party ones."""
 
 from collections.abc import Callable
 from pathlib import Path
