@@ -3,11 +3,13 @@
 Every process exits when the one that started it does, even if that one is killed.
 """
 
+import abc
 import atexit
 import contextlib
 import functools
 import itertools
 import json
+import math
 import os
 import re
 import shutil
@@ -22,8 +24,10 @@ from typing import Any, TypeVar
 
 import pytest
 from forked import Forked
+from paths import PROGRAMS_DIR
 
 from outlast.audit import Audit, audit, compare
+from outlast.config.script_settings import IGNORED_SETTINGS
 from outlast.events import EventTail, from_ranges, read_events
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.corpus import prepare
@@ -32,11 +36,15 @@ from outlast.utils.startup_notices import NO_TRITON
 
 STEPS = 50
 UNITS = 6
-"""The number of microbatches per step. Each has one sequence."""
+"""The number of microbatches per step. In the built-in trainer, each has one sequence."""
 TARGETS = UNITS * 16
-"""The number of target tokens per step."""
+"""The number of target tokens per step of the built-in trainer."""
 TIMEOUT_S = 240.0
 """The timeout for anything that a test waits for. It is long because the machine may be busy."""
+SCRIPT = PROGRAMS_DIR / "readme_loop.py"
+"""The script that `Launch` starts."""
+_SCRIPT_FLAGS = {"training__steps": "steps", "training__min_unit_ms": "min-microbatch-ms"}
+"""The script's flags for the settings that it shares with the built-in trainer."""
 
 T = TypeVar("T")
 Event = dict[str, Any]
@@ -84,19 +92,44 @@ def settings(**overrides: Any) -> list[str]:
         "metrics__digest_every": 1,
         "metrics__enable_tensorboard": "false",
     }
-    return [f"--{name.replace('__', '.')}={value}" for name, value in (defaults | overrides).items()]
+    return _flags(defaults | overrides)
+
+
+def script_command(data_parallel: int, **overrides: Any) -> list[str]:
+    """Return the arguments with which `outlast launch` starts `SCRIPT`. Further options can go after the first.
+
+    Args:
+        data_parallel: The value of `--data-parallel`, or 0 for exact accumulation.
+        overrides: Additional settings, as for `settings`. Of the built-in trainer's, the script has `training__steps`
+            and `training__min_unit_ms`. Its other arguments have a prefix, e.g. `script__width=64` for `--width=64`.
+            By default, a step has `UNITS` microbatches, rounded up to a multiple of `data_parallel`.
+    """
+    defaults = {"training__steps": STEPS, "script__microbatches": math.ceil(UNITS / (data_parallel or 1))}
+    options: dict[str, Any] = {"data-parallel": data_parallel} if data_parallel else {}
+    arguments: dict[str, Any] = {}
+    for name, value in (defaults | overrides).items():
+        if name in _SCRIPT_FLAGS:
+            arguments[_SCRIPT_FLAGS[name]] = value
+        elif name.startswith("script__"):
+            arguments[name.removeprefix("script__").replace("_", "-")] = value
+        else:
+            assert name.replace("__", ".") not in IGNORED_SETTINGS, f"{name} needs TrainerLaunch"
+            options[name] = value
+    return [str(SCRIPT), *_flags(options), "--", *_flags(arguments)]
+
+
+def _flags(values: dict[str, Any]) -> list[str]:
+    return [f"--{name.replace('__', '.')}={value}" for name, value in values.items()]
 
 
 @functools.cache
 def reference(ranks: int = 1, **trajectory: Any) -> Audit:
-    """Return the audit of an uninterrupted run with these settings, by one process or one group of `ranks` ranks."""
+    """Return the audit of an uninterrupted run of the built-in trainer, by one process or a group of `ranks` ranks."""
     run_dir = Path(tempfile.mkdtemp(prefix="plain-", dir=scratch()))
     plain = Train(run_dir, ranks, **trajectory)
     code = plain.end()
     assert code == 0, plain.output()
-    report = audit(read_events(run_dir))
-    assert report.finished and not report.broken
-    return report
+    return _finished_audit(run_dir)
 
 
 @functools.cache
@@ -104,6 +137,18 @@ def float_reference(groups: int, ranks: int = 1, **trajectory: Any) -> Audit:
     """Return the audit of an uninterrupted run with float accumulation, which has a term for each of its groups."""
     run_dir = Path(tempfile.mkdtemp(prefix="float-", dir=scratch()))
     TrainerLaunch(run_dir, groups, ranks=ranks, training__accumulation="float", **trajectory).end_in_order()
+    return _finished_audit(run_dir)
+
+
+@functools.cache
+def script_reference(data_parallel: int, ranks: int = 1, **trajectory: Any) -> Audit:
+    """Return the audit of an uninterrupted run of `SCRIPT` on one group. The arguments are those of `Launch`."""
+    run_dir = Path(tempfile.mkdtemp(prefix="script-", dir=scratch()))
+    Launch(run_dir, 1, ranks=ranks, data_parallel=data_parallel, **trajectory).end_in_order()
+    return _finished_audit(run_dir)
+
+
+def _finished_audit(run_dir: Path) -> Audit:
     report = audit(read_events(run_dir))
     assert report.finished and not report.broken
     return report
@@ -301,8 +346,8 @@ def _stub_dir() -> Path:
     return directory
 
 
-class TrainerLaunch(Process):
-    """Runs `outlast launch`, and follows the run through its events.
+class BaseLaunch(Process, abc.ABC):
+    """Runs `outlast launch`, and follows the run through its events. A subclass chooses what it trains.
 
     Args:
         run_dir: The run directory, which may hold a run to resume.
@@ -338,7 +383,15 @@ class TrainerLaunch(Process):
         ]
         names = (f"{run_dir.name}-{number}.out" for number in itertools.count())
         file = next(f for name in names if not (f := (out or run_dir.parent) / name).exists())
-        super().__init__(file, "launch", *args, *settings(**overrides))
+        super().__init__(file, "launch", *self._arguments(args, overrides))
+
+    @abc.abstractmethod
+    def _arguments(self, options: list[str], overrides: dict[str, Any]) -> list[str]:
+        """Return the arguments of `outlast launch`, given the launcher's own options and the additional settings."""
+
+    @abc.abstractmethod
+    def reference(self, **trajectory: Any) -> Audit:
+        """Return the audit of an uninterrupted run of the same program, with the settings that affect its results."""
 
     def events(self, *kinds: str) -> list[Event]:
         """Return the events so far in chronological order, optionally only those of some kinds."""
@@ -412,13 +465,6 @@ class TrainerLaunch(Process):
         assert command.end() == 0, command.output()
         return command.output()
 
-    def stranger(self, name: str, token: str, **overrides: Any) -> Process:
-        """Start a group manually against this run's lighthouse, with a separate run directory."""
-        run_dir = self.run_dir.with_name(f"{self.run_dir.name}-{name}")
-        overrides = {"job__run_dir": run_dir, "fault_tolerance__lighthouse": self.job()["lighthouse"]} | overrides
-        args = [*settings(**overrides), "--fault_tolerance.enable"]
-        return Process(run_dir.with_suffix(".out"), "train", *args, env={"OUTLAST_TOKEN": token})
-
     def left(self) -> list[int]:
         """Return the pids of this launch that are still running.
 
@@ -443,7 +489,55 @@ class TrainerLaunch(Process):
         """Wait for a clean exit, then check the run against the reference run; see the function `same_bits`."""
         output = self.end_in_order(0, timeout_s)
         assert "Traceback" not in output, output
-        return same_bits(self.run_dir, reference(self.ranks, **trajectory))
+        return same_bits(self.run_dir, self.reference(**trajectory))
+
+
+class Launch(BaseLaunch):
+    """Launches `SCRIPT` with `--data-parallel`, as the README does.
+
+    Args:
+        data_parallel: The value of `--data-parallel`, or 0 for exact accumulation. Defaults to the number of ranks in
+            all groups. It is fixed for a run, so a resume on another number of groups must give it.
+        overrides: Additional settings; see `script_command`. The other arguments are those of `BaseLaunch`.
+    """
+
+    def __init__(
+        self,
+        run_dir: Path,
+        groups: int,
+        chaos: str = "",
+        chaos_seed: int = 0,
+        out: Path | None = None,
+        ranks: int = 1,
+        data_parallel: int | None = None,
+        **overrides: Any,
+    ) -> None:
+        self.data_parallel = groups * ranks if data_parallel is None else data_parallel
+        super().__init__(run_dir, groups, chaos, chaos_seed, out, ranks, **overrides)
+
+    def _arguments(self, options: list[str], overrides: dict[str, Any]) -> list[str]:
+        script, *others = script_command(self.data_parallel, **overrides)
+        return [script, *options, *others]
+
+    def reference(self, **trajectory: Any) -> Audit:
+        return script_reference(self.data_parallel, self.ranks, **trajectory)
+
+
+class TrainerLaunch(BaseLaunch):
+    """Launches the built-in trainer, which uses exact accumulation by default."""
+
+    def _arguments(self, options: list[str], overrides: dict[str, Any]) -> list[str]:
+        return [*options, *settings(**overrides)]
+
+    def reference(self, **trajectory: Any) -> Audit:
+        return reference(self.ranks, **trajectory)
+
+    def stranger(self, name: str, token: str, **overrides: Any) -> Process:
+        """Start a group manually against this run's lighthouse, with a separate run directory."""
+        run_dir = self.run_dir.with_name(f"{self.run_dir.name}-{name}")
+        overrides = {"job__run_dir": run_dir, "fault_tolerance__lighthouse": self.job()["lighthouse"]} | overrides
+        args = [*settings(**overrides), "--fault_tolerance.enable"]
+        return Process(run_dir.with_suffix(".out"), "train", *args, env={"OUTLAST_TOKEN": token})
 
 
 def same_bits(run_dir: Path, expected: Audit) -> Audit:
