@@ -24,6 +24,7 @@ from transformers import (
 )
 
 import outlast
+from outlast.config.launch_context import launch_context
 
 ARGUMENTS: dict[str, Any] = {
     "num_train_epochs": 3,
@@ -93,7 +94,8 @@ def make(
     optimizer: Any = None,
     **arguments: Any,
 ) -> Any:
-    """Return a trainer that evaluates on its training data."""
+    """Return a trainer that evaluates on its training data, and that stands for a new process."""
+    launch_context.finished_dirs.clear()
     torch.manual_seed(0)
     module = model()
     data = data if data is not None else points() if isinstance(module, Regressor) else texts()

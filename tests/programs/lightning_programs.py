@@ -474,7 +474,8 @@ class Interrupts(L.Callback):
 def fit(
     module: Any, directory: Path | None, k: int, wrap: Any = survive, extra: Any = (), **settings: Any
 ) -> L.Trainer:
-    """Train a program that `module()` creates, accumulating `k` batches."""
+    """Train a program that `module()` creates, accumulating `k` batches, as a new process would."""
+    launch_context.finished_dirs.clear()
     torch.manual_seed(0)
     module = module()
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}

@@ -51,3 +51,16 @@ def test_download_says_whether_the_run_has_finished(tmp_path: Path, address: str
     assert main(["download", address, str(tmp_path / "extended")]) == 1
     assert main(["download", address, str(tmp_path / "other"), "--step=4"]) == 2
     assert "available steps: 5" in capsys.readouterr().err
+
+
+def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, logs = Host(tmp_path / "a", tmp_path / "store"), []
+    for name, value in host.journal.to_env().items():
+        monkeypatch.setenv(name, value)
+    host.write("train.log", "step 5\n", "log")
+    write_checkpoint(host.cwd / "run", 5)
+    sync = make_store_sync(store_config(host.cwd / "run", host.journal.store))
+    send = sync.store.send
+    monkeypatch.setattr(sync.store, "send", lambda *args: logs.append(host.remote.read("train.log")) or send(*args))
+    upload_all(sync)
+    assert logs == [b"step 5\n"]

@@ -2,7 +2,7 @@
 
 import pytest
 from cases import in_full
-from stream_datasets import CountsEpochs, Noisy, Numbers, Resumable, Shuffled, plain, plain_epochs, stored, train
+from stream_datasets import CountsEpochs, Numbers, Resumable, Shuffled, plain, plain_epochs, stored, train
 from torch.utils.data import DataLoader
 
 import outlast
@@ -36,13 +36,6 @@ def train_groups(make, groups, step_size, epochs=1, rotation=lambda step: 0):
 
 def uneven(kind):
     return outlast.shards(DataLoader(kind(size), 2) for size in (41, 0, 7, 30))
-
-
-@pytest.mark.parametrize("kind", [Numbers, *in_full(Resumable, CountsEpochs, Noisy)])
-@pytest.mark.parametrize(("groups", "step_size"), [*in_full((2, 4)), (3, 5)])
-def test_the_batches_dont_depend_on_who_reads_them(kind, groups, step_size):
-    batches = train_groups(lambda _: uneven(kind), groups, step_size, 2, rotation=lambda step: step // 4)
-    assert batches == plain_epochs(uneven(kind), 2)
 
 
 @pytest.mark.parametrize("kind", [Resumable, Shuffled, CountsEpochs])

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from remote_stores import make_store_sync, store_config, upload_all, write_checkpoint
 
 from outlast.cli import main
 from outlast.launch import outputs
@@ -50,19 +49,6 @@ def test_what_is_not_copied_is_a_trainers_checkpoint_rather_than_its_output_dire
     assert not find_left_out(host.journal, host.journal.read(), set())
     host.journal.note("resumable", str(host.write("out/checkpoint-4/model", "").parent))
     assert find_left_out(host.journal, host.journal.read(), set()) == ["out/checkpoint-4"]
-
-
-def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    host, logs = Host(tmp_path / "a", tmp_path / "store"), []
-    for name, value in host.journal.to_env().items():
-        monkeypatch.setenv(name, value)
-    host.write("train.log", "step 5\n", "log")
-    write_checkpoint(host.cwd / "run", 5)
-    sync = make_store_sync(store_config(host.cwd / "run", host.journal.store))
-    send = sync.store.send
-    monkeypatch.setattr(sync.store, "send", lambda *args: logs.append(host.remote.read("train.log")) or send(*args))
-    upload_all(sync)
-    assert logs == [b"step 5\n"]
 
 
 def test_joined_logs_keep_whole_lines() -> None:
