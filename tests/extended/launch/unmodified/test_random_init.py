@@ -1,14 +1,14 @@
 """A script resumes with other initial weights only if nothing but the draw of the trainable ones differs."""
 
+import os
 import re
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import torch
 from cases import in_full
+from forked import Forked
 from torch import nn
 
 from tests.system.launch.unmodified.test_random_init import Train, pretrained
@@ -64,13 +64,17 @@ with outlast.run("run", model, data=torch.utils.data.DataLoader(rows, 8), epochs
 
 
 def test_first_start_reports_a_split_before_the_seed_and_how_to_resume_it(tmp_path: Path) -> None:
-    def run(*args: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-c", SPLIT, *args]
-        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    (tmp_path / "train.py").write_text(SPLIT)
 
-    (seed,) = re.findall(r"without a seed.*torch\.manual_seed\((\d+)\)", run().stdout)
-    resumed = run(seed)
-    assert resumed.returncode == 0 and "verified the resume" in resumed.stdout, resumed.stderr
+    def run(name: str, *args: str) -> tuple[int, str]:
+        out = tmp_path / f"{name}.txt"
+        code = Forked(["train.py", *args], out, None, os.environ, tmp_path).wait(300.0)
+        return code, out.read_text()
+
+    _, output = run("first")
+    (seed,) = re.findall(r"without a seed.*torch\.manual_seed\((\d+)\)", output)
+    code, output = run("resumed", seed)
+    assert code == 0 and "verified the resume" in output, output
     (tmp_path / "run").rename(tmp_path / "unseeded")
-    seeded = run("0")
-    assert seeded.returncode == 0 and "seed" not in seeded.stdout + seeded.stderr
+    code, output = run("seeded", "0")
+    assert code == 0 and "seed" not in output, output
