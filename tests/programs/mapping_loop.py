@@ -7,7 +7,7 @@ Each process appends `step item group` to the file `computed` after an item. A f
     undeclared the same, without the declaration
     raises     item 3 of step 5 raises while the file `broken` exists
     sharded    the model uses FSDP2
-    large      each result has 20 MB
+    large      each result of steps 2 and 3 has 20 MB
     slow_heal  a group that heals takes until its peers have committed another step
     own_items  each group has other items
 """
@@ -73,7 +73,9 @@ def generate(item):
     result = {"x": x, "y": model(x) + torch.randn(3, 4) + noise, "item": item}
     with Path("computed").open("a") as log:
         log.write(f"{step} {item} {run.group}\n")
-    return result | ({"large": torch.rand(5_000_000)} if "large" in CASES else {})
+    if "large" in CASES and int(step) in (2, 3):
+        result["large"] = torch.rand(5_000_000)
+    return result
 
 
 with outlast.run("run", model, optimizer, steps=STEPS, microbatches=4, untracked=["counts"]) as run:
