@@ -89,14 +89,15 @@ class FailingExchange(FakeExchange):
 
 
 def attempt(groups: Sequence[Group], units: Sequence[int], victim: int = 0, fails_at: int = -1) -> list[Any]:
-    network = FakeNetwork(len(groups))
+    network, num_threads = FakeNetwork(len(groups)), torch.get_num_threads()
 
     def run(rank: int) -> Totals | None:
         exchange = FailingExchange(network, rank, len(groups))
         exchange.fails_at = fails_at if rank == victim else -1
         return groups[rank].attempt(exchange, list(units[rank :: len(groups)]), network.leave)
 
-    with ThreadPoolExecutor(len(groups)) as pool:
+    # MKL's thread count affects rounding, and a new thread starts with the default instead of the process's setting.
+    with ThreadPoolExecutor(len(groups), initializer=torch.set_num_threads, initargs=(num_threads,)) as pool:
         return list(pool.map(run, range(len(groups))))
 
 
