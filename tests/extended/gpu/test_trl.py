@@ -12,6 +12,9 @@ from outlast.audit import audit
 from outlast.errors import EXIT_OK
 from outlast.events import read_events
 
+PRELOAD = ["trl.trainer.sft_trainer"]
+"""Imports most of what GRPO needs. GRPO's own module imports bitsandbytes, which initializes the GPU driver."""
+
 
 @pytest.mark.parametrize("name", ["grpo", *in_full("lora")])
 def test_killed_groups_match_one_process(name: str, gpu: Runner, tmp_path: Path) -> None:
@@ -24,7 +27,7 @@ def test_killed_groups_match_one_process(name: str, gpu: Runner, tmp_path: Path)
         words = (PROGRAMS_DIR / "trl_programs.py", "--run-dir=run", "--page=off", "--survive=digest_every=1", *options)
         env = {"HEALS": str(heals), "USE_HUB_KERNELS": "NO"}  # the simulator runs only torch's own kernels
         where = {"cwd": tmp_path / directory, "gpus": 3, "env": env, "timeout_s": 280.0}
-        result = gpu.outlast("launch", *words, "--", name, model, preload=["trl.trainer.grpo_trainer"], **where)
+        result = gpu.outlast("launch", *words, "--", name, model, preload=PRELOAD, **where)
         assert result.code == EXIT_OK and "Traceback" not in result.output, result.output
         assert result.backward_kernels
         return tmp_path / directory / "run"
