@@ -43,6 +43,7 @@ from outlast.events import NullEventLog
 from outlast.gradients.accumulator import ExactAccumulator, Exchange, Wait
 from outlast.gradients.chunk_pipeline import ChunkPipeline
 from outlast.gradients.float_accumulator import make_accumulator
+from outlast.gradients.numerics.tensor_hash import state_inputs
 from outlast.gradients.overlap import Background
 from outlast.gradients.share_accumulator import ShareAccumulator
 from outlast.gradients.shares import divide
@@ -157,6 +158,12 @@ def unfused_optimizer(*args: Any) -> torch.optim.Optimizer:
     return optimizer
 
 
+def state_inputs_as_on_gpu(tensors: Sequence[Tensor], ranks: Ranks | None) -> Iterator[bytes | memoryview]:
+    """Call `state_inputs`, which chooses where to hash by `is_cuda`, with meta tensors passing for CUDA tensors."""
+    with patch.object(Tensor, "is_cuda", Tensor.is_meta):
+        return state_inputs(tensors, ranks)
+
+
 class MetaDeviceTrainer(Trainer):
     """A trainer that uses torch's meta device in place of a GPU."""
 
@@ -236,9 +243,9 @@ def count(
             with meter.during("all_reduce"):
                 totals = trainer.settle(exchange)
             trainer.commit(totals)
-        with meter.during("digest"):
-            trainer.digest()
         peer.result()
+        with meter.during("digest"), patch("outlast.state.checkpoint.state_dict.state_inputs", state_inputs_as_on_gpu):
+            trainer.digest()
     c, both = meter.counts, meter.counts + background_meter.counts
     return {
         "parameters": size,

@@ -1,6 +1,7 @@
-"""Folding through the Triton kernels: `TRITON_INTERPRET=1 python interpreted_folding.py TRITON_DIR`.
+"""Folding through the Triton kernels: `TRITON_INTERPRET=1 python interpreted_folding.py TRITON_DIR ENCODING…`.
 
-The scenarios are those that `scripts/gpu` runs on a GPU. Here CPU tensors are routed to the kernels instead.
+The scenarios are those that `scripts/gpu` runs on a GPU, with the named encodings of the sums. Here CPU tensors are
+routed to the kernels instead.
 """
 
 import importlib
@@ -42,7 +43,8 @@ def main() -> None:
             kernels.mean(total, out, struct.unpack("<q", struct.pack("<d", factor))[0])
             launches["mean"] += 1
 
-    for dtype, units, encoding in scenarios.CASES:
+    cases = {encoding.name: (dtype, units, encoding) for dtype, units, encoding in scenarios.CASES}
+    for dtype, units, encoding in (cases[name] for name in sys.argv[2:]):
         expected = scenarios.mean_alone("cpu", dtype, units, folds=False)
         with patch.multiple(fixed_point, add=add, mean=mean, add_eager=None, mean_eager=None):
             for scenario, means in scenarios.folded_means("cpu", dtype, units, encoding).items():

@@ -1,7 +1,6 @@
-"""Tests that the Triton kernels are bitwise identical to eager PyTorch, using Triton's interpreter on a CPU."""
+"""Tests of folding through the Triton kernels, of their compilation, and of a step's GPU traffic. None needs a GPU."""
 
 import importlib
-import importlib.util
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,8 @@ from tests.system.gradients.numerics.test_triton_kernels import WITH_TRITON, run
 
 @WITH_TRITON
 def test_folding_and_in_place_means_through_the_kernels_match_the_cpu_bitwise(tmp_path: Path) -> None:
-    code, out = run_with_triton("interpreted_folding.py", tmp_path, TRITON_INTERPRET="1")
+    encodings = ["FLOAT32", *in_full("BFLOAT16", "RAW", "PACKED")]
+    code, out = run_with_triton("interpreted_folding.py", tmp_path, *encodings, TRITON_INTERPRET="1")
     assert code == 0, out
 
 

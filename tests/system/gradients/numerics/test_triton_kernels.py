@@ -1,6 +1,5 @@
 """Tests that the Triton kernels are bitwise identical to eager PyTorch, using Triton's interpreter on a CPU."""
 
-import importlib
 import importlib.util
 import os
 import subprocess
@@ -18,9 +17,9 @@ WITH_TRITON = pytest.mark.skipif(
 )
 
 
-def run_with_triton(script: str, directory: Path, **env: str) -> tuple[int, str]:
-    """Run a support script that imports Triton itself, and return its exit code and stderr."""
-    command = [sys.executable, PROGRAMS_DIR / script, TRITON_DIR]
+def run_with_triton(script: str, directory: Path, *args: str, **env: str) -> tuple[int, str]:
+    """Run a program that imports Triton itself, and return its exit code and stderr."""
+    command = [sys.executable, PROGRAMS_DIR / script, TRITON_DIR, *args]
     done = subprocess.run(
         command, env=os.environ | env | {"TRITON_HOME": str(directory)}, capture_output=True, text=True
     )
