@@ -75,9 +75,10 @@ def test_subclass_with_its_own_batches(tmp_path: Path) -> None:
 def test_branch_follows_the_history_after_a_rollback(parent: Path, tmp_path: Path) -> None:
     run = shutil.copytree(parent, tmp_path / "run")
     allowed = {"load_step": 2, "allow_change": ("optimizer.lr",)}
-    expected = train(tiny_config(run, optimizer={"lr": 1e-3}, checkpoint=allowed))
-    for step in (2, 4):
-        assert train(branch(run, tmp_path / f"new{step}", "--step", str(step))).digests == expected.digests
+    expected = train(tiny_config(run, optimizer={"lr": 1e-3}, checkpoint=allowed), incidents=["rollback"])
+    for step, incidents in ((2, []), (4, ["rollback"])):  # only step 4 was committed after the rollback
+        config = branch(run, tmp_path / f"new{step}", "--step", str(step))
+        assert train(config, incidents).digests == expected.digests
 
 
 def test_branch_keeps_the_settings_and_corpus_of_its_step(tmp_path: Path, capsys: Capture) -> None:

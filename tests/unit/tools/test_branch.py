@@ -4,7 +4,7 @@ import dataclasses
 import json
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -30,8 +30,8 @@ from outlast.trainer.worker import new_incarnation_id
 Capture = pytest.CaptureFixture[str]
 
 
-def train(config: Config) -> Audit:
-    """Train in this process as a new incarnation, and return the run's audit, which must pass."""
+def train(config: Config, incidents: Sequence[str] = ()) -> Audit:
+    """Train in this process as a new incarnation, and return the run's audit; see `audited`."""
     torch.set_num_threads(1)
     life = new_incarnation_id()
     events = EventLog(config.job.run_dir, f"g0.{life}", group=0, life=life, rank=0)
@@ -40,12 +40,13 @@ def train(config: Config) -> Audit:
     finally:
         events.emit("exit", code=0, step=0, reason="")
         events.close()
-    return audited(Path(config.job.run_dir))
+    return audited(Path(config.job.run_dir), incidents)
 
 
-def audited(run_dir: Path) -> Audit:
+def audited(run_dir: Path, incidents: Sequence[str] = ()) -> Audit:
+    """Return a run's audit, which must pass and list exactly these kinds of incidents."""
     report = audit(read_events(run_dir))
-    assert (report.broken, report.incidents) == ((), ())
+    assert report.broken == () and [incident.kind for incident in report.incidents] == [*incidents]
     return report
 
 
