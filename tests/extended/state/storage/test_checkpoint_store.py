@@ -3,16 +3,16 @@
 # ruff: noqa: F811 (tests take the imported fixtures as parameters)
 
 import random
+import re
 import shutil
-import subprocess
-import sys
-import threading
+import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import SUPPORT
+from cases import by_check
 from remote_stores import (
     SECRET,
     address,  # noqa: F401
@@ -20,13 +20,14 @@ from remote_stores import (
     server,  # noqa: F401
     store_config,
 )
-from runs import TrainerLaunch, eventually, reference
+from runs import Process, TrainerLaunch, eventually, reference
 from tiny_runs import digests_of, events_of, tiny_config, tiny_trainer, trained
 
 from outlast.errors import UnsavedError, UserError
 from outlast.state.checkpoint import store_sync
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
+from outlast.trainer.commands.sample import RunModel
 from tests.unit.state.storage.test_checkpoint_store import download_newest, stop_at
 
 
@@ -41,8 +42,6 @@ def reference_digests(tmp_path_factory: pytest.TempPathFactory) -> dict[int, str
 def test_fresh_host_resumes_from_the_store(
     address: str, tmp_path: Path, reference_digests: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ):
-    from outlast.trainer.commands.sample import RunModel  # imports torch, which the killed writers below don't need
-
     stop_at(store_config(tmp_path / "first", address), 3)
     assert CheckpointStore(address).valid_steps() == [3, 2]
     config = store_config(tmp_path / "second", address)
@@ -113,37 +112,45 @@ def test_temporary_store_outage_loses_nothing(
     assert CheckpointStore(str(place)).valid_steps() == [6, 4]
 
 
-UPLOADER_SCRIPT = """
-import sys
-from pathlib import Path
-sys.path.insert(0, sys.argv[3])
-from remote_stores import make_store_sync, store_config, upload_all, write_checkpoint
-run_dir = Path(sys.argv[1])
-sync = make_store_sync(store_config(run_dir, sys.argv[2], keep_latest_k=1))
-for step in range(max([0, *sync.store.valid_steps()]) + 1, 10**6):
-    write_checkpoint(run_dir, step)
-    print(step, flush=True)
-    upload_all(sync)
-"""
+def wait_for_uploads(writer: Process, count: int) -> None:
+    """Wait until a `checkpoint_uploader` has completed `count` uploads and begun the next one."""
+    eventually(lambda: writer.output().count("uploading") > count or writer.popen.poll() is not None, "an upload")
+    assert writer.popen.poll() is None, writer.output()
 
 
-def test_writer_killed_at_50_random_times_leaves_a_complete_checkpoint(bucket: str, tmp_path: Path):
-    address, moments, newest = f"{bucket}/killed", random.Random(22), 0
-    for number in range(50):
-        args = [sys.executable, "-c", UPLOADER_SCRIPT, str(tmp_path / f"run{number}"), address, str(SUPPORT)]
-        with subprocess.Popen(args, stdout=subprocess.PIPE) as writer:
-            assert writer.stdout and writer.stdout.readline()
-            time.sleep(moments.random() / 2)
-            writer.kill()
+def completed_uploads(writer: Process) -> dict[int, float]:
+    """Return step -> seconds for each upload that a `checkpoint_uploader` has completed."""
+    return {int(step): float(seconds) for step, seconds in re.findall(r"uploaded (\d+) (\S+)\n", writer.output())}
+
+
+def test_writer_killed_at_random_times_leaves_a_complete_checkpoint(bucket: str, tmp_path: Path):
+    """Writers are killed in turn in their second upload, and in their first, which cleans up after the last writer."""
+    address, moments, newest, upload_s = f"{bucket}/killed", random.Random(22), 0, 0.0
+    num_kills = by_check(3, full=50)
+    for number in range(num_kills):
+        writer = Process(tmp_path / f"{number}.out", tmp_path / f"run{number}", address, module="checkpoint_uploader")
+        wait_for_uploads(writer, 0 if number % 2 else 1)
+        upload_s = max(completed_uploads(writer).values(), default=upload_s)
+        time.sleep(moments.random() * upload_s)
+        writer.popen.kill()
+        assert writer.end() == -signal.SIGKILL, writer.output()
         found = download_newest(address, tmp_path / f"after{number}") or 0
-        assert found >= newest
+        assert found >= max([newest, *completed_uploads(writer)])
         newest = found
-    assert newest > 5, "the writers made progress; how much depends on the machine"
+    assert newest >= num_kills / 2
 
 
 def test_temporary_server_outage_loses_nothing(
-    bucket: str, server: Any, tmp_path: Path, reference_digests: dict[int, str]
+    bucket: str, server: Any, tmp_path: Path, reference_digests: dict[int, str], monkeypatch: pytest.MonkeyPatch
 ):
+    """The server returns only after several uploads have failed at the end of the run."""
+    import s3fs
+
+    assert sum(store_sync.TRIES_S) > 60, "the real delays outlast an outage of a minute"
+    monkeypatch.setattr(store_sync, "TRIES_S", (0.1,) * 1000)
+    monkeypatch.setattr(s3fs.S3FileSystem, "retries", 1)
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    s3fs.S3FileSystem.clear_instance_cache()  # a client reads the variable when it is created
     config = store_config(tmp_path / "run", f"{bucket}/gone")
     trainer = tiny_trainer(config)
     trainer.begin()
@@ -151,10 +158,21 @@ def test_temporary_server_outage_loses_nothing(
     server.stop()
     while trainer.more():
         trainer.train_step()
-    ending = threading.Timer(60, server.start)
-    ending.start()
-    trainer.finish()
-    ending.join()
+
+    def count_failures() -> int:
+        return sum(e["action"] == "fail" for e in events_of(config, "checkpoint"))
+
+    def restart_server(num_failures: int) -> None:
+        try:
+            eventually(lambda: count_failures() >= num_failures, "the last upload is retried")
+        finally:
+            server.start()
+
+    with ThreadPoolExecutor(1) as pool:
+        restart = pool.submit(restart_server, count_failures() + 3)
+        trainer.finish()
+        restart.result()
+    s3fs.S3FileSystem.clear_instance_cache()
     assert digests_of(config) == reference_digests
     assert {e["action"] for e in events_of(config, "checkpoint")} == {"save", "fail", "store", "store_recovered"}
     assert CheckpointStore(config.checkpoint.store).valid_steps() == [6, 4]
