@@ -1,10 +1,9 @@
 """Operations without a deterministic kernel, and torch's settings during and after a run, on a simulated GPU."""
 
-from pathlib import Path
-
 import pytest
 import torch
 from cases import in_full
+from paths import ROOT
 from runs import settings
 from torch import nn
 
@@ -12,7 +11,8 @@ import outlast
 from outlast.audit import audit
 from outlast.errors import EXIT_REFUSED
 from outlast.events import read_events
-from tests.system.gpu.test_determinism import OPERATION, nondeterministic_loss, train_with
+from outlast.trainer import Trainer
+from tests.system.gpu.test_determinism import OPERATION, nondeterministic_loss, train, train_with
 
 
 def test_a_run_that_allows_all_kernels_is_not_warned_but_audited_as_such(gpu, tmp_path):
@@ -34,15 +34,20 @@ def test_a_microbatch_with_other_data_each_time_is_still_rejected(gpu, tmp_path)
     assert result.code == EXIT_REFUSED and "was computed twice" in result.output
 
 
+class NoisyTrainer(Trainer):
+    def loss(self, batch):
+        return nondeterministic_loss(self.model(batch[:, :-1]).transpose(1, 2)), 1
+
+
 def launch(gpu, tmp_path, *args):
     """Run `outlast launch`, so that its processes can import this module."""
-    env = {"PYTHONPATH": f"{gpu.environment()['PYTHONPATH']}:{Path(__file__).parent}"}
+    env = {"PYTHONPATH": f"{gpu.environment()['PYTHONPATH']}:{ROOT}"}
     return gpu.outlast("launch", *args, "--run-dir=run", "--page=off", cwd=tmp_path, gpus=4, env=env)
 
 
 def launch_script(gpu, tmp_path, arguments, *flags):
     (script := tmp_path / "train.py").write_text(
-        f"import outlast, test_determinism\ntest_determinism.train({arguments})\n"
+        f"import outlast\nfrom {train.__module__} import train\ntrain({arguments})\n"
     )
     return launch(gpu, tmp_path, script, *flags)
 
@@ -81,7 +86,7 @@ def test_the_flag_is_a_request_and_a_stored_default_is_not(gpu, tmp_path):
 
 
 def test_the_built_in_trainer_continues_too(gpu, tmp_path):
-    flags = settings(training__steps=12, fault_tolerance__recheck=1.0, job__trainer="test_determinism:NoisyTrainer")
+    flags = settings(training__steps=12, fault_tolerance__recheck=1.0, job__trainer=f"{__name__}:NoisyTrainer")
     result = launch(gpu, tmp_path, "--groups=2", *flags)
     assert result.code == 0 and result.output.count(OPERATION) == 1, result.output
     report = audit(read_events(tmp_path / "run"))

@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from outlast.audit import audit
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING
+from outlast.trainer import Trainer
 
 
 def train(stop_at=0, steps=6, unsaved_decay=1.0, deterministic=None):
@@ -57,6 +59,12 @@ def test_a_resume_is_rejected_for_unsaved_state_or_on_request(gpu, tmp_path, arg
     assert gpu.call(train, 2, 6, *arguments, cwd=tmp_path).code == EXIT_STOPPED
     resumed = gpu.call(train, 0, 6, *arguments, cwd=tmp_path)
     assert resumed.code == EXIT_REFUSED and message in resumed.output, resumed.output
+
+
+class AutotunedTrainer(Trainer):
+    def loss(self, batch):
+        with autotuned_linear() if self.step else nullcontext():  # as for a shape that the probe at the start lacks
+            return super().loss(batch)
 
 
 def launch(gpu, tmp_path, *args):

@@ -14,6 +14,9 @@ from outlast.trainer import Trainer
 from outlast.trainer.backends import Backend
 from outlast.trainer.config import Metrics
 from outlast.trainer.models import flops_per_token
+from tests.unit.trainer.test_metrics import Recorder
+
+RECORDER = f"{Recorder.__module__}:Recorder"
 
 
 class Broken(Backend):
@@ -34,7 +37,7 @@ class Stuck(Backend):
 def test_backends_receive_metrics_and_cannot_affect_training(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     baseline = tiny_config(tmp_path / "baseline")
     trained(baseline)
-    backends = tuple(f"{__name__}:{name}" for name in ("Recorder", "Broken"))
+    backends = (RECORDER, f"{__name__}:Broken")
     config = tiny_config(
         tmp_path / "logged",
         metrics={"backends": backends, "log_freq": 2, "peak_tflops": 0.5, "enable_tensorboard": True},
@@ -67,7 +70,7 @@ def test_perplexity_is_reported_only_for_the_builtin_loss(tmp_path: Path, capsys
             return 2 * loss, num_targets
 
     for cls, has_perplexity in [(Trainer, True), (CustomLoss, False)]:
-        run_dir, metrics = tmp_path / cls.__name__, {"backends": (f"{__name__}:Recorder",)}
+        run_dir, metrics = tmp_path / cls.__name__, {"backends": (RECORDER,)}
         trained(tiny_config(run_dir, training={"steps": 2}, validation={"enable": True}, metrics=metrics), cls)
         for text in (capsys.readouterr().out, (run_dir / "scalars.jsonl").read_text()):
             assert re.search("validation.loss", text)

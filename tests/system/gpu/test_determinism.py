@@ -15,7 +15,6 @@ import outlast
 from outlast.audit import audit
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
-from outlast.trainer import Trainer
 
 OPERATION = "nll_loss2d_forward_out_cuda_template has no deterministic kernel"
 
@@ -67,11 +66,6 @@ def test_a_nondeterministic_operation_gets_one_warning_in_a_run(gpu, tmp_path, f
 def test_a_request_for_determinism_makes_it_an_error(gpu, tmp_path, options):
     result = gpu.call(train_with, options, cwd=tmp_path)
     assert result.code == EXIT_REFUSED and OPERATION in result.output and "Traceback" not in result.output
-
-
-class NoisyTrainer(Trainer):
-    def loss(self, batch):
-        return nondeterministic_loss(self.model(batch[:, :-1]).transpose(1, 2)), 1
 
 
 def torch_settings():

@@ -1,19 +1,9 @@
 """Heals, resumes and rechecks with a kernel that rounds differently in each process, on a simulated GPU."""
 
-from contextlib import nullcontext
-
 import torch
-from simgpu.autotuned import autotuned_linear
 from torch import nn
 
 from outlast.gradients.numerics.microbatch_summary import observing_precision
-from outlast.trainer import Trainer
-
-
-class AutotunedTrainer(Trainer):
-    def loss(self, batch):
-        with autotuned_linear() if self.step else nullcontext():  # as for a shape that the probe at the start lacks
-            return super().loss(batch)
 
 
 def epsilons_with_tf32():

@@ -17,6 +17,7 @@ from outlast.state.checkpoint.writer import write_checkpoint_files
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.worker import run_rank
 from outlast.utils import atomic_fs
+from tests.unit.state.checkpoint.test_checkpoint import Signalled
 from tests.unit.state.checkpoint.test_checkpoint import handlers as handlers
 
 
@@ -35,7 +36,7 @@ def test_stop_saves_within_the_grace_period_or_reports_the_loss(
     tmp_path: Path, capfd: Any, monkeypatch: pytest.MonkeyPatch, grace_s: float, code: int
 ):
     saving = {"interval": 100, "async_mode": "async", "stop_grace_s": grace_s}
-    config = tiny_config(tmp_path, checkpoint=saving, job={"trainer": f"{__name__}:Signalled"})
+    config = tiny_config(tmp_path, checkpoint=saving, job={"trainer": f"{Signalled.__module__}:Signalled"})
     if code == 3:  # the write outlasts the grace period
         monkeypatch.setattr(write, write_checkpoint_files.__name__, lambda *_: time.sleep(10.0))
     assert run_rank(config, "stopped") == code

@@ -25,6 +25,7 @@ from outlast.audit import audit, audit_command
 from outlast.audit.report import load_run_events as events_of_run
 from outlast.config import is_folder
 from outlast.errors import DataError, StorageError, UserError
+from outlast.state.checkpoint import store_sync
 from outlast.state.storage import checkpoint_files, event_sync
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
@@ -191,3 +192,22 @@ def test_remote_corpus_is_downloaded_once(address: str, tmp_path: Path, monkeypa
     assert open_corpus(Data(path=address)).path == corpus.path, "a restarted group doesn't need the bucket"
     with pytest.raises(StorageError, match="other can't be read: the network is unreachable"):
         open_corpus(Data(path=f"{address}/other"))
+
+
+@pytest.mark.parametrize(("failures", "step"), [(2, 4), (99, 2)])
+def test_a_failed_download_is_retried_before_an_older_checkpoint_is_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failures: int, step: int
+):
+    address, get_files, errors = str(tmp_path / "store"), RemoteFS.get_files, [ConnectionResetError()] * failures
+    write_checkpoint(tmp_path / "other", 4)
+    upload_all(make_store_sync(store_config(tmp_path / "other", address)))
+    write_checkpoint(tmp_path / "run", 2)
+
+    def fail_at_first(*args: Any) -> None:
+        if errors:
+            raise errors.pop()
+        get_files(*args)
+
+    monkeypatch.setattr(store_sync, "TRIES_S", (0.0,) * 6)
+    monkeypatch.setattr(RemoteFS, "get_files", fail_at_first)
+    assert download_newest(address, tmp_path / "run") == step

@@ -18,7 +18,6 @@ from remote_stores import (
     make_store_sync,
     server,  # noqa: F401
     store_config,
-    upload_all,
     write_checkpoint,
 )
 from tiny_runs import events_of, tiny_config, tiny_trainer
@@ -109,25 +108,6 @@ def test_checkpoint_stays_on_disk_until_it_is_uploaded(tmp_path: Path, monkeypat
 
 
 # --- Store failures --------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("failures", "step"), [(2, 4), (99, 2)])
-def test_a_failed_download_is_retried_before_an_older_checkpoint_is_used(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failures: int, step: int
-):
-    address, get_files, errors = str(tmp_path / "store"), RemoteFS.get_files, [ConnectionResetError()] * failures
-    write_checkpoint(tmp_path / "other", 4)
-    upload_all(make_store_sync(store_config(tmp_path / "other", address)))
-    write_checkpoint(tmp_path / "run", 2)
-
-    def fail_at_first(*args: Any) -> None:
-        if errors:
-            raise errors.pop()
-        get_files(*args)
-
-    monkeypatch.setattr(store_sync, "TRIES_S", (0.0,) * 6)
-    monkeypatch.setattr(RemoteFS, "get_files", fail_at_first)
-    assert download_newest(address, tmp_path / "run") == step
 
 
 def test_only_a_group_without_other_sources_waits_for_the_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
