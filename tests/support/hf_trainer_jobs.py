@@ -1,16 +1,16 @@
-"""`python hf_trainer_jobs.py DIR CASE…`: run cases of `hf_trainer.py` in one process, and on two groups with kills.
+"""Runs of the cases of `hf_trainer.py`, in one process and on two groups with kills.
 
-This is a separate process because transformers and TRL take five seconds to import: it imports them once for all cases,
-and other tests don't pay for it. Each run has a directory, `CASE/alone` or `CASE/groups`, with its output in `out.txt`
-and its exit code in `code`.
+Each run has a directory, `CASE/alone` or `CASE/groups`, with its output in `out.txt` and its exit code in `code`.
 """
 
-import multiprocessing
 import os
+import shutil
 import sys
 from pathlib import Path
 
-import forked
+from cases import in_release
+from filelock import FileLock
+from job_server import JobServer
 from manual import code_block
 from paths import PROGRAMS_DIR, ROOT
 
@@ -35,51 +35,67 @@ loader = torch.utils.data.DataLoader(rows, 4, shuffle=True)
 """The definitions that the accelerate loop in the documentation assumes."""
 
 
-def run_alone(directory: Path, *args: str | Path) -> int | None:
-    """Run a script in one process, and return its exit code."""
-    directory.mkdir(parents=True, exist_ok=True)
-    code = forked.Forked([*map(str, args)], directory / "out.txt", None, os.environ, directory).wait(300.0)
-    (directory / "code").write_text(str(code))
-    return code
+class TrainerJobs:
+    """Runs each case when a test first asks for it, in forks of a server that has imported transformers.
 
+    Args:
+        directory: The directory for the results, which other instances may share, even in other processes.
+    """
 
-def run_on_groups(directory: Path, chaos: str, ranks: int, *args: str | Path) -> None:
-    """Run a script on two groups of `ranks` ranks each."""
-    directory.mkdir()
-    run = ("--groups", "2", "--ranks-per-group", str(ranks), "--run-dir", "run", "--chaos", chaos)
-    done = forked.outlast("launch", args[0], *run, "--", *args[1:], cwd=directory)
-    (directory / "out.txt").write_text(done.stdout + done.stderr)
-    (directory / "code").write_text(str(done.returncode))
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._server: JobServer | None = None
 
+    def run_case(self, case: str) -> Path:
+        """Run a case unless it has run already, and return its directory.
 
-def main(directory: Path, cases: list[str]) -> None:
-    """Run the cases."""
-    extra_modules = ["peft"] if any("lora" in case for case in cases) else []
-    extra_modules += ["trl.trainer.sft_trainer"] if any("sft" in case for case in cases) else []
-    imported = (*forked.PRELOAD, "outlast.hf", "transformers.models.gpt2.modeling_gpt2", *extra_modules)
-    multiprocessing.get_context("forkserver").set_forkserver_preload([*imported])
-    directory.mkdir(exist_ok=True)
-    for case in cases:
-        command, chaos, ranks = (
-            (SCRIPT, *case.split("-")),
-            "kill g1 at step 6; kill g0 at step 15",
-            1 + ("ranks" in case),
-        )
+        Args:
+            case: The arguments of `hf_trainer.py`, joined by hyphens. With the word `ranks` each group has two ranks,
+                and with `groups` the run in one process is skipped.
+        """
+        directory = self._directory / case
+        with FileLock(self._directory / f"{case}.lock"):
+            if not (directory / "complete").exists():
+                shutil.rmtree(directory, ignore_errors=True)
+                directory.mkdir()
+                self._run_case(case, directory)
+                (directory / "complete").touch()
+        return directory
+
+    def run(self, directory: Path, *words: str | Path) -> int:
+        """Run `python WORDS…` in a directory, and return the exit code."""
+        if self._server is None:
+            preload = ["outlast.hf", "transformers.models.gpt2.modeling_gpt2"]
+            preload += in_release("peft", "trl.trainer.sft_trainer", "wandb.sdk.launch.inputs.internal")
+            self._server = JobServer(sys.executable, os.environ, preload)
+        directory.mkdir(exist_ok=True)
+        code, output = self._server.run(directory, words)
+        (directory / "out.txt").write_text(output)
+        (directory / "code").write_text(str(code))
+        return code
+
+    def close(self) -> None:
+        """Stop the server."""
+        if self._server is not None:
+            self._server.close()
+
+    def _run_case(self, case: str, directory: Path) -> None:
+        script, args, chaos = SCRIPT, case.split("-"), "kill g1 at step 6; kill g0 at step 15"
         if case == "answers":
-            run_alone(directory / case, SCRIPT, "model")
-            command, chaos = (EXAMPLE, directory / case / "model", "8"), "kill g1 at step 3"
+            self.run(directory, SCRIPT, "model")
+            script, args, chaos = EXAMPLE, [str(directory / "model"), "8"], "kill g1 at step 3"
         if case.startswith("accelerate"):
             loop = code_block("huggingface", "accelerator.prepare").replace("steps=1000", "steps=20")
-            (script := directory / f"{case}.py").write_text(ACCELERATE_PREAMBLE + loop)
-            command, chaos = (script,), "kill g1 at step 3"  # this script doesn't wait for the restart
-        if case == "late_leader":
-            run_alone(directory / case / "alone", *command)
-        elif "steady" in case:
-            run_alone(directory / case / "plain", *command, "plain")
-            run_alone(directory / case / "alone", *command)
-        elif run_alone(directory / case / "alone", *command) != EXIT_REFUSED:
-            run_on_groups(directory / case / "groups", chaos, ranks, *command)
+            (script := directory / "loop.py").write_text(ACCELERATE_PREAMBLE + loop)
+            args, chaos = [], "kill g1 at step 3"  # this script doesn't wait for the restart
 
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2:])
+        if "groups" not in args:
+            code = self.run(directory / "alone", script, *args)
+            if code == EXIT_REFUSED or case == "late_leader":
+                return
+        if "steady" in case:
+            self.run(directory / "plain", script, *args, "plain")
+            return
+        ranks = 2 if "ranks" in case else 1
+        flags = ("--groups=2", f"--ranks-per-group={ranks}", "--run-dir=run", f"--chaos={chaos}")
+        self.run(directory / "groups", "-P", "-m", "outlast.cli", "launch", script, *flags, "--", *args)

@@ -1,46 +1,33 @@
 """`outlast.hf.survive`: transformers and TRL trainers produce the same weights and logs whichever group is killed."""
 
 import json
-import subprocess
-import sys
-from collections.abc import Callable
-from functools import cache
+import os
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cases import by_check
-from paths import SUPPORT
+from cases import in_full, in_release
+from hf_trainer_jobs import TrainerJobs
 
 from outlast.state.storage import checkpoint_files
 
-TOGETHER = ("sharded-ranks", "sft-lora", "answers", "accelerate-ranks", "sft-steady", "late_leader", "renamed_method")
-MORE = (
+MORE_CASES = (
     *("causal-ranks", "masked", "t5", "classified", "vision", "by_epochs", "reported", "pushed"),
     *("sft", "dpo", "dpo-lora", "reward", "grpo", "streamed", "streamed-ranks", "packed"),
 )
 """Cases of `hf_trainer.py`. With the suffix `-ranks`, each group has two ranks."""
 
-Run = Callable[[str], Path]
-
 
 @pytest.fixture(scope="module")
-def run_case(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Return a function that runs a case once and returns its directory; see `hf_trainer_jobs.py`."""
-    directory = tmp_path_factory.mktemp("hf")
-    jobs = SUPPORT / "hf_trainer_jobs.py"
-
-    @cache
-    def run(cases: tuple[str, ...]) -> None:
-        command = [sys.executable, str(jobs), str(directory), *cases]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=500)
-        assert done.returncode == 0, done.stderr
-
-    def get(case: str) -> Path:
-        run(TOGETHER if case in TOGETHER else (case,))
-        return directory / case
-
-    return get
+def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrainerJobs]:
+    """Yield the runner of the cases, whose results all modules and all of xdist's workers share."""
+    base = tmp_path_factory.getbasetemp()
+    directory = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "hf-trainer-cases"
+    directory.mkdir(exist_ok=True)
+    with closing(TrainerJobs(directory)) as runner:
+        yield runner
 
 
 def output_of(run: Path) -> str:
@@ -68,14 +55,9 @@ def events(run: Path, kind: str) -> list[dict[str, Any]]:
     return [event for event in map(json.loads, lines) if event["kind"] == kind]
 
 
-@pytest.mark.parametrize(
-    "case",
-    by_check(
-        ["causal"], release=["causal", "sharded-ranks", "sft-lora"], full=["causal", "sharded-ranks", "sft-lora", *MORE]
-    ),
-)
-def test_killed_groups_match_the_weights_and_log_of_one_process(run_case: Run, case: str) -> None:
-    alone, groups = run_case(case) / "alone", run_case(case) / "groups"
+@pytest.mark.parametrize("case", ["causal", *in_release("sharded-ranks", "sft-lora"), *in_full(*MORE_CASES)])
+def test_killed_groups_match_the_weights_and_log_of_one_process(jobs: TrainerJobs, case: str) -> None:
+    alone, groups = jobs.run_case(case) / "alone", jobs.run_case(case) / "groups"
     output_of(alone)
     assert "2 groups, 2 restarts" in output_of(groups), "both killed groups restarted"
     assert {event["group"] for event in events(groups, "heal")} == {0, 1}
