@@ -16,8 +16,10 @@ from tests.system.parity.test_parity import MODES
 from tests.system.parity.test_parity import cheap_garbage_collection as cheap_garbage_collection
 
 FULL_BATCHES = {"run": 12, "epochs": 8, "transformers": 8, "lightning": 8, "trainer": 8}
-"""Of 50 programs each."""
+"""The number of batches of each front end with `--full`."""
+PROGRAMS_PER_BATCH = by_check(5, full=50)
 REAL_HEALS = {"run": 15, "epochs": 10, "transformers": 10, "lightning": 10, "trainer": 10}
+"""The number of programs of each front end that run on real groups with `--full`."""
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # of the frameworks, about such small programs
 
@@ -37,14 +39,15 @@ def test_one_process_rounds_like_groups_after_a_step_becomes_sequential() -> Non
 )
 @pytest.mark.parametrize("mode", by_check(["exact"], full=MODES))
 def test_many_programs(frontend: str, batch: int, mode: str) -> None:
-    for_programs(in_mode(check_as_large if batch % 2 else check, mode), 50, f"{frontend} {batch}", frontend)
+    test = in_mode(check_as_large if batch % 2 else check, mode)
+    for_programs(test, PROGRAMS_PER_BATCH, f"{frontend} {batch}", frontend)
 
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", by_check(["run"], full=FRONTENDS))
 @pytest.mark.parametrize("mode", by_check(["exact"], full=MODES))
 def test_real_groups_that_are_killed(name: str, mode: str) -> None:
-    command = [sys.executable, "-m", "parity.real_heals", name, str(REAL_HEALS[name]), mode]
+    command = [sys.executable, "-m", "parity.real_heals", name, str(by_check(2, full=REAL_HEALS[name])), mode]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1700)
     assert done.returncode == 0, done.stderr[-8000:]
 
@@ -56,7 +59,7 @@ def test_a_few_dozen_programs_catch_a_planted_fault(plant: str) -> None:
         "parity.plants",
         "-p",
         "no:cacheprovider",
-        "--maxfail=3",
+        f"--maxfail={by_check(1, full=3)}",
         "-k",
         f"(test_custom_loops or test_trainers) and {PLANTS[plant].mode}",
         "--tb=line",
