@@ -8,6 +8,7 @@ import dataclasses
 import hashlib
 import hmac
 import http.client
+import itertools
 import socket
 import threading
 from collections.abc import Iterator
@@ -99,6 +100,19 @@ def test_the_payload_server_requires_the_token() -> None:
         assert status(server.port, "/", {}) == status(server.port, "/state/8/x/manifest", {}) == 403
         fetched = fetch_from(server.address)
         assert fetched.metadata == {"step": 7} and is_state(fetched)
+
+
+def test_a_stop_at_the_last_chunk_does_not_stall_the_download() -> None:
+    """The other donor has nothing left to send, so no later chunk would end the download."""
+    received = itertools.count(1)
+
+    def stop_at_the_last_chunk() -> None:
+        if next(received) == 4:
+            raise TransferError("this group was asked to stop")
+
+    with donor() as first, donor() as second:
+        donors = [Donor("a", first.address, TOKEN), Donor("b", second.address, TOKEN)]
+        assert is_state(fetch(donors, NAME, io_s=30.0, stall_s=60.0, progress=stop_at_the_last_chunk))
 
 
 def with_body(genuine: Payload, body: memoryview) -> Payload:

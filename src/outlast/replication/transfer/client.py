@@ -182,7 +182,7 @@ def fetch(
         name: The payload's name.
         io_s: Time limit for a silent donor, and for one that doesn't have the payload yet.
         stall_s: Time limit for receiving the next chunk from any donor.
-        progress: Called for each received chunk.
+        progress: Called for each received chunk. If it raises `TransferError`, that chunk's donor isn't used again.
         has_left: Returns whether the lighthouse has reported a donor as absent.
         waits: Whether to wait at all for a donor that doesn't have the payload yet.
         allocate_body: Returns the given number of bytes, which the returned tensors then occupy.
@@ -372,8 +372,8 @@ class _Download:
                             self._duplicates[chunk] = buffer
                         self._bytes_by_donor[donor.name] = self._bytes_by_donor.get(donor.name, 0) + len(buffer)
                         self._progress_at = time.monotonic()
+                        self._check_complete()  # first, because `progress` may raise an error
                         self._progress()
-                        self._check_complete()
             finally:
                 with self._changed:
                     if not is_duplicate:
