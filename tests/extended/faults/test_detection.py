@@ -4,16 +4,29 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import TrainerLaunch
+from runs import Launch, TrainerLaunch, groups_of
+
+from tests.system.faults.test_detection import HANG_TIMING, assert_only_the_hung_group_was_restarted
+
+
+@pytest.mark.timing
+def test_a_hung_trainer_is_restarted_and_one_that_holds_the_gil_is_waited_for(tmp_path: Path) -> None:
+    (tmp_path / "run.2.1").write_text("holds the GIL")
+    (tmp_path / "run.1.9").write_text("1e6")
+    overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 40}
+    run = TrainerLaunch(tmp_path / "run", 3, **overrides, **HANG_TIMING)
+    run.same_bits(**overrides)
+    first_commits = [e for e in run.events("commit") if e["step"] == 1]
+    assert [groups_of(e) for e in first_commits] == [{0, 1, 2}] * 3, "the slow group was waited for"
+    assert_only_the_hung_group_was_restarted(run)
 
 
 def test_no_group_is_killed_when_all_stall(tmp_path: Path) -> None:
     """All groups wait, as for a shared disk. Killing them would leave no peer to heal from."""
-    for group in (0, 1):
-        (tmp_path / f"run.{group}.5").write_text("8")
-    overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 10}
-    run = TrainerLaunch(tmp_path / "run", 2, **overrides, fault_tolerance__process_group_timeout_ms=5000)
-    run.same_bits(**overrides)
+    trajectory: dict[str, Any] = {"training__steps": 10, "script__microbatches": 1}
+    stall: dict[str, Any] = {"script__stall_step": 5, "script__stall_s": 8}
+    run = Launch(tmp_path / "run", 2, **trajectory, **stall, fault_tolerance__process_group_timeout_ms=5000)
+    run.same_bits(**trajectory)
     assert not [e for e in run.events("died") if e["code"]]
 
 

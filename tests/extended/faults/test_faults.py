@@ -1,7 +1,7 @@
 """End-to-end fault tests with real processes and signals.
 
 Groups are killed, paused, added or rejected, and every step of the run must be bitwise identical to that of an
-uninterrupted single process (`TrainerLaunch.same_bits`). The long tests are in `test_faults_long.py`.
+uninterrupted run (`BaseLaunch.same_bits`). The long tests are in `test_faults_long.py`.
 """
 
 import os
@@ -16,15 +16,13 @@ from typing import Any
 import pytest
 from cases import in_full
 from runs import (
-    TARGETS,
-    UNITS,
+    Launch,
     Process,
     TrainerLaunch,
     alive,
     eventually,
     groups_of,
     name_of,
-    reference,
     settings,
     wasted,
 )
@@ -44,7 +42,7 @@ def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> 
     timing: dict[str, Any] = {"training__min_unit_ms": 200, "fault_tolerance__detection": "wan"}
     timing |= {"fault_tolerance__process_group_timeout_ms": 5000}
     longer: dict[str, Any] = {"training__steps": 45}
-    run = TrainerLaunch(tmp_path / "run", 3, chaos, **timing, **longer)
+    run = Launch(tmp_path / "run", 3, chaos, **timing, **longer)
     report = run.same_bits(**longer)
     events = run.events()
     faults = [(e["action"], e["target"], e["t"]) for e in events if e["kind"] == "chaos"]
@@ -65,7 +63,7 @@ def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> 
     again = next(e["t"] for e in commits if e["group"] == 0 and name_of(e) not in first)
     back = [e for e in events if e["kind"] == "heal" and e["group"] == 0 and killed < e["t"] < again][-1]
     assert {*back["donors"]} <= first and name_of(back) not in first
-    expected = reference(**longer)
+    expected = run.reference(**longer)
     rates = {s.step: s.lr for s in expected.history}
     for step in range(back["step"] + 1, back["step"] + 9):
         step_commits = [e for e in commits if e["step"] == step and e["t"] > killed]
@@ -91,22 +89,20 @@ def test_lighthouse_deaths_a_killed_donor_and_a_paused_group(tmp_path: Path) -> 
 def test_all_groups_die_before_the_first_checkpoint(tmp_path: Path) -> None:
     """The run starts over from the same initial weights."""
     both = "kill g0 at step 4; kill g1 at step 4"
-    run = TrainerLaunch(tmp_path / "run", 2, both, checkpoint__interval=1000, training__min_unit_ms=20)
+    run = Launch(tmp_path / "run", 2, both, checkpoint__interval=1000, training__min_unit_ms=20)
     assert run.same_bits().twice_committed, "steps were redone"
 
 
 def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
-    overrides: dict[str, Any] = {"training__steps": 36}
-    run = TrainerLaunch(
+    overrides: dict[str, Any] = {"training__steps": 36, "script__microbatches": 2}
+    run = Launch(
         tmp_path / "run", 4, "kill g3 at step 5", checkpoint__enable="false", training__min_unit_ms=90, **overrides
     )
     run.wait_step(6)
     run.wait_commits(3, after=eventually(lambda: run.events("chaos"), "the kill")[0]["t"])
 
-    pid, hard_limit = (
-        run.pid_of(1),
-        resource.getrlimit(resource.RLIMIT_FSIZE)[1],
-    )  # simulate a disk that is full for a while
+    # Simulate a disk that is full for a while.
+    pid, hard_limit = run.pid_of(1), resource.getrlimit(resource.RLIMIT_FSIZE)[1]
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, hard_limit))
     eventually(lambda: "[g1] outlast: events can't be written to" in run.output(), "the warning")
     run.wait_commits(2, after=time.time())
@@ -120,8 +116,7 @@ def test_four_groups_shrink_to_two_without_checkpoints(tmp_path: Path) -> None:
     assert {e["group"] for e in events if e["kind"] == "heal"} >= {3}
     commits = [e for e in events if e["kind"] == "commit"]
     assert {len(groups_of(e)) for e in commits} >= {2, 4}
-    assert {(e["tokens"], e["samples"][1] - e["samples"][0], e["units"]) for e in commits} == {(TARGETS, UNITS, UNITS)}
-    assert report.history[-1].tokens == TARGETS
+    assert {e["units"] for e in commits} == {4 * 2}, "the batch doesn't depend on the number of groups"
 
     left = [e for e in events if e["kind"] == "exit" and e["group"] in (0, 2)]
     assert [(e["code"], e["reason"]) for e in left] == [(143, "stopped as asked")] * 2
@@ -198,7 +193,7 @@ def test_foreign_groups_are_rejected_and_a_stopped_run_resumes(tmp_path: Path) -
 
 
 def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leave(tmp_path: Path) -> None:
-    run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=20, checkpoint__interval=1000)
+    run = Launch(tmp_path / "run", 2, training__min_unit_ms=20, checkpoint__interval=1000)
     run.wait_step(3)
     run.kill(1)
     run.kill(0, signal.SIGTERM)
@@ -209,12 +204,10 @@ def test_a_restarted_group_resumes_from_the_checkpoint_of_the_last_group_to_leav
 
 
 def test_unrecoverable_errors_are_reported_in_one_line(tmp_path: Path) -> None:
-    lost = TrainerLaunch(
-        tmp_path / "lost", 2, "kill all at step 3", checkpoint__enable="false", training__min_unit_ms=20
-    )
+    lost = Launch(tmp_path / "lost", 2, "kill all at step 3", checkpoint__enable="false", training__min_unit_ms=20)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        in_use = TrainerLaunch(tmp_path / "in-use", 2, fault_tolerance__lighthouse=f"http://127.0.0.1:{port}")
+        in_use = Launch(tmp_path / "in-use", 2, fault_tolerance__lighthouse=f"http://127.0.0.1:{port}")
         assert f"port {port} is in use" in in_use.refusal(1)
     nowhere = {"lighthouse": f"http://127.0.0.1:{port}", "detection": 0.1, "join_timeout_ms": 200}
     args = settings(job__run_dir=tmp_path / "nowhere", **{f"fault_tolerance__{k}": v for k, v in nowhere.items()})

@@ -1,6 +1,6 @@
 """Long fault tests: many seeds, many kills at random times, long outages and a full disk.
 
-As in `test_faults.py`, each run must be bitwise identical to an uninterrupted single process.
+As in `test_faults.py`, each run must be bitwise identical to an uninterrupted run.
 """
 
 import contextlib
@@ -22,6 +22,7 @@ from runs import (
     STEPS,
     UNITS,
     Event,
+    Launch,
     TrainerLaunch,
     alive,
     command_line,
@@ -32,13 +33,16 @@ from runs import (
     name_of,
     reference,
     same_bits,
+    script_reference,
     tiny_disk,
     wasted,
 )
 
 from outlast.audit import audit
+from outlast.config.timeouts import Timeouts
 from outlast.events import from_ranges, read_events
 from outlast.state.storage import checkpoint_files
+from outlast.trainer.config import FaultTolerance
 from outlast.utils.startup_notices import NO_SHARES
 
 pytestmark = pytest.mark.timeout(1200)
@@ -48,7 +52,8 @@ pytestmark = pytest.mark.timeout(1200)
 
 
 def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
-    run = TrainerLaunch(tmp_path / "run", 3, "kill lighthouse every 930ms", training__min_unit_ms=60)
+    """A step takes over 200 ms, so the run lasts for ten periods even on a fast machine."""
+    run = Launch(tmp_path / "run", 3, "kill lighthouse every 930ms", training__min_unit_ms=100)
     report = run.same_bits()
     assert not [e for e in run.events("died") if e["code"]] and report.lives == 3, "the same three processes"
     # On a busy machine a new lighthouse may hear from a group late. That group misses a step and heals, but nothing is
@@ -60,13 +65,15 @@ def test_the_lighthouse_dies_at_least_ten_times(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, *in_full(signal.SIGSTOP)])
 def test_a_long_lighthouse_outage(tmp_path: Path, number: signal.Signals) -> None:
-    run = TrainerLaunch(tmp_path / "run", 3, training__min_unit_ms=30)
+    join_timeout_ms = 3000  # which shortens the timeout of a request too
+    request_s = Timeouts.from_config(FaultTolerance(join_timeout_ms=join_timeout_ms)).quorum_request
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30, fault_tolerance__join_timeout_ms=join_timeout_ms)
     run.wait_step(10)
     os.kill(run.pid, signal.SIGSTOP)  # so that the launcher can't restart the lighthouse
     os.kill(run.lighthouse_pid(), number)
     time.sleep(5.0)  # the current step may still commit
     before = run.step()
-    time.sleep(15.0 if number == signal.SIGKILL else 20.0)  # longer than the timeout of one request
+    time.sleep(request_s if number == signal.SIGKILL else request_s + 5.0)  # so that a request times out
     assert run.step() == before < STEPS
     if number == signal.SIGSTOP:
         os.kill(run.lighthouse_pid(), signal.SIGCONT)
@@ -79,33 +86,23 @@ def test_a_long_lighthouse_outage(tmp_path: Path, number: signal.Signals) -> Non
 # Many kills ----------------------------------------------------------------------------------------
 
 
-def test_twenty_chaos_seeds_give_one_digest(tmp_path: Path) -> None:
-    digests: set[str | None] = {reference().final_digest}
-    for seed in range(20):
-        chaos = f"kill every {1300 + seed % 5 * 100}ms; kill at step 25; kill lighthouse at step {10 + seed}"
-        checkpoints: dict[str, Any] = {"checkpoint__interval": 1 + seed % 4}
-        run = TrainerLaunch(tmp_path / f"seed{seed}", 3, chaos, seed, training__min_unit_ms=40, **checkpoints)
-        digests.add(run.same_bits().final_digest)
-        assert sum(e["action"] == "kill" and e["target"] != "lighthouse" for e in run.events("chaos")) >= 2
-        end_all()
-    assert len(digests) == 1
+@pytest.mark.parametrize("seed", range(by_check(2, full=20)))
+def test_every_chaos_seed_gives_the_same_bits(tmp_path: Path, seed: int) -> None:
+    chaos = f"kill every {1300 + seed % 5 * 100}ms; kill at step 25; kill lighthouse at step {10 + seed}"
+    run = Launch(tmp_path / "run", 3, chaos, seed, training__min_unit_ms=40, checkpoint__interval=1 + seed % 4)
+    run.same_bits()
+    assert sum(e["action"] == "kill" and e["target"] != "lighthouse" for e in run.events("chaos")) >= 2
 
 
-BIG: dict[str, Any] = {
-    "model__dim": 256,
-    "model__n_layers": 4,
-    "model__n_heads": 4,
-    "model__ffn_dim": 768,
-    "training__steps": 40,
-}
+BIG: dict[str, Any] = {"script__width": 1800, "training__steps": 40}
 """3.3M parameters, so that exchanges and heals take long enough for kills to hit them."""
 
 
 @pytest.mark.parametrize("seed", range(by_check(1, full=3)))
 def test_kills_in_the_middle_of_exchanges_and_heals(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    reference(**BIG)
-    run = TrainerLaunch(tmp_path / "run", 3, checkpoint__interval=10, **BIG)
+    script_reference(3, 1, **BIG)
+    run = Launch(tmp_path / "run", 3, checkpoint__interval=10, training__min_unit_ms=120, **BIG)
     run.wait_step(1)
     kills = 0
     while kills < 12 and run.step() < BIG["training__steps"] - 8:
@@ -131,18 +128,12 @@ def test_kills_in_the_middle_of_exchanges_and_heals(tmp_path: Path, seed: int) -
     assert kills >= 5 and run.events("retry")
 
 
-LARGE: dict[str, Any] = {
-    "model__dim": 512,
-    "model__n_layers": 8,
-    "model__n_heads": 4,
-    "model__ffn_dim": 2400,
-    "training__steps": 12,
-}
+LARGE: dict[str, Any] = {"script__width": 5900, "script__microbatches": 1, "training__steps": 12}
 """A state of 400 MB: 35M parameters with two moments each."""
 
 
 def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path) -> None:
-    run = TrainerLaunch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
+    run = Launch(tmp_path / "run", 3, checkpoint__enable="false", training__min_unit_ms=200, **LARGE)
     run.wait_step(2)
     killed = run.kill(2)
     donor = eventually(lambda: run.events("snapshot"), "a donor")[0]
@@ -163,12 +154,12 @@ def bytes_sent(pid: int) -> int:
     return max((int(n) for line in lines for n in re.findall(r"bytes_sent:(\d+)", line)), default=0)
 
 
-def is_training(run: TrainerLaunch, group: int, t: float) -> bool:
+def is_training(run: Launch, group: int, t: float) -> bool:
     """Return whether the group has begun a step with peers since `t`."""
     return any(e["group"] == group and e["t"] > t and e["exchange"] and e["active"][1:] for e in run.events("plan"))
 
 
-def snapshot_or_commit(run: TrainerLaunch, group: int, t: float) -> list[Event]:
+def snapshot_or_commit(run: Launch, group: int, t: float) -> list[Event]:
     """Return the snapshots served since `t`, or the group's commits if it resumed from a checkpoint instead."""
     spawned = [e["t"] for e in run.events("spawn") if e["group"] == group][-1]
     commits = [e for e in run.events("commit") if e["group"] == group and e["t"] > spawned]
@@ -181,7 +172,7 @@ def test_pauses_at_any_moment(tmp_path: Path) -> None:
         "stop 1 at step 20 for 3s; kill at step 30"
     )
     timing: dict[str, Any] = {"training__min_unit_ms": 60, "fault_tolerance__process_group_timeout_ms": 1000}
-    run = TrainerLaunch(tmp_path / "run", 3, chaos, chaos_seed=5, **timing)
+    run = Launch(tmp_path / "run", 3, chaos, chaos_seed=5, **timing)
     run.same_bits()
     assert sum(e["action"] == "stop" for e in run.events("chaos")) >= 5
 
@@ -189,18 +180,18 @@ def test_pauses_at_any_moment(tmp_path: Path) -> None:
 def test_the_launcher_is_killed_repeatedly(tmp_path: Path) -> None:
     at = 0
     for groups in (2, 3, 1):
-        run = TrainerLaunch(tmp_path / "run", groups, training__min_unit_ms=60, checkpoint__interval=1)
+        run = Launch(tmp_path / "run", groups, data_parallel=3, training__min_unit_ms=60, checkpoint__interval=1)
         run.wait_step(at + 8)
         run.popen.kill()
         run.popen.wait()
         eventually(lambda run=run: not run.left(), "no process of the run is left")
         at = run.step()
-    TrainerLaunch(tmp_path / "run", 3).same_bits()
+    Launch(tmp_path / "run", 3).same_bits()
 
 
 def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORKED_EXECS_CHILDREN", "1")
-    run = TrainerLaunch(tmp_path / "run", 3, training__min_unit_ms=30, checkpoint__interval=4)
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=30, checkpoint__interval=4)
     for step in (10, 25):
         run.wait_step(step)
         ranks = [run.pid_of(g) for g in range(3)]
@@ -215,7 +206,7 @@ def test_the_fork_server_dies_with_all_its_groups(tmp_path: Path, monkeypatch: p
 def test_no_step_commits_with_fewer_than_min_replica_size_groups(tmp_path: Path) -> None:
     chaos = "kill g1 at step 10; kill g0 at step 20; stop g1 for 2s at step 30; kill lighthouse every 2s"
     timing: dict[str, Any] = {"training__min_unit_ms": 30, "fault_tolerance__process_group_timeout_ms": 1000}
-    run = TrainerLaunch(tmp_path / "run", 2, chaos, **timing, fault_tolerance__min_replica_size=2)
+    run = Launch(tmp_path / "run", 2, chaos, **timing, fault_tolerance__min_replica_size=2)
     run.same_bits()
     assert {len(groups_of(e)) for e in run.events("commit")} == {2}
 
@@ -240,7 +231,7 @@ def test_float_accumulation_keeps_samples_and_schedule(tmp_path: Path, groups: i
 
 def test_graceful_stops_lose_no_microbatch(tmp_path: Path) -> None:
     rng = random.Random(1)
-    run = TrainerLaunch(tmp_path / "run", 3, training__min_unit_ms=40)
+    run = Launch(tmp_path / "run", 3, training__min_unit_ms=80)
     for _ in range(6):
         run.wait_step(run.step() + 3)
         time.sleep(rng.uniform(0.0, 0.2))
@@ -270,7 +261,7 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
     """Training continues while the disk is full. If it stays full, the run exits with a reason and can be resumed."""
     with tiny_disk(tmp_path / "disk", "16m") as disk:
         often: dict[str, Any] = {"checkpoint__interval": 5, "checkpoint__keep_latest_k": 2}
-        run = TrainerLaunch(disk / "run", 3, out=tmp_path, training__min_unit_ms=60, **often)
+        run = Launch(disk / "run", 3, out=tmp_path, training__min_unit_ms=60, **often)
         run.wait_step(12)
         ballast = fill(disk)
         eventually(lambda: re.search(r"the checkpoint of step \d+ FAILED.*No space left", run.output()), "the warning")
@@ -278,7 +269,7 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
         report = run.same_bits()
         assert report.lives == 3, "no group died"
 
-        run = TrainerLaunch(
+        run = Launch(
             disk / "other", 2, out=tmp_path, training__min_unit_ms=60, **often, checkpoint__max_unsaved_steps=10
         )
         run.wait_step(6)
@@ -290,17 +281,19 @@ def test_a_disk_that_fills_up_and_is_freed(tmp_path: Path) -> None:
             and "resuming from the checkpoint" not in output
         )
         ballast.unlink()
-        TrainerLaunch(disk / "other", 2, out=tmp_path).end_in_order()
+        Launch(disk / "other", 2, out=tmp_path).end_in_order()
         # The groups lost their last events at different points, so the audit may find a step without its microbatches.
-        assert checkpoint_files.done_marker(disk / "other")["digest"] == reference().final_digest
+        assert checkpoint_files.done_marker(disk / "other")["digest"] == run.reference().final_digest
         end_all()
 
 
 # The cost of a death -------------------------------------------------------------------------------
 
 
+@pytest.mark.timing  # the kills follow the clock, so on a busy machine too many come before the first commit
 def test_only_the_dead_groups_microbatches_are_recomputed(tmp_path: Path) -> None:
-    command = [sys.executable, "bench/gap.py", "--kills=12", "--stops=0", "--hangs=0", f"--folder={tmp_path}"]
+    num_kills = by_check(5, full=12)
+    command = [sys.executable, "bench/gap.py", f"--kills={num_kills}", "--stops=0", "--hangs=0", f"--folder={tmp_path}"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
     results = json.loads(done.stdout)
@@ -308,7 +301,7 @@ def test_only_the_dead_groups_microbatches_are_recomputed(tmp_path: Path) -> Non
     events = read_events(tmp_path / "kill")
     report = audit(events)
     kills = [i for i in report.incidents if i.kind == "kill"]
-    assert len(kills) >= results["kill"]["n"] >= 10, "a kill before the first commit has no gap to measure"
+    assert len(kills) >= results["kill"]["n"] >= num_kills - 2, "a kill before the first commit has no gap to measure"
     assert {i.group for i in kills} == {0, 1, 2}
     shares = {
         (e["step"], name_of(e)): from_ranges(e["units"]) | from_ranges(e["held"]) for e in events if e["kind"] == "plan"

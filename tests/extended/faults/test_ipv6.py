@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from runs import TrainerLaunch
+from runs import Launch
 
 from outlast.utils.sockets import listen
 
@@ -15,7 +15,7 @@ def test_an_ipv6_only_run_is_bitwise_identical(tmp_path: Path) -> None:
         port = listener.getsockname()[1]
     network: dict[str, Any] = {"fault_tolerance__host": "::1", "fault_tolerance__lighthouse": f"http://[::1]:{port}"}
     network["fault_tolerance__min_replica_size"] = 2  # the run can't finish before the killed group rejoins
-    run = TrainerLaunch(tmp_path / "run", 2, "kill g1 at step 4", ranks=2, training__steps=12, **network)
+    run = Launch(tmp_path / "run", 2, "kill g1 at step 4", ranks=2, training__steps=12, **network)
     run.same_bits(training__steps=12)
     assert run.events("heal"), "the killed group healed from its peer"
     assert not [e for e in run.events("retry") if "groups connected" in e["cause"]], "no rendezvous failed"

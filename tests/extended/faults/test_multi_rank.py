@@ -3,7 +3,9 @@
 from pathlib import Path
 from typing import Any
 
-from runs import TrainerLaunch, groups_of
+import pytest
+from cases import by_check
+from runs import Launch, TrainerLaunch, groups_of
 
 STEPS: dict[str, Any] = {"training__steps": 12, "model__n_layers": 2}
 
@@ -20,17 +22,19 @@ def test_single_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> Non
     assert len(died) >= 3 and all(e["code"] == -9 for e in died)
 
 
-def test_ten_ranks_and_then_an_entire_group_are_killed(tmp_path: Path) -> None:
-    chaos = "kill rank every 2500ms times 10; kill g1 at step 130"
-    run = TrainerLaunch(tmp_path / "run", 3, chaos, ranks=2, training__min_unit_ms=120, training__steps=150)
-    run.same_bits(timeout_s=400, training__steps=150)
-    assert len(run.events("chaos")) == 11
-    assert len([e for e in run.events("died") if e["code"] == -9]) >= 11
+def test_ranks_are_killed_at_any_moment_and_then_an_entire_group(tmp_path: Path) -> None:
+    num_kills = by_check(2, full=10)
+    last_kill_step = 13 * num_kills  # a step takes over 200 ms, so the ranks are killed before it
+    chaos = f"kill rank every 2500ms times {num_kills}; kill g1 at step {last_kill_step}"
+    run = Launch(tmp_path / "run", 3, chaos, ranks=2, training__min_unit_ms=200, training__steps=last_kill_step + 10)
+    run.same_bits(timeout_s=400, training__steps=last_kill_step + 10)
+    assert len(run.events("chaos")) == num_kills + 1
+    assert len([e for e in run.events("died") if e["code"] == -9]) >= num_kills + 1
 
 
-def test_groups_that_start_together_share_the_first_step(tmp_path: Path) -> None:
-    for number in range(20):
-        run = TrainerLaunch(tmp_path / f"run{number}", 2, ranks=2, training__steps=5, fault_tolerance__detection=4.0)
-        run.same_bits(training__steps=5)
-        assert not run.events("retry", "heal") and not [e for e in run.events("died") if e["code"]]
-        assert groups_of(run.events("commit")[0]) == {0, 1}, "both groups take part in the first step"
+@pytest.mark.parametrize("repetition", range(by_check(2, full=20)))
+def test_groups_that_start_together_share_the_first_step(tmp_path: Path, repetition: int) -> None:
+    run = Launch(tmp_path / "run", 2, ranks=2, training__steps=5, fault_tolerance__detection=4.0)
+    run.same_bits(training__steps=5)
+    assert not run.events("retry", "heal") and not [e for e in run.events("died") if e["code"]]
+    assert groups_of(run.events("commit")[0]) == {0, 1}, "both groups take part in the first step"

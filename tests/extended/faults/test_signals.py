@@ -4,11 +4,13 @@ import contextlib
 import os
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cases import in_full
-from runs import Process, Train, alive, eventually, settings
+from runs import Process, Train, alive, eventually, script_command, settings
 from tiny_runs import tiny_config
 
 from outlast.events import EventTail
@@ -39,22 +41,35 @@ def process_tree(pid: int) -> set[int]:
     return found
 
 
+ENDLESS: dict[str, Any] = {"training__steps": 100_000, "checkpoint__interval": 50_000}
+
+
+def start_script(run_dir: Path, ranks: int) -> Process:
+    """Launch an endless run of the script on two groups."""
+    command = script_command(2 * ranks, run_dir=run_dir, ranks_per_group=ranks, **ENDLESS)
+    return Process(run_dir.with_suffix(".out"), "launch", *command)
+
+
+def start_trainer(run_dir: Path, ranks: int) -> Process:
+    """Start an endless run of the built-in trainer under outlast's torchrun."""
+    command = [f"--nproc-per-node={ranks}", "-m", "outlast.train", *settings(job__run_dir=run_dir, **ENDLESS)]
+    return Process(run_dir.with_suffix(".out"), *command, module="outlast.torchrun")
+
+
 @pytest.mark.parametrize(
-    ("module", "command", "numbers"),
+    ("start", "ranks", "numbers"),
     [
-        ("outlast.cli", ["launch", "--groups=2"], [signal.SIGTERM]),
+        (start_script, 1, [signal.SIGTERM]),
         *in_full(
-            ("outlast.cli", ["launch", "--groups=2", "--ranks-per-group=2"], [signal.SIGINT, signal.SIGTERM]),
-            ("outlast.torchrun", ["--nproc-per-node=2", "-m", "outlast.train"], [signal.SIGUSR1, signal.SIGTERM]),
+            (start_script, 2, [signal.SIGINT, signal.SIGTERM]), (start_trainer, 2, [signal.SIGUSR1, signal.SIGTERM])
         ),
     ],
 )
 def test_a_signal_to_every_process_of_a_job_stops_it_cleanly(
-    tmp_path: Path, module: str, command: list[str], numbers: list[signal.Signals]
+    tmp_path: Path, start: Callable[[Path, int], Process], ranks: int, numbers: list[signal.Signals]
 ) -> None:
     run = tmp_path / "run"
-    args = [*settings(training__steps=100_000, checkpoint__interval=50_000), f"--job.run_dir={run}"]
-    job = Process(tmp_path / "out", *command, *args, module=module)
+    job = start(run, ranks)
     tail, steps = EventTail(run), [0]
 
     def committed() -> int:

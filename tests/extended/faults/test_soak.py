@@ -5,6 +5,7 @@ each launcher's output and disk, `timeline.txt`, and in `points-and-writes.txt` 
 """
 
 import fcntl
+import multiprocessing
 import os
 import shutil
 from collections.abc import Callable
@@ -12,12 +13,22 @@ from pathlib import Path
 
 import pytest
 from cases import by_check
+from forked import PRELOAD
 from soak.checks import find_problems, summarize
 from soak.pool import ARGUMENTS, OTHER_ARGUMENTS, Pool
 from soak.schedule import SEEDS, STEPS, Schedule, draw_schedule
 
 from outlast.events import from_ranges
-from tests.system.faults.test_soak import preloaded_modules as preloaded_modules
+
+SELECTED_SEEDS = sorted(from_ranges(os.environ.get("SOAK_SEEDS", "")))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def preloaded_modules(request: pytest.FixtureRequest) -> None:
+    """Import once what each host would, unless other tests share the fork server and might depend on what it lacks."""
+    if all(item.path == request.path for item in request.session.items):
+        modules = ["s3fs", "outlast.api.run", "outlast.audit.report", "outlast.launch.script_rank"]
+        multiprocessing.get_context("forkserver").set_forkserver_preload([*PRELOAD, *modules])
 
 
 def record_run(name: str, directory: Path) -> None:
@@ -54,9 +65,7 @@ def earlier_run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Pat
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "seed", by_check([14, 17], full=sorted(from_ranges(os.environ.get("SOAK_SEEDS", ""))) or SEEDS)
-)
+@pytest.mark.parametrize("seed", SELECTED_SEEDS or by_check([14, 17], full=SEEDS))
 def test_a_pool_finishes_once_with_the_results_of_an_undisturbed_run(seed, earlier_run, tmp_path, request):
     pytest.importorskip("s3fs", reason="s3fs isn't installed")
     schedule = draw_schedule(seed)

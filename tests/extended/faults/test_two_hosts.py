@@ -46,13 +46,15 @@ def test_a_group_heals_over_a_slow_link_while_the_other_trains(ipv6_network: Net
     assert job.step(1) == 16
 
 
-def test_the_link_goes_down_for_a_while(network: Network, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("down_s", "num_steps"), [(5, 16), *in_full((20, 24))])
+def test_the_link_goes_down_for_a_while(network: Network, tmp_path: Path, down_s: int, num_steps: int) -> None:
     """The host with the lighthouse keeps training. The other one waits, and then rejoins."""
-    job = Job(network, tmp_path, 24, training__min_unit_ms=300)
+    job = Job(network, tmp_path, num_steps, training__min_unit_ms=300)
     for side in (0, 1):
         job.wait_step(side, 3)
     network.plug("down")
-    time.sleep(20)
+    time.sleep(down_s)
+    eventually(lambda: job.step(0) > job.step(1), "the host with the lighthouse trains alone")
     assert [group.popen.poll() for group in job.groups] == [None, None]
     steps = [job.step(side) for side in (0, 1)]
     assert steps[0] > steps[1], "only the side that reaches the lighthouse keeps training"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from hosts import Network
-from runs import Shell, TrainerLaunch, eventually
+from runs import Launch, Shell, eventually
 
 from outlast.replication.lighthouse import client as client_module
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError
@@ -20,7 +20,7 @@ from outlast.replication.lighthouse.http2_frames import ACK, INITIAL_WINDOW, PIN
 @pytest.mark.timing
 def test_neither_a_late_heartbeat_nor_a_host_pause_counts_as_a_death(tmp_path: Path) -> None:
     """First the heartbeat process is stalled, as under load; then all processes are, as when a host is suspended."""
-    run = TrainerLaunch(tmp_path / "run", 3, training__steps=10_000, training__min_unit_ms=50)
+    run = Launch(tmp_path / "run", 3, training__steps=10_000, training__min_unit_ms=50)
     run.wait_step(5)
     trainer = run.pid_of(1)
     (heartbeat,) = (pid for pid in _children(trainer) if Path(f"/proc/{pid}/comm").read_text() == "outlast pulse\n")

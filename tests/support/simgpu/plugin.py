@@ -37,8 +37,6 @@ ONLY_ON_CPU = (
     "titan/test_launch.py::test_config_without_a_gpu",
     # The CPU build's profiler can't time a GPU, and raises an exception internally for every operator.
     "titan/test_trainer.py::test_leaders_share_one_wandb_run",
-    # It has more ranks than there are GPUs.
-    "faults/test_multi_rank.py::test_ten_ranks",
     # These test the tests.
     "parity/test_parity.py::test_a_few_dozen_programs_catch_a_planted_fault",
 )

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from runs import TrainerLaunch, eventually, groups_of
+from runs import BaseLaunch, Launch, eventually, groups_of
 from torch import Tensor
 from torch._C._distributed_c10d import TCPStore
 
@@ -211,19 +211,23 @@ def begin_swap(transport: CrossGroupTransport) -> Wait:
     )
 
 
+HANG_TIMING: dict[str, Any] = {"training__min_unit_ms": 80, "fault_tolerance__process_group_timeout_ms": 5000}
+
+
 @pytest.mark.timing
-def test_a_hung_group_is_restarted_and_a_slow_one_is_waited_for(tmp_path: Path) -> None:
-    """The hung group's other threads keep running. The slow group holds the GIL for 3 s."""
-    (tmp_path / "run.2.1").write_text("holds the GIL")
-    (tmp_path / "run.1.9").write_text("1e6")
-    overrides: dict[str, Any] = {"job__trainer": "hangs:Hangs", "training__steps": 40}
-    timing: dict[str, Any] = {"training__min_unit_ms": 80, "fault_tolerance__process_group_timeout_ms": 5000}
-    run = TrainerLaunch(tmp_path / "run", 3, **overrides, **timing)
-    run.same_bits(**overrides)
+def test_a_hung_group_is_restarted_while_the_others_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The hung group's other threads keep running."""
+    monkeypatch.setenv("STRUCK", str(tmp_path))
+    monkeypatch.setenv("MOMENTS", "1:9:microbatch:1e6")
+    run = Launch(tmp_path / "run", 3, training__steps=40, **HANG_TIMING)
+    run.same_bits(training__steps=40)
+    assert_only_the_hung_group_was_restarted(run)
+
+
+def assert_only_the_hung_group_was_restarted(run: BaseLaunch) -> None:
+    """Check a finished run of three groups, in which g1 hung in step 9."""
     events = run.events()
     commits = [e for e in events if e["kind"] == "commit"]
-    assert [groups_of(e) for e in commits if e["step"] == 1] == [{0, 1, 2}] * 3, "the slow group was waited for"
-
     (died,) = (e for e in events if e["kind"] == "died" and e["code"])
     assert (died["group"], died["code"]) == (1, -signal.SIGKILL)
     assert re.search(

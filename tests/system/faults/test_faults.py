@@ -1,15 +1,21 @@
 """End-to-end fault tests with real processes and signals.
 
-Groups are killed, paused, added or rejected, and every step of the run must be bitwise identical to that of an
-uninterrupted single process (`TrainerLaunch.same_bits`). The long tests are in `test_faults_long.py`.
+Groups are killed, paused or added, and every step of the run must be bitwise identical to that of an uninterrupted run
+(`BaseLaunch.same_bits`).
 """
 
+import os
+import signal
+import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+from cases import in_release
 from runs import (
     UNITS,
+    BaseLaunch,
+    Launch,
     Process,
     TrainerLaunch,
     eventually,
@@ -22,10 +28,60 @@ from outlast.events import from_ranges
 from outlast.state.storage.checkpoint_files import newest_step
 
 
+@pytest.mark.parametrize(
+    ("launch", "mode"),
+    [
+        pytest.param(Launch, {"data_parallel": 2}, id="script"),
+        *in_release(
+            pytest.param(Launch, {"data_parallel": 0}, id="exact"), pytest.param(TrainerLaunch, {}, id="trainer")
+        ),
+    ],
+)
+def test_a_kill_a_pause_a_lost_lighthouse_and_a_stop_change_no_bit(
+    tmp_path: Path, launch: type[BaseLaunch], mode: dict[str, Any]
+) -> None:
+    run = launch(tmp_path / "run", 2, training__min_unit_ms=80, **mode)
+    run.wait_step(2)
+
+    run.wait_back(1, run.kill(1))
+    assert [e for e in run.events("heal") if e["group"] == 1 and e["step"] >= 2], "it copied its peer's state"
+
+    survivors = run.pid_of(0), run.pid_of(1)
+    paused_at, paused = time.time(), run.kill(0, signal.SIGSTOP)
+    eventually(
+        lambda: [e for e in run.events("commit") if e["t"] > paused_at and groups_of(e) == {1}],
+        "g1 trains without the paused group",
+    )
+    os.kill(paused, signal.SIGCONT)
+    run.wait_commits(0, 2, after=time.time())
+
+    os.kill(lighthouse := run.lighthouse_pid(), signal.SIGKILL)
+    eventually(lambda: run.lighthouse_pid() != lighthouse, "a new lighthouse")
+    restarted_at = time.time()
+    for group in (0, 1):
+        run.wait_commits(group, 2, after=restarted_at)
+    assert (run.pid_of(0), run.pid_of(1)) == survivors, "neither the pause nor the lighthouse cost a process"
+
+    os.kill(run.pid, signal.SIGTERM)
+    run.end_in_order(143)
+    stopped_at, stopped_step = time.time(), run.step()
+    assert newest_step(run.run_dir) == stopped_step, "no step was lost"
+
+    resumed = launch(run.run_dir, 1, **mode)
+    resumed.same_bits()
+    assert min(e["step"] for e in resumed.events("commit") if e["t"] > stopped_at) == stopped_step + 1
+
+
+@pytest.mark.parametrize(
+    ("launch", "mode"),
+    [
+        pytest.param(Launch, {"data_parallel": UNITS}, id="script"),
+        *in_release(pytest.param(TrainerLaunch, {}, id="trainer")),
+    ],
+)
 @pytest.mark.timing
-def test_groups_join_fail_and_all_die(tmp_path: Path) -> None:
-    overrides: dict[str, Any] = {"training__steps": 50}
-    run = TrainerLaunch(tmp_path / "run", 2, training__min_unit_ms=160, checkpoint__interval=5, **overrides)
+def test_groups_join_fail_and_all_die(tmp_path: Path, launch: type[BaseLaunch], mode: dict[str, Any]) -> None:
+    run = launch(tmp_path / "run", 2, training__min_unit_ms=160, checkpoint__interval=5, **mode)
     run.wait_step(2)
     assert "added g2" in run.join()  # one more than expected
     thirds = [UNITS // 3] * 3
@@ -56,15 +112,17 @@ def test_groups_join_fail_and_all_die(tmp_path: Path) -> None:
     loads = [e for e in run.events("checkpoint") if e["action"] == "load" and e["t"] > since]
     assert {e["group"] for e in loads} == {0, 1, 2} and min(e["step"] for e in loads) >= 5
 
-    assert "1 of the groups are spares" in run.join(4)  # more groups than microbatches
+    joined = run.join(4)  # more groups than microbatches
     run.wait_commits(6)
-    run.same_bits(**overrides)
+    run.same_bits()
     full = [e for e in run.events("commit") if len(groups_of(e)) == 7]
     assert [0, *[1] * UNITS] in [sorted(len(from_ranges(units)) for units in e["by"].values()) for e in full]
-    assert "groups outnumber microbatches by 1: spares" in run.output()
+    if launch is TrainerLaunch:  # the launcher doesn't know how many microbatches a script has
+        assert "1 of the groups are spares" in joined
+        assert "groups outnumber microbatches by 1: spares" in run.output()
 
 
-def is_in_a_step(run: TrainerLaunch, group: int) -> bool:
+def is_in_a_step(run: BaseLaunch, group: int) -> bool:
     """Return whether a group still has a microbatch to compute."""
     events = [e for e in run.events("plan", "unit", "commit") if e["group"] == group]
     return events[-1]["kind"] == "plan" and events[-1]["exchange"]
