@@ -14,17 +14,22 @@ from titan_jobs import write_assets
 from outlast.audit import audit
 from outlast.events import read_events
 
-QUICK = ("plain_order", "torchft_order", "torchft_checkpoint", "fingerprint", "bad_input")
-SLOW = ("pipeline", "workers", "chat", "interleaved", "custom_loader", "tokenizer_calls", "semi_sync", "running_out")
-SLOW += ("checkpoint",)
+BASIC_CASES = ("plain_order", "torchft_order", "torchft_checkpoint", "fingerprint", "bad_input")
+MORE_CASES = (
+    *("pipeline", "workers", "chat", "interleaved", "custom_loader", "tokenizer_calls", "semi_sync", "running_out"),
+    "checkpoint",
+)
 ONLY_03 = ("finite_shards", "idle_shards")  # 0.4 has no finite shards, and no worker processes
 
 
 @pytest.mark.parametrize(
     ("version", "cases"),
     [
-        pytest.param("0.3", QUICK, id="0.3-quick"),
-        *in_full(pytest.param("0.3", SLOW + ONLY_03, id="0.3-slow"), pytest.param("0.4", QUICK + SLOW, id="0.4")),
+        pytest.param("0.3", BASIC_CASES, id="0.3-basic"),
+        *in_full(
+            pytest.param("0.3", MORE_CASES + ONLY_03, id="0.3-more"),
+            pytest.param("0.4", BASIC_CASES + MORE_CASES, id="0.4"),
+        ),
     ],
 )
 def test_batches_match_torchtitans_loader(titan, tmp_path, version, cases):
@@ -52,10 +57,17 @@ def launch(server, directory, case, output, *flags, groups=2):
     return text
 
 
-@pytest.mark.parametrize(("version", "case"), [("0.3", "llama-dp2-workers-finite"), *in_full(("0.4", "llama-stream"))])
-def test_kills_change_no_bit_with_shards(titan, tmp_path, version, case):
+@pytest.mark.parametrize(
+    ("version", "case", "documents"),
+    [
+        ("0.3", "llama-workers-finite", 130),
+        *in_full(("0.3", "llama-dp2-workers-finite", 260), ("0.4", "llama-stream", 260)),
+    ],
+)
+def test_kills_change_no_bit_with_shards(titan, tmp_path, version, case, documents):
+    """The finite data runs out after about 50 steps."""
     server, case = titan(version), f"{case}-shards2-accumulate4-steps{1000 if 'finite' in case else 45}"
-    write_assets(tmp_path, documents=260)
+    write_assets(tmp_path, documents=documents)
     launch(server, tmp_path, case, "alone", groups=1)
     chaos = "--chaos=kill g1 at step 36; kill all at step 41"  # late enough for a snapshot of the loaders
     text = launch(server, tmp_path, case, "killed", chaos, "--checkpoint.interval=10")

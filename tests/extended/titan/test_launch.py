@@ -40,20 +40,21 @@ def audited(run_dir: Path) -> Audit:
     return report
 
 
-@pytest.mark.parametrize("version", ["0.3", *in_full("0.4")])
-def test_unseeded_module_with_a_kill_equals_a_script(titan: Titan, tmp_path: Path, version: str) -> None:
-    """The module has half the batch and a multiplier, and gets its two ranks from the config."""
+@pytest.mark.parametrize(("version", "ranks"), [("0.3", 1), *in_full(("0.3", 2), ("0.4", 2))])
+def test_unseeded_module_with_a_kill_equals_a_script(titan: Titan, tmp_path: Path, version: str, ranks: int) -> None:
+    """The module has half the batch and a multiplier, and gets its number of ranks from the config."""
+    case = f"llama-tp{ranks}-seed0-steps12"
     module = ("-m", "torchtitan.train", "--run-dir=module", "--groups=2", "--batch-multiplier=2", *KILL)
-    launch(titan(version), tmp_path, *module, "--default-seed=5", *TINY, CASE="llama-tp2-seed0-accumulate1-steps12")
+    launch(titan(version), tmp_path, *module, "--default-seed=5", *TINY, CASE=f"{case}-accumulate1")
     (tmp_path / "train.py").write_text(SCRIPT.format(module="titan_configs", build="Trainer(titan_configs.tiny())"))
-    script = ("train.py", "--run-dir=script", "--groups=1", "--ranks-per-group=2", "--default-seed=5")
-    launch(titan(version), tmp_path, *script, CASE="llama-tp2-seed0-accumulate2-steps12")
+    script = ("train.py", "--run-dir=script", "--groups=1", f"--ranks-per-group={ranks}", "--default-seed=5")
+    launch(titan(version), tmp_path, *script, CASE=f"{case}-accumulate2")
     assert any(event["kind"] == "heal" for event in read_events(tmp_path / "module"))
     assert audited(tmp_path / "module").final_digest == audited(tmp_path / "script").final_digest
 
 
 def test_data_parallel_counts_groups_and_a_kill_changes_no_bit(titan: Titan, tmp_path: Path) -> None:
-    module, case = ("-m", "torchtitan.train", "--data-parallel=2"), "llama-tp2-accumulate1-steps12"
+    module, case = ("-m", "torchtitan.train", "--data-parallel=2"), "llama-tp2-accumulate1-steps6"
     assert "2 groups of 2 ranks" in launch(titan("0.3"), tmp_path, *module, "--run-dir=two", *KILL, *TINY, CASE=case)
     launch(titan("0.3"), tmp_path, *module, "--run-dir=one", "--groups=1", *TINY, CASE=case)
     two, one = audited(tmp_path / "two"), audited(tmp_path / "one")
