@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,8 @@ REQUIREMENTS = {
     "swift": ["ms-swift==4.6.0", "bitsandbytes==0.51.0"],
 }
 PROGRAMS = {"llamafactory": "llamafactory-cli", "axolotl": "-m axolotl.cli.train", "swift": "-m swift.cli.sft"}
+TRAINING_MODULES = {"llamafactory": "llamafactory.train.tuner", "swift": "swift.pipelines.train.sft"}
+"""What the run with a kill preloads, which saves two imports. The run on one group imports the tool in its rank."""
 OFFLINE = dict.fromkeys(["HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "DO_NOT_TRACK", "DISABLE_VERSION_CHECK"], "1")
 OFFLINE |= {"AXOLOTL_DO_NOT_TRACK": "1", "USE_HF": "1", "WANDB_MODE": "disabled", "GRADIO_ANALYTICS_ENABLED": "False"}
 STEPS, SEED = 24, 0
@@ -37,7 +40,9 @@ def python_of(tool: str) -> Path:
     from filelock import FileLock
 
     venv, needed = ENVIRONMENTS / tool, [*REQUIREMENTS[tool], "torch==2.13.0"]
-    python, stamp, key = venv / "bin/python", venv / "installed", f"{needed}{(ROOT / 'pyproject.toml').read_text()}"
+    python, stamp = venv / "bin/python", venv / "installed"
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    key = json.dumps([needed, str(ROOT), project])  # the installation is editable, so it belongs to one clone
     with FileLock(f"{venv}.lock"):
         if not (stamp.exists() and stamp.read_text() == key):
             uv = functools.partial(subprocess.run, check=True, timeout=1800)
@@ -111,6 +116,8 @@ def train(tool: str, *launch: str, packing: bool, optim: str = "adamw_torch", is
     env = os.environ | OFFLINE | {"PATH": f"{python.parent}:{os.environ['PATH']}", "CUDA_VISIBLE_DEVICES": ""}
     env |= {"HF_HOME": f"{directory}/cache", "MODELSCOPE_CACHE": f"{directory}/cache"}
     env["OUTLAST_PRELOAD"] = "transformers.trainer,peft,datasets"
+    if KILL[-1] in launch and tool in TRAINING_MODULES:
+        env["OUTLAST_PRELOAD"] += f",{TRAINING_MODULES[tool]}"
     with (directory / "log").open("w") as log:
         code = subprocess.run(command, cwd=directory, env=env, stdout=log, stderr=log, timeout=900).returncode
     output = (directory / "log").read_text()

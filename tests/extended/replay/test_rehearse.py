@@ -152,7 +152,9 @@ def test_the_built_in_trainer_with_sharded_groups(home: Path) -> None:
 
 @pytest.mark.parametrize("framework", ["transformers", *in_full("lightning")])
 def test_an_unmodified_module(home: Path, framework: str) -> None:
-    assert rehearse(home, "--module=replayed_frameworks", "--", framework)["verdict"] == "identical"
+    preload = {"transformers": "transformers.trainer,transformers.models.gpt2.modeling_gpt2", "lightning": "lightning"}
+    report = rehearse(home, "--module=replayed_frameworks", "--", framework, OUTLAST_PRELOAD=preload[framework])
+    assert report["verdict"] == "identical"
 
 
 def test_ctrl_c_leaves_no_process_and_no_file(home: Path) -> None:
