@@ -1,16 +1,18 @@
 """Runs the commands of the manual's pages on operating a run, with a small script as `train.py`.
 
-Only addresses, the bucket, the shared directory and the script's arguments are replaced, by local ones.
+Only addresses, the bucket, the shared directory and the script's arguments are replaced, by local ones. Most commands
+run in a fork that has imported torch. With `--full`, each starts a new interpreter.
 """
 
 import json
+import os
 import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cases import in_full
+from cases import by_check, in_full
 from paths import ROOT
 from runs import TIMEOUT_S, Shell, end_all, eventually, groups_of
 
@@ -47,6 +49,7 @@ class Reader:
     def __init__(self, directory: Path) -> None:
         self.directory, self.port, self.count = directory, free_port(), 0
         self.env = {"OUTLAST_TOKEN": "secret"}
+        self.starts_interpreters = by_check(False, full=True)
         (directory / "train.py").write_text(SCRIPT)
 
     def start(self, page: str, containing: str, flags: str = "", steps: int | None = None) -> Shell:
@@ -58,7 +61,8 @@ class Reader:
         command = re.sub("s3://bucket|/shared", str(self.directory), command)
         self.count += 1
         line = f"{command} {flags}" + (f" -- {steps}" if steps else "")
-        return Shell(self.directory / f"{self.count}.out", line, self.directory, self.env, anew=True)
+        anew = self.starts_interpreters or command.startswith("outlast lighthouse")  # which doesn't import torch
+        return Shell(self.directory / f"{self.count}.out", line, self.directory, self.env, anew=anew)
 
     def run(self, page: str, containing: str, flags: str = "", steps: int | None = None) -> str:
         """Run a command, which must succeed, and return its output."""
@@ -90,7 +94,7 @@ def test_launch_resize_stop_and_resume(reader: Reader) -> None:
         reader.wait_for_groups("runs/mine", groups)
     reader.run("launch", "join runs/mine g2")
     reader.wait_for_groups("runs/mine", {0, 1, 2, 3, 4})
-    launch.popen.send_signal(signal.SIGTERM)
+    os.kill(launch.popen.pid, signal.SIGTERM)
     assert launch.end() == 143, launch.output()
     stopped_at = checkpoint_files.newest_step(reader.directory / "runs/mine")
     assert stopped_at
@@ -100,7 +104,7 @@ def test_launch_resize_stop_and_resume(reader: Reader) -> None:
 
 def test_checkpoints_replay_and_plot(reader: Reader) -> None:
     run = reader.directory / "runs/mine"
-    reader.run("checkpoints", "--checkpoint.interval", steps=510)
+    reader.run("checkpoints", "--checkpoint.interval", "--groups=1", steps=510)
     assert checkpoint_files.checkpoint_steps(run) == [510, 500]
     reader.run("checkpoints", "--allow-change", steps=520)
     reader.run("checkpoints", "load_step", "--allow-change steps")
@@ -141,6 +145,7 @@ def test_audit_lists_the_injected_fault(reader: Reader) -> None:
     ],
 )
 def test_launch_on_one_host(reader: Reader, page: str, containing: str) -> None:
+    reader.starts_interpreters = True
     reader.run(page, containing)
 
 
