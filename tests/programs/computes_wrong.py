@@ -1,7 +1,7 @@
 """A trainer that simulates silent data corruption.
 
-The file `RUN.wrong` holds the faulty group, the first affected step and the probability of an error, e.g. "1 5 0.5".
-`RUN.seed` may hold the seed of the errors.
+Each line of the file `RUN.wrong` holds a faulty group, the first affected step and the probability of an error, e.g.
+"1 5 0.5". `RUN.seed` may hold the seed of the errors.
 """
 
 import functools
@@ -11,6 +11,9 @@ from torch import Tensor
 
 from outlast.parallel.shards import local
 from outlast.trainer import Trainer
+
+ERROR = 0.05
+"""Well above 1e-3, around which an error that repeats passes for a kernel's rounding; see `is_gradient_rounding`."""
 
 
 class ComputesWrong(Trainer):
@@ -30,14 +33,21 @@ class ComputesWrong(Trainer):
         seed_file = self.run_dir.with_suffix(".seed")
         return random.Random(seed_file.read_text() if seed_file.exists() else None)
 
+    def error_probability(self) -> float:
+        """Return the probability of an error in this group's current step."""
+        fault_file = self.run_dir.with_suffix(".wrong")
+        for line in fault_file.read_text().splitlines() if fault_file.exists() else []:
+            group, first_step, probability = line.split()
+            if self.config.fault_tolerance.replica_id == int(group) and self.step + 1 >= int(first_step):
+                return float(probability)
+        return 0.0
+
     def gradients_of(self, samples: range, counts: bool = True) -> tuple[Tensor, Tensor, int]:
         out = super().gradients_of(samples, counts)
-        fault_file = self.run_dir.with_suffix(".wrong")
-        group, first_step, probability = fault_file.read_text().split() if fault_file.exists() else ("-1", "0", "0")
-        is_faulty = self.config.fault_tolerance.replica_id == int(group) and self.step + 1 >= int(first_step)
+        probability = 0.0 if self.is_probing else self.error_probability()
         # The error is drawn again when a microbatch is recomputed.
-        if is_faulty and not self.is_probing and self.fault_rng.random() < float(probability):
+        if probability and self.fault_rng.random() < probability:
             grad = self.params[-1].grad
             assert grad is not None
-            local(grad).view(-1)[:1] += 1e-3
+            local(grad).view(-1)[:1] += ERROR
         return out

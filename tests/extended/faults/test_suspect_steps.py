@@ -65,10 +65,7 @@ def test_the_checkpoint_from_before_a_host_joined_outlives_retention_and_the_run
 
 
 def test_a_second_faulty_host_is_rolled_back_too(tmp_path: Path) -> None:
-    run = launch(tmp_path / "run", "3 15 1", groups=4, training__min_unit_ms=10)
-    run.wait_step(20)
-    (tmp_path / "next").write_text("1 35 1")
-    (tmp_path / "next").replace(tmp_path / "run.wrong")
+    run = launch(tmp_path / "run", "3 5 1\n1 15 1", groups=4, training__min_unit_ms=10)
     assert_cleared(run)
     assert len({e["machine"] for e in run.events("undo")}) == 2
 
@@ -81,7 +78,7 @@ def test_without_checkpoints_the_run_starts_over(tmp_path: Path) -> None:
 def test_a_rollback_passes_a_loaded_step_but_not_a_change_of_settings(tmp_path: Path, changes: bool) -> None:
     launch(tmp_path / "run", "-1 0 0", checkpoint__keep_latest_k=0).end_in_order()
     change = {"optimizer__lr": 1e-4, "checkpoint__allow_change": "optimizer.lr"} if changes else {}
-    run = launch(tmp_path / "run", "1 35 1", checkpoint__load_step=20, **change)
+    run = launch(tmp_path / "run", "1 25 1", checkpoint__load_step=20, **change)
     if not changes:
         assert_cleared(run)
         return
