@@ -88,7 +88,8 @@ def no_process_outlives_its_test() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def forget_earlier_runs() -> None:
-    """Reset what outlast and accelerate remember of a process's earlier runs."""
+    """Reset what torch, outlast and accelerate keep from a process's earlier runs."""
+    torch.set_num_threads(1)
     launch_context.finished_dirs.clear()
     PrivateGenerators.were_found = False
     if (module := sys.modules.get("accelerate.state")) and module.GradientState._shared_state:
