@@ -1,4 +1,4 @@
-"""The chunked, overlapped all-reduce keeps its invariants, and the simulator detects the omission of each rule."""
+"""The chunked, overlapped all-reduce keeps its invariants and the survivors' work under seeded faults."""
 
 from collections import Counter
 
@@ -14,7 +14,7 @@ from tests.unit.sim.test_chunked_all_reduce import BASE, MAX_SEEDS, WORLDS
 @pytest.mark.parametrize("world", by_check(["mixed"], full=WORLDS))
 def test_the_invariants_hold_over_many_seeds(world: str) -> None:
     for changes in ({}, {"exact": False, "shares": WORLDS[world]["units"], "per_term": 1, "other_shares": None}):
-        found = first_violation(range(MAX_SEEDS), **{**WORLDS[world], **changes})
+        found = first_violation(range(by_check(40, full=MAX_SEEDS)), **{**WORLDS[world], **changes})
         assert found is None, f"seed {found.seed}: {found.violation}"
 
 

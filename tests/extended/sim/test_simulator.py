@@ -1,4 +1,4 @@
-"""The step protocol keeps its invariants under seeded faults, and the simulator detects planted bugs."""
+"""The step protocol keeps its invariants over many seeds, and in scenarios that random faults rarely produce."""
 
 import math
 import random
@@ -12,9 +12,7 @@ from cases import by_check, in_full
 from outlast.replication.protocol import effects
 from outlast.sim.custom_loop import CustomLoopReplica
 from outlast.sim.faults import crash, cut, inject_fault
-from outlast.sim.model import (
-    Snapshot,
-)
+from outlast.sim.model import Snapshot
 from outlast.sim.process import SimProcess
 from outlast.sim.replica import SimReplica
 from outlast.sim.runner import first_violation, simulate
@@ -30,7 +28,8 @@ from tests.unit.sim.test_simulator import DEATHS, INTERMITTENT, MODES, TERMS, WO
 @pytest.mark.parametrize("exact", [pytest.param(True, id="exact"), *in_full(pytest.param(False, id="float"))])
 def test_the_protocol_keeps_its_invariants_over_many_seeds(first: int, exact: bool) -> None:
     for i, world in enumerate(WORLDS):
-        found = first_violation(range(first + 150 * i, first + 150 * (i + 1)), exact=exact, **WORLDS[world])
+        seeds = range(first + 150 * i, first + 150 * (i + 1))[: by_check(20, full=150)]
+        found = first_violation(seeds, exact=exact, **WORLDS[world])
         assert found is None, f"{world}, seed {found.seed}: {found.violation}"
 
 
@@ -153,7 +152,7 @@ def test_undisturbed_rounds_learn_all_of_the_data_in_every_fragment() -> None:
 @pytest.mark.parametrize("first", by_check([0], full=range(0, 12_000, 1000)))
 def test_semi_sync_keeps_its_invariants_over_many_seeds(first: int) -> None:
     for i, world in enumerate(WORLDS):
-        seeds = range(first + 150 * i, first + 150 * (i + 1))
+        seeds = range(first + 150 * i, first + 150 * (i + 1))[: by_check(20, full=150)]
         found = first_violation(seeds, replica_type=SemiSyncReplica, **WORLDS[world])
         assert found is None, f"{world}, seed {found.seed}: {found.violation}"
 
