@@ -1,4 +1,4 @@
-"""With `--data-parallel 1` a trainer has the bits of the plain script, and with 2 those of DDP on the same shares."""
+"""Launched trainers have the bits of the plain script or of DDP, even if a group is killed."""
 
 import json
 from pathlib import Path
@@ -13,7 +13,7 @@ from job_server import JobServer
 from outlast.audit import audit
 from outlast.errors import EXIT_OK
 from outlast.events import read_events
-from tests.system.parity.test_ddp_parity import ON_RANKS, QUICK, SCRIPT, Ddp, assert_equal, in_one_process
+from tests.system.parity.test_ddp_parity import CHECKPOINTED, ON_RANKS, SCRIPT, Ddp, assert_equal, in_one_process
 from tests.system.parity.test_ddp_parity import ddp as ddp
 from tests.system.parity.test_ddp_parity import server as server
 
@@ -35,21 +35,23 @@ def launch(server: JobServer, directory: Path, case: str, *flags: str) -> dict[s
 
 @pytest.mark.parametrize(
     "case",
-    by_check(["hf-checkpointed"], full=[*QUICK, "hf-fp16", "lightning-fp16", "hf-sft-sgd", "hf-step-sgd", "hf-t5-sgd"]),
+    by_check(
+        ["hf-checkpointed"], full=[*CHECKPOINTED, "hf-fp16", "lightning-fp16", "hf-sft-sgd", "hf-step-sgd", "hf-t5-sgd"]
+    ),
 )
 def test_two_groups_have_the_bits_of_ddp_through_a_kill(case: str, server: JobServer, ddp: Ddp, tmp_path: Path) -> None:
     assert_equal(launch(server, tmp_path, case, "--data-parallel=2", *KILL), ddp(case))
     assert any(event["kind"] == "heal" for event in read_events(tmp_path / "run"))
 
 
-@pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=[*QUICK, "hf-step-sgd"]))
+@pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=[*CHECKPOINTED, "hf-step-sgd"]))
 def test_the_all_reduce_overlaps_with_the_last_backward_pass(case: str, server: JobServer, tmp_path: Path) -> None:
     launch(server, tmp_path, case, "--data-parallel=2", KILL[1])
     exchanges = (tmp_path / "exchanges.txt").read_text().split()
     assert len(exchanges) == 6 and exchanges[2:] == ["overlaps"] * 4, exchanges
 
 
-@pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=QUICK))
+@pytest.mark.parametrize("case", by_check(["hf-checkpointed"], full=CHECKPOINTED))
 def test_one_group_has_the_bits_of_the_plain_script_through_a_kill(
     case: str, server: JobServer, tmp_path: Path
 ) -> None:

@@ -20,14 +20,13 @@ from outlast.utils.batch_multiplier import DATA_PARALLEL
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 SCRIPT = PROGRAMS_DIR / "ddp_programs.py"
-QUICK = ("hf-checkpointed", "lightning-checkpointed")
+CHECKPOINTED = ("hf-checkpointed", "lightning-checkpointed")
 CASES = (
     *(f"{name}-{words}" for name in ("hf", "lightning") for words in ("sgd-short", "bf16", "halved", "fp16")),
     *("hf-t5-sgd", "hf-mean-sgd", "hf-counts-sgd", "hf-step-sgd", "hf-local-sgd", "hf-unscaled-fp16", "hf-lora"),
     *("hf-sft-sgd", "hf-dpo-sgd", "lightning-clamps-sgd"),
 )
 ON_RANKS = ("hf-fsdp-sgd-short", "lightning-devices-single", "lightning-devices-sgd-short")
-TOGETHER = (QUICK, CASES, ON_RANKS)
 Ddp = Callable[[str], dict[str, Any]]
 
 
@@ -41,7 +40,7 @@ def server() -> Iterator[JobServer]:
 
 @pytest.fixture(scope="module")
 def ddp(server: JobServer, tmp_path_factory: pytest.TempPathFactory) -> Ddp:
-    """Return a function that returns a case's outcome under DDP. One job trains several cases."""
+    """Return a function that returns a case's outcome under DDP. Cases that are selected together share a job."""
 
     @cache
     def run(cases: tuple[str, ...]) -> Path:
@@ -50,7 +49,11 @@ def ddp(server: JobServer, tmp_path_factory: pytest.TempPathFactory) -> Ddp:
         assert code == EXIT_OK, text[-5000:]
         return directory
 
-    return lambda case: torch.load(run(next(each for each in TOGETHER if case in each)) / f"{case}.pt")
+    def outcome(case: str) -> dict[str, Any]:
+        cases = next((each for each in (CHECKPOINTED, CASES) if case in each), (case,))
+        return torch.load(run(cases) / f"{case}.pt")
+
+    return outcome
 
 
 def in_one_process(case: str, ranks: int, directory: Path, **options: Any) -> dict[str, Any]:
@@ -66,14 +69,14 @@ def assert_equal(found: dict[str, Any], expected: dict[str, Any], tolerance: flo
         torch.testing.assert_close(found[key], expected[key], rtol=allowed, atol=allowed, equal_nan=key == "norms")
 
 
-@pytest.mark.parametrize("case", [*QUICK, *in_full(*CASES, "hf-step-edits", "lightning-manual")])
+@pytest.mark.parametrize("case", [*CHECKPOINTED, *in_full(*CASES, "hf-step-edits", "lightning-manual")])
 def test_one_share_has_the_bits_of_the_plain_script(case: str, tmp_path: Path, capfd: Any) -> None:
     assert_equal(in_one_process(case, 1, tmp_path), train(case, tmp_path / "plain"))
     out = capfd.readouterr().out
     assert "warning:" not in out and out.count("returns a mean loss") == ("t5" in case)
 
 
-@pytest.mark.parametrize("case", [*QUICK, *in_full(*CASES)])
+@pytest.mark.parametrize("case", [*CHECKPOINTED, *in_full(*CASES)])
 def test_two_shares_have_the_bits_of_ddp(case: str, ddp: Ddp, tmp_path: Path) -> None:
     assert_equal(in_one_process(case, 2, tmp_path), expected := ddp(case))
     assert ("fp16" in case) != torch.tensor(expected["norms"]).isfinite().all()
