@@ -13,7 +13,6 @@ from outlast.errors import EXIT_OK, EXIT_REFUSED
 from outlast.state.checkpoint.state_dict import newest
 from tests.system.api.test_mesh import digest, launch_with_kill, rewind, run_ranks
 
-MODES = pytest.mark.parametrize("mode", ["exact", "float"])
 TWO_RANKS = (
     "tp2",
     "dp2",
@@ -51,7 +50,7 @@ def assert_matches_plain_pytorch(directory: Path, case: str) -> None:
         torch.testing.assert_close(weights, expected, msg=lambda text: f"{case}, loaded unsharded: {text}")
 
 
-@MODES
+@pytest.mark.parametrize("mode", ["exact", "float"])
 def test_layouts_match_the_unsharded_model_and_mistakes_are_rejected(tmp_path: Path, mode: str) -> None:
     out = run_ranks(2, tmp_path, *TWO_RANKS, *REJECTED, MODE=mode)
     for case in TWO_RANKS:
@@ -61,7 +60,7 @@ def test_layouts_match_the_unsharded_model_and_mistakes_are_rejected(tmp_path: P
         assert result(tmp_path, case) == {"code": EXIT_REFUSED} and message in out, case
 
 
-@MODES
+@pytest.mark.parametrize("mode", ["float", *in_full("exact")])
 def test_two_dimensional_layouts_match_the_unsharded_model(tmp_path: Path, mode: str) -> None:
     run_ranks(4, tmp_path, *FOUR_RANKS, MODE=mode)
     for case in FOUR_RANKS:
