@@ -27,6 +27,7 @@ pytest_plugins = ["cases", "retries", "shards", "titan_servers"]
 def pytest_configure(config: pytest.Config) -> None:
     """Set up the environment of this process and of those that tests start."""
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as the CLI does
+    os.environ["WANDB_ERROR_REPORTING"] = "false"  # even an offline run would send those
     paths = [*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)), str(PROGRAMS_DIR), str(SUPPORT)]
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(paths))
     torch.manual_seed(0)  # before collection draws anything, or the first run would get the notice of a missing seed

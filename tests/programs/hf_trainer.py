@@ -219,7 +219,7 @@ def grpo() -> Trainer:
 
 def reported() -> Trainer:
     """Return a trainer that reports to TensorBoard and Weights & Biases."""
-    os.environ |= {"WANDB_MODE": "offline", "WANDB_SILENT": "true", "WANDB_ERROR_REPORTING": "false"}
+    os.environ |= {"WANDB_MODE": "offline", "WANDB_SILENT": "true"}
     return causal(report_to=["tensorboard", "wandb"], disable_tqdm=False)
 
 

@@ -2,7 +2,7 @@
 
 They otherwise behave like `python -m …`: each has its own session, environment and working directory, and real signals
 and exit codes. The Python processes that they start, such as the launcher's fork server or torchrun's ranks, are forked
-too. Tests of commands in the documentation start a real interpreter, as users do.
+too. Some tests of commands in the documentation start a real interpreter instead, as users do.
 """
 
 import contextlib

@@ -127,7 +127,7 @@ def launch_and_kill_leader(directory: Path, script: str, *options: str) -> str:
     """Train on two groups, which both take part in every step, and return the output."""
     (directory / "train.py").write_text(PRELUDE + script)
     (directory / "preempt").touch()
-    env = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_CACHE_DIR": str(directory / "cache")}
+    env = {"WANDB_MODE": "offline", "WANDB_CACHE_DIR": str(directory / "cache")}
     env["OUTLAST_PRELOAD"] = "wandb" + ",transformers.trainer" * ("Trainer" in script)
     options += ("--run-dir=run", "--page=off", "--groups=2", "--fault_tolerance.min_replica_size=2")
     done = outlast("launch", "train.py", *options, cwd=directory, **env)
@@ -163,7 +163,7 @@ def test_leaders_write_one_wandb_run_with_each_step_once(tmp_path: Path, name: s
 @pytest.mark.parametrize("name", by_check(["loop"], full=WANDB))
 def test_a_host_that_resumes_from_the_store_continues_the_wandb_run(tmp_path: Path, name: str) -> None:
     script = f"{PRELUDE}\ndef preempt(step, _):\n    if step == 4:\n        signal.raise_signal(signal.SIGTERM)\n"
-    env = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_CACHE_DIR": str(tmp_path / "cache")}
+    env = {"WANDB_MODE": "offline", "WANDB_CACHE_DIR": str(tmp_path / "cache")}
     for host, code in (("first", EXIT_STOPPED), ("second", EXIT_OK)):
         (directory := tmp_path / host).mkdir()
         (directory / "train.py").write_text(script + WANDB[name])

@@ -105,8 +105,7 @@ def test_leaders_share_one_wandb_run_and_each_group_has_its_profiles(titan: Serv
     for rank in range(ranks_of("llama-trackers")):  # as another host has left them
         (tmp_path / f"store/tracker_ids/wandb-titan-{rank}").write_text("earlier")
     store = f"--checkpoint.store={tmp_path}/store"
-    env = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false"}
-    launch(titan("0.3"), tmp_path, "llama-trackers", "run", "kill g0 at step 2", store, **env)
+    launch(titan("0.3"), tmp_path, "llama-trackers", "run", "kill g0 at step 2", store, WANDB_MODE="offline")
     parts = [*tmp_path.glob("run/tb/*/wandb/offline-run-*")]
     assert len(parts) > 1 and len({part.name.split("-", 3)[3] for part in parts}) == 1, parts
     assert parts[0].name.endswith("-earlier")

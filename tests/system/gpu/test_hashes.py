@@ -1,6 +1,6 @@
 """Hashes that are compared depend on the bytes alone, and a stored run is verified with the hashes that it has.
 
-Release 0.2.0 wrote `compat/gpu_run` on the simulated GPU, with `STOP_AT=2 python paged_optimizer.py`.
+Release 0.2.0 wrote `tests/data/gpu_run` on the simulated GPU, with `STOP_AT=2 python paged_optimizer.py`.
 """
 
 from pathlib import Path

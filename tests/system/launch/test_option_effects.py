@@ -229,24 +229,24 @@ def test_the_observed_weights_differ_only_by_a_setting(tmp_path: Path, monkeypat
 
 
 ELSEWHERE = {
-    "integration/launch/test_store_discovery.py": {
+    "launch/test_store_discovery.py": {
         "--with-others": "test_a_run_survives_the_lighthouses_host_all_hosts_and_an_outage_of_the_bucket",
         "--nodes-per-group": "test_a_group_that_spans_hosts_needs_only_the_bucket",
     },
-    "integration/launch/test_addresses.py": {f"{FT}port_range": "test_all_listeners_stay_in_the_port_range"},
-    "integration/launch/test_ray.py": {
+    "launch/test_addresses.py": {f"{FT}port_range": "test_all_listeners_stay_in_the_port_range"},
+    "launch/test_ray.py": {
         "--ray": "test_a_run_is_bitwise_identical_after_a_node_is_killed_and_another_added",
         "--ray-resources": "test_mistakes_on_a_cluster_end_the_launch_with_their_exit_codes",
     },
-    "integration/launch/test_remedies.py": {"--survive": "test_an_unmodified_script_is_given_a_flag_that_works"},
-    "integration/faults/test_mixed_hardware.py": {
+    "launch/test_remedies.py": {"--survive": "test_an_unmodified_script_is_given_a_flag_that_works"},
+    "faults/test_mixed_hardware.py": {
         f"{FT}mixed_hardware": "test_the_rejection_names_the_option_with_which_the_run_resumes",
     },
-    "integration/faults/test_work_at_risk.py": {"--checkpoint.interval_s": "test_checkpoints_by_time_change_no_bit"},
-    "integration/launch/test_watch_store.py": {
+    "faults/test_work_at_risk.py": {"--checkpoint.interval_s": "test_checkpoints_by_time_change_no_bit"},
+    "launch/test_watch_store.py": {
         "--preemption-notice": "test_a_preempted_host_and_its_successor_are_seen_through_an_outage"
     },
-    "integration/api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
+    "api/test_rechecks.py": {f"{FT}max_rollback_s": "test_the_rollback_budget_applies_to_scripts"},
     "gpu/test_custom_loops.py": {"--gpus-per-rank": "test_a_model_that_spans_gpus_is_launched_and_healed"},
     "gpu/test_launch.py": {f"{FT}process_group": "test_a_kill_changes_no_bit"},
     "gpu/test_script_settings.py": dict.fromkeys(
@@ -254,13 +254,14 @@ ELSEWHERE = {
         "test_a_setting_changes_how_a_script_uses_its_gpus",
     ),
 }
-"""For each file, the options that it shows, each with a test that launches a script with it."""
+"""For each file below the tiers, the options that it shows, each with a test that launches a script with it."""
 
 
-def reachable_strings(file: Path, test: str) -> set[str]:
-    """Return the string literals of a test, and of the module's fixtures, helpers and constants that it leads to."""
+def reachable_strings(name: str, test: str) -> set[str]:
+    """Return the string literals of a test, and of the fixtures, helpers and constants that it leads to."""
+    source = "\n".join(file.read_text() for file in sorted(ROOT.glob(f"tests/*/{name}"), reverse=True))
     definitions = {}
-    for node in ast.parse(file.read_text()).body:
+    for node in ast.parse(source).body:
         targets = [ast.unparse(target) for target in node.targets] if isinstance(node, ast.Assign) else []
         definitions |= dict.fromkeys(targets or [getattr(node, "name", "")], node)
     strings, pending = set(), [definitions.pop(test)]
@@ -268,13 +269,13 @@ def reachable_strings(file: Path, test: str) -> set[str]:
         for node in ast.walk(pending.pop()):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 strings.add(node.value)
-            elif isinstance(node, ast.Name | ast.arg) and (name := ast.unparse(node).partition(":")[0]) in definitions:
-                pending.append(definitions.pop(name))
+            elif isinstance(node, ast.Name | ast.arg) and (used := ast.unparse(node).partition(":")[0]) in definitions:
+                pending.append(definitions.pop(used))
     return strings
 
 
 @pytest.mark.parametrize("name", ELSEWHERE)
 def test_the_named_tests_launch_a_script_with_their_option(name: str) -> None:
     for option, test in ELSEWHERE[name].items():
-        text = "\n".join(reachable_strings(ROOT / "tests" / name, test))
+        text = "\n".join(reachable_strings(name, test))
         assert re.search(rf"{re.escape(option)}(?![\w-])", text) and ".py" in text, option
