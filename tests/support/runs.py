@@ -180,6 +180,7 @@ def children(pid: int) -> list[int]:
 
 def eventually(what: Callable[[], T | None], why: str, timeout_s: float = TIMEOUT_S) -> T:
     """Poll `what` and return its first true value. On timeout, fail with the description `why`."""
+    time.sleep(0)  # so that a unit test, which must not sleep, fails even if the value is true at once
     deadline = time.monotonic() + timeout_s
     while not (value := what()):
         assert time.monotonic() < deadline, f"timed out after {timeout_s:g} s waiting for: {why}"

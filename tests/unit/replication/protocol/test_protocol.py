@@ -32,8 +32,6 @@ from outlast.replication.protocol.state_machine import ROOT_LINEAGE, AwaitQuorum
 UNITS, STEPS = 8, 6
 NAMES = tuple(f"g{i}:{c}" for i, c in enumerate("abcdef"))
 
-units_of = st.integers(1, 40)
-
 
 # --- Assignment ------------------------------------------------------------------------------------
 
