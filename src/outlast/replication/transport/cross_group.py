@@ -210,7 +210,7 @@ class CrossGroupTransport:
                 sent, ready = self._copies.start_copies(sent)
                 received = {r: self._copies.buffer_for(t) for r, t in received.items()}
             operations = group.swap(zip(peers, sent, strict=True), received.items(), self._swaps, self._is_fast)
-        wait = self._start(operations, timeout_s, ready, nccl_buffers)
+        wait = self._start(operations, timeout_s, ready, nccl, nccl_buffers)
 
         def wait_and_copy() -> None:
             wait()
@@ -225,6 +225,7 @@ class CrossGroupTransport:
         operations: Iterable[Work],
         timeout_s: float,
         ready: Callable[[], None] | None = None,
+        nccl: Nccl | None = None,
         nccl_buffers: Sequence[torch.Tensor] = (),
     ) -> Wait:
         """Start a generator's operations, and return a function that waits for them.
@@ -233,15 +234,15 @@ class CrossGroupTransport:
             operations: Starts an operation each time it is advanced.
             timeout_s: The time limit for each operation.
             ready: Blocks until the operations may start.
+            nccl: The NCCL process group, if the operations run on it.
             nccl_buffers: The tensors that NCCL reads or writes. They are kept until the operations have succeeded, or
                 until `cancel` has aborted them. torch releases an input when `wait()` begins, which is safe only if
                 the stream that allocated it is the one that waits. Here a side stream waits, so the next tensor on
                 the training stream could overwrite the data that is being sent.
         """
-        pending = _PendingOperations(self._group, self._nccl, self._sockets, timedelta(seconds=timeout_s))
+        pending = _PendingOperations(self._group, nccl, self._sockets, timedelta(seconds=timeout_s))
         if not ready:
             pending.begin(operations)
-        nccl = self._nccl
 
         def run() -> str:  # an exception's traceback would keep the process group and the buffers alive
             try:
