@@ -21,7 +21,7 @@ VOCAB_SIZE = 320
 OVERLAYS = (ROOT / ".venv/titan", ROOT / ".venv/triton")
 """torchtitan 0.3 and what it needs besides the pinned packages. `scripts/_titan` installs them."""
 VENV_04 = Path(os.environ.get("OUTLAST_TITAN_VENV") or ROOT / ".venv/titan-0.4")
-"""The environment with torchtitan 0.4 and a newer torch. `scripts/check --full` installs it."""
+"""The environment with torchtitan 0.4 and a newer torch. `scripts/check --release` installs it."""
 PRELOAD = (
     *("titan_configs", "torchtitan.train", "outlast.titan.trainer", "outlast.script"),
     *(f"torchtitan.models.{name}.config_registry" for name in ("llama3", "deepseek_v3")),

@@ -14,7 +14,7 @@ def titan(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], 
 
     def server(version: str) -> TitanServer:
         if not is_installed(version):
-            pytest.skip(f"torchtitan {version} is not installed: run scripts/check --full")
+            pytest.skip(f"torchtitan {version} is not installed: run scripts/check --release")
         if DEVICE == "cuda" and version != "0.3":
             pytest.skip("the environment of torchtitan 0.4 has the CUDA build of torch, which can't simulate a GPU")
         if version not in servers:

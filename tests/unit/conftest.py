@@ -13,6 +13,7 @@ import pytest
 from paths import ROOT
 
 import outlast
+from outlast.data.streams.reader import StreamReader
 
 TESTS = f"{ROOT}/tests/"
 PROJECT = (TESTS, *outlast.__path__)
@@ -54,6 +55,12 @@ def rejecting_processes_and_sleeps() -> Iterator[None]:
         yield
     if violations:
         pytest.fail(f"this unit test {violations[0]}: move it to tests/system or tests/extended", pytrace=False)
+
+
+@pytest.fixture(autouse=True)
+def first_stream_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act as a process that has already read a stream. outlast checks only the first one, and forks to do so."""
+    monkeypatch.setattr(StreamReader, "has_checked", True)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,4 +1,4 @@
-"""Tests of GPU selection and validation at startup, with fake GPUs."""
+"""A launch without a GPU prints one line and starts nothing."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Whatever training changes is restored by a resume and by a heal, or a message names it."""
+"""The generated scripts are valid, and their hidden state affects the weights."""
 
 from dataclasses import replace
 from pathlib import Path

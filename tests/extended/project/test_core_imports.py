@@ -1,4 +1,4 @@
-"""The README's loop survives a kill with few libraries installed, and its ranks import only a part of outlast."""
+"""In a minimal installation, other commands say in one line what is missing."""
 
 import re
 import subprocess

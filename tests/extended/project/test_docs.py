@@ -1,4 +1,4 @@
-"""The manual builds, and its reference pages match the source."""
+"""The manual builds without warnings."""
 
 import subprocess
 import sys

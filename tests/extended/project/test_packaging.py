@@ -1,4 +1,4 @@
-"""Dependencies, pins and install commands. The full tests use the package index, and download several gigabytes."""
+"""Pins resolve, and fresh installations train. These tests use the package index and download several gigabytes."""
 
 import os
 import platform

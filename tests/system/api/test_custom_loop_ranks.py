@@ -1,4 +1,4 @@
-"""`outlast.run` with several ranks per group: results depend on neither the number of ranks nor the sharding."""
+"""`outlast.run` rejects state that differs between a group's ranks."""
 
 import os
 from pathlib import Path

@@ -4,8 +4,11 @@ import itertools
 import random
 
 import pytest
+import torch
+from cases import in_full
 from stream_datasets import plain_epochs, train
 from torch.utils.data import DataLoader
+from torch.utils.data._utils import fetch
 
 from outlast.data.open_source import open_source
 from tests.unit.data.test_custom_iteration import AddsPosition, Rows
@@ -86,3 +89,15 @@ def test_what_a_subclass_overrides_takes_effect_through_restarts(kind):
 
     assert make()[1].is_indexed == (kind not in STREAMED)
     assert train(make, 3, restarts=lambda step: step % 2) == plain_epochs(kind(Rows(), 2), 3)
+
+
+@pytest.mark.parametrize("workers", [0, *in_full(1)])
+def test_a_replaced_fetcher_loads_each_batch_once(monkeypatch, workers):
+    class Unpacking(fetch._MapDatasetFetcher):
+        def fetch(self, index):
+            batch = super().fetch([*itertools.chain(*index)] if isinstance(index[0], list) else index)
+            return 2 * batch if torch.is_tensor(batch) else batch
+
+    monkeypatch.setattr(fetch, "_MapDatasetFetcher", Unpacking)
+    loader = DataLoader(Rows(), batch_sampler=[[[0], [1, 2]], [[3, 4], [5]]], num_workers=workers)
+    assert train(lambda: (loader, open_source(loader, 0)), 1) == plain_epochs(loader, 1)

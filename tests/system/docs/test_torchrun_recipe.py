@@ -1,4 +1,4 @@
-"""The torchrun recipe in docs/machines.md: a lighthouse and two groups, each started by hand."""
+"""The commands of the torchrun recipe in docs/machines.md, and its errors."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""One damaged event stops neither the dashboard, the launcher nor alerts, and quoted text controls no terminal."""
+"""A run's name reaches the chart library as text."""
 
 import json
 import shutil

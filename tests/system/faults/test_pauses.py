@@ -1,4 +1,4 @@
-"""A slow or unreachable group delays the others only briefly."""
+"""The group with the most unreachable peers is excluded at once."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Rechecks detect silent data corruption, and the affected steps are rolled back and redone."""
+"""How rechecks identify a faulty group, and when a lagging group continues."""
 
 from typing import Any
 

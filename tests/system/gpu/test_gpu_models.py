@@ -1,4 +1,4 @@
-"""Different GPU models and kernel libraries are named once, and don't keep a run from training."""
+"""Hosts are compared only by the entries that several of them have."""
 
 from outlast.gradients.numerics.host_description import gpu_differences
 

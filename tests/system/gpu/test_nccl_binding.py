@@ -1,4 +1,4 @@
-"""With the NCCL backend of torch 2.15 and later, every process group binds the GPU on which its rank trains."""
+"""The simulator catches a process group that is bound to the wrong GPU."""
 
 from pathlib import Path
 

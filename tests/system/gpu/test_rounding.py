@@ -1,4 +1,4 @@
-"""Heals, resumes and rechecks with a kernel that rounds differently in each process, on a simulated GPU."""
+"""TF32 counts as a source of rounding only where it is used."""
 
 import torch
 from torch import nn

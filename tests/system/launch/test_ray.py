@@ -1,7 +1,4 @@
-"""`outlast launch --ray` on a real Ray cluster, whose nodes have separate disks.
-
-Ray gives a node only 30 s to start, which a busy machine can exceed.
-"""
+"""`outlast launch --ray` without a cluster: its options, its variables and the KubeRay manifest."""
 
 import importlib.util
 import subprocess

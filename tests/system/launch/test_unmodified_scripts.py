@@ -1,4 +1,4 @@
-"""`outlast launch` with scripts that don't call outlast, or that set no seed."""
+"""A plain loop that doesn't call outlast gets instructions once, and fails."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`outlast.lightning.survive`: a Lightning Trainer produces the same weights and logs whichever group is killed."""
+"""Each batch of a Lightning epoch is in exactly one step."""
 
 import pytest
 

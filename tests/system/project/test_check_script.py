@@ -52,7 +52,8 @@ def test_each_check_selects_its_tiers_and_only_the_full_one_has_a_second_pass(
     assert result.returncode == 0 and f" testpaths={selection} -k name\n" in result.stdout, (
         result.stdout + result.stderr
     )
-    assert ("--simulated-gpu" in result.stdout) == ("installs 0.4" in result.stdout) == (option == "--full")
+    assert ("--simulated-gpu" in result.stdout) == (option == "--full")
+    assert ("installs 0.4" in result.stdout) == (option in ("--release", "--full"))
 
 
 def test_the_release_check_does_not_run_the_newest_versions(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Dependencies, pins and install commands. The full tests use the package index, and download several gigabytes."""
+"""The scripts reject other systems before they install anything."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Reading a process's rank from the environment, and its usable cores from cgroups."""
+"""A rendezvous names the ranks that are missing."""
 
 import socket
 

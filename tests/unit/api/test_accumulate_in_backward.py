@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
-from cases import in_full
+from cases import in_release
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -113,7 +113,8 @@ def _without_retained_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
     ("compute", "options", "falls_back"),
     [
         (reported, {}, False),
-        *in_full(
+        (two_passes, {}, True),
+        *in_release(
             (reported, {"dtype": torch.bfloat16}, False),
             (reported, {"dtype": torch.bfloat16, "exact": False}, False),
             (reported, {"dtype": torch.float64}, False),
@@ -122,7 +123,6 @@ def _without_retained_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
             (scaled, {}, False),
             (counted_afterwards, {}, False),
             (counted_afterwards, {"check": False}, True),
-            (two_passes, {}, True),
             (two_passes_later, {}, True),
             (cleared_between_passes, {}, True),
             (reentrant_and_shared, {"check": False}, True),

@@ -35,7 +35,7 @@ def default_dtype():
     torch.set_default_dtype(torch.float32)
 
 
-@pytest.mark.parametrize("name", by_check(["epochs"], full=SHAPES))
+@pytest.mark.parametrize("name", by_check(["epochs"], release=SHAPES))
 def test_a_loop_matches_plain_pytorch_and_resumes_from_any_step(tmp_path, name):
     shape, is_half = SHAPES[name], name == "half_precision"
     torch.set_default_dtype(torch.float32 if is_half else torch.float64)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from cases import by_check, in_full
+from cases import by_check, in_release
 from torch import nn
 
 import outlast
@@ -19,9 +19,11 @@ CLEARS: dict[str, Callable[[nn.Module], Any]] = {
 }
 
 
-@pytest.mark.parametrize("how", by_check(["none"], full=CLEARS))
-@pytest.mark.parametrize("where", ["top", *in_full("before backward", "between backwards", "after backward", "bottom")])
-@pytest.mark.parametrize("interval", [pytest.param(1, id="applied"), *in_full(pytest.param(3, id="kept"))])
+@pytest.mark.parametrize("how", by_check(["none", "zeros"], release=CLEARS))
+@pytest.mark.parametrize(
+    "where", ["top", "between backwards", *in_release("before backward", "after backward", "bottom")]
+)
+@pytest.mark.parametrize("interval", [pytest.param(1, id="applied"), pytest.param(3, id="kept")])
 def test_clearing_matches_plain_pytorch(tmp_path: Path, how: str, where: str, interval: int):
     is_sparse = interval > 1 and how != "data"  # PyTorch ignores `.data.zero_()` on a sparse tensor
 

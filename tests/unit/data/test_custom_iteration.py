@@ -1,13 +1,8 @@
 """Loader subclasses, wrappers and patched fetchers give the batches that iterating over the loader gives."""
 
-import itertools
-
 import pytest
 import torch
-from cases import in_full
-from stream_datasets import plain_epochs, train
 from torch.utils.data import DataLoader
-from torch.utils.data._utils import fetch
 
 import outlast
 from outlast.data.open_source import open_source, was_read_by_index
@@ -54,18 +49,6 @@ def test_a_batch_that_is_dropped_after_the_trial_is_an_error():
 def test_a_stored_run_keeps_reading_by_index_with_a_warning(capsys):
     assert open_source(AddsPosition(Rows()), 0, was_indexed=True).is_indexed
     assert "AddsPosition iterates has no effect" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("workers", [0, *in_full(1)])
-def test_a_replaced_fetcher_loads_each_batch_once(monkeypatch, workers):
-    class Unpacking(fetch._MapDatasetFetcher):
-        def fetch(self, index):
-            batch = super().fetch([*itertools.chain(*index)] if isinstance(index[0], list) else index)
-            return 2 * batch if torch.is_tensor(batch) else batch
-
-    monkeypatch.setattr(fetch, "_MapDatasetFetcher", Unpacking)
-    loader = DataLoader(Rows(), batch_sampler=[[[0], [1, 2]], [[3, 4], [5]]], num_workers=workers)
-    assert train(lambda: (loader, open_source(loader, 0)), 1) == plain_epochs(loader, 1)
 
 
 def test_a_run_that_is_only_in_a_store_is_known_to_have_read_by_index(tmp_path):

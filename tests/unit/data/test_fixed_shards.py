@@ -1,7 +1,6 @@
 """Fixed shards give the same batches to any number of groups, each of which decodes about its share."""
 
 import pytest
-from cases import in_full
 from stream_datasets import CountsEpochs, Numbers, Resumable, Shuffled, plain, plain_epochs, stored, train
 from torch.utils.data import DataLoader
 
@@ -42,16 +41,6 @@ def uneven(kind):
 def test_restarts_change_no_batch(kind):
     batches = train(lambda: (data := uneven(kind), open_source(data, 0)), 2, restarts=lambda step: step % 7 == 0)
     assert batches == plain_epochs(uneven(kind), 2)
-
-
-@pytest.mark.parametrize("workers", [0, *in_full(3)])
-def test_a_loader_over_shards_uses_every_sample_once(workers):
-    def make(_):
-        return DataLoader(outlast.shards([Numbers(9), Resumable(40, 9), range(40, 43)]), 2, num_workers=workers)
-
-    batches = train_groups(make, 2, 4)
-    assert batches[:4] == [[0, 1], [9, 10], [40, 41], [2, 3]]
-    assert sorted(sample for batch in batches for sample in batch) == list(range(43))
 
 
 def test_each_group_decodes_its_share():

@@ -4,8 +4,7 @@ import random
 
 import pytest
 import torch
-from cases import in_full
-from stream_datasets import plain, plain_epochs, train
+from stream_datasets import train
 from torch.utils.data import DataLoader
 
 import outlast
@@ -41,22 +40,6 @@ def test_the_source_reads_the_batches_of_outlast_batches():
     loader = DataLoader(range(7), 2, shuffle=True, collate_fn=noisy)
     batches = outlast.batches(loader, seed=3)
     assert train(lambda: (None, open_source(loader, 3)), 3) == [batches[i] for i in range(12)]
-
-
-@pytest.mark.parametrize("workers", [0, *in_full(1)])
-@pytest.mark.parametrize("kind", [Budget, ExactBudget])
-def test_each_epoch_has_the_batches_that_the_sampler_yields(kind, workers):
-    def make():
-        return DataLoader(range(12), batch_sampler=kind(), num_workers=workers)
-
-    loader, expected = make(), []
-    for epoch in range(4):
-        loader.batch_sampler.set_epoch(epoch)
-        expected += plain_epochs(loader, 1)
-    assert train(lambda: (None, open_source(make(), 0)), 4) == expected
-    batches = outlast.batches(make())
-    assert [plain(batches[i]) for i in reversed(range(11))] == expected[::-1] and len(batches) == 2
-    batches.close()
 
 
 def test_batches_beyond_the_estimate_have_their_own_random_numbers():

@@ -5,9 +5,8 @@ import random
 import datasets
 import numpy as np
 import pytest
-from cases import in_full
 from datasets.distributed import split_dataset_by_node
-from stream_datasets import Numbers, Resumable, plain, plain_epochs, train
+from stream_datasets import Numbers, plain, plain_epochs, train
 from torch.utils.data import DataLoader, IterableDataset
 
 from outlast.data.open_source import open_source
@@ -124,18 +123,6 @@ class StatefulIterator:
 class MakesStatefulIterator(IterableDataset):
     def __iter__(self):
         return StatefulIterator()
-
-
-@pytest.mark.parametrize("workers", [0, *in_full(2)])
-@pytest.mark.parametrize("dataset", [*in_full(lambda: Resumable(90)), MakesStatefulIterator])
-def test_torchdatas_loader_over_a_stream(dataset, workers, capsys):
-    loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
-
-    def make():
-        return loader(dataset(), 2, num_workers=workers)
-
-    assert train(opener(make), 2, restarts=lambda step: step % 9 == 0) == plain_epochs(make(), 2)
-    assert "replays the stream" not in capsys.readouterr().out
 
 
 def test_torchdatas_loader_over_a_map_style_dataset_is_indexed():

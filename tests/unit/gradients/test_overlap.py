@@ -109,7 +109,7 @@ def alone(twice: int | None = None, **options: Any) -> Tensor:
     return totals.grad
 
 
-@pytest.mark.parametrize("seed", range(by_check(1, full=24)))
+@pytest.mark.parametrize("seed", range(by_check(1, release=6, full=24)))
 def test_survivors_keep_their_work_through_two_failures(seed: int) -> None:
     rng = random.Random(seed)
     options: dict[str, Any] = {"scale": 1e9 if seed % 6 == 4 else 1.0}

@@ -180,7 +180,7 @@ def check_identity(seed):
             assert set(group.computed.values()) <= {1}, "a failure loses no survivor's work"
 
 
-@pytest.mark.parametrize("seed", range(by_check(1, full=40)))
+@pytest.mark.parametrize("seed", range(by_check(1, release=10, full=40)))
 def test_failures_and_the_assignment_of_terms_change_no_bit(seed):
     check_identity(seed)
 

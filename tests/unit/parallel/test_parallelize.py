@@ -1,4 +1,4 @@
-"""Tests that sharding, recomputation and compilation preserve results, and of resuming with another layout."""
+"""The last blocks stay gathered as far as they fit."""
 
 import pytest
 

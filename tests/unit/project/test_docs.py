@@ -1,4 +1,4 @@
-"""The manual builds, and its reference pages match the source."""
+"""The manual's reference pages match the source."""
 
 import ast
 import re

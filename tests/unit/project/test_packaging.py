@@ -1,4 +1,4 @@
-"""Dependencies, pins and install commands. The full tests use the package index, and download several gigabytes."""
+"""Dependencies have lower bounds and pins, and the install commands work as typed."""
 
 import ast
 import re

@@ -1,4 +1,4 @@
-"""scripts/check retries timing-sensitive tests, but never a failure that could be a wrong result."""
+"""A real mismatch of results is recognized, so that it is never retried."""
 
 import json
 from pathlib import Path

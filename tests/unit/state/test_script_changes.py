@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from cases import in_full, in_release
+from cases import in_release
 from torch import Tensor, nn
 from torch.nn.utils import prune
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR
@@ -165,7 +165,7 @@ class HarmlessChanges(Program):
 
 
 @pytest.mark.parametrize(
-    "program", [Attributes, *in_full(Lookahead, Counters, ZeroedAtTheTop, FlatGradients, Pruning, HarmlessChanges)]
+    "program", [Attributes, *in_release(Lookahead, Counters, ZeroedAtTheTop, FlatGradients, Pruning, HarmlessChanges)]
 )
 def test_a_program_equals_its_plain_version_and_resumes_bitwise(tmp_path: Path, program: type[Program]):
     uninterrupted = program().train(tmp_path / "uninterrupted")

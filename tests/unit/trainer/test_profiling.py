@@ -1,4 +1,4 @@
-"""The profiler writes a trace of the configured steps without affecting training."""
+"""The profiler skips other groups, and rejects a first step after the end."""
 
 from pathlib import Path
 

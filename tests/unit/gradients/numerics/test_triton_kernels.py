@@ -1,4 +1,4 @@
-"""Tests that the Triton kernels are bitwise identical to eager PyTorch, using Triton's interpreter on a CPU."""
+"""The fallback from Triton to eager PyTorch, the range check and the hash."""
 
 from types import SimpleNamespace
 

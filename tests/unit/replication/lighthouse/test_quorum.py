@@ -1,4 +1,4 @@
-"""The lighthouse's quorum decision, checked against a simple reference implementation."""
+"""A quorum decision's reason names the missing members."""
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
 

@@ -1,4 +1,4 @@
-"""IPv6 for the lighthouse, the all-reduce, heals and the store of a group's ranks."""
+"""Parsing and validation of IPv6 addresses."""
 
 import socket
 

@@ -1,7 +1,4 @@
-"""A torchtitan job's data: the batches are those of torchtitan's own loaders, whatever happens to the groups.
-
-The comparisons are in `titan_data_cases.py`, and share a process.
-"""
+"""The shards, saved positions and fingerprint of a torchtitan job's data."""
 
 import pytest
 
