@@ -102,7 +102,7 @@ def test_the_payload_server_requires_the_token() -> None:
         assert fetched.metadata == {"step": 7} and is_state(fetched)
 
 
-def test_a_stop_at_the_last_chunk_does_not_stall_the_download() -> None:
+def test_a_stop_at_the_last_chunk_ends_the_download_at_once() -> None:
     """The other donor has nothing left to send, so no later chunk would end the download."""
     received = itertools.count(1)
 
@@ -112,7 +112,8 @@ def test_a_stop_at_the_last_chunk_does_not_stall_the_download() -> None:
 
     with donor() as first, donor() as second:
         donors = [Donor("a", first.address, TOKEN), Donor("b", second.address, TOKEN)]
-        assert is_state(fetch(donors, NAME, io_s=30.0, stall_s=60.0, progress=stop_at_the_last_chunk))
+        with pytest.raises(TransferError, match=r"^this group was asked to stop$"):
+            fetch(donors, NAME, io_s=30.0, stall_s=60.0, progress=stop_at_the_last_chunk)
 
 
 def with_body(genuine: Payload, body: memoryview) -> Payload:

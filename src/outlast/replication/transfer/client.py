@@ -182,7 +182,7 @@ def fetch(
         name: The payload's name.
         io_s: Time limit for a silent donor, and for one that doesn't have the payload yet.
         stall_s: Time limit for receiving the next chunk from any donor.
-        progress: Called for each received chunk. If it raises `TransferError`, that chunk's donor isn't used again.
+        progress: Called for each received chunk. If it raises `TransferError`, the download ends with that error.
         has_left: Returns whether the lighthouse has reported a donor as absent.
         waits: Whether to wait at all for a donor that doesn't have the payload yet.
         allocate_body: Returns the given number of bytes, which the returned tensors then occupy.
@@ -265,6 +265,7 @@ class _Download:
         self._errors: dict[str, str] = {}  # donor -> error
         self._bytes_by_donor: dict[str, int] = {}
         self._connections: list[http.client.HTTPConnection] = []
+        self._cancellation = ""  # the error with which `progress` has ended the download
         self._done = False
         self._progress_at = time.monotonic()
 
@@ -290,7 +291,7 @@ class _Download:
         for thread in threads:
             thread.start()
         with self._changed:
-            while self._manifest is None:
+            while self._manifest is None and not self._cancellation:
                 if not any(thread.is_alive() for thread in threads):
                     problems = "; ".join(f"{donor}: {problem}" for donor, problem in self._errors.items())
                     raise TransferError(problems or "no peer is available to send the state")
@@ -302,12 +303,21 @@ class _Download:
                     raise TransferError(f"no data received from any peer for {limit_s:g} s")
                 self._changed.wait(0.1)
             self._shut_down()
-            assert self._body is not None
+            if self._cancellation:
+                raise TransferError(self._cancellation)
+            assert self._manifest is not None and self._body is not None
             for chunk, part in self._duplicates.items():
                 self._chunk_view(chunk)[:] = part
         entries = self._manifest["tensors"]
         tensors, num_bytes = tensors_in(self._body, entries), sum(t["bytes"] for t in entries)
         return FetchedPayload(self._manifest.get("facts") or {}, tensors, num_bytes, self._bytes_by_donor)
+
+    def _report_progress(self) -> None:
+        """Call `progress`. Its error cancels the whole download, whereas a donor's leaves the rest to the others."""
+        try:
+            self._progress()
+        except TransferError as e:
+            self._cancellation = str(e)
 
     def _check_complete(self) -> None:
         """End the download if all chunks have arrived, so that a peer that fails or disagrees later has no effect."""
@@ -372,8 +382,8 @@ class _Download:
                             self._duplicates[chunk] = buffer
                         self._bytes_by_donor[donor.name] = self._bytes_by_donor.get(donor.name, 0) + len(buffer)
                         self._progress_at = time.monotonic()
-                        self._check_complete()  # first, because `progress` may raise an error
-                        self._progress()
+                        self._report_progress()
+                        self._check_complete()
             finally:
                 with self._changed:
                     if not is_duplicate:
