@@ -414,3 +414,9 @@ def test_a_group_with_fewer_units_per_step_is_rejected() -> None:
     for p in (*peers, odd):
         p.begin()
     assert isinstance(deliver_quorum(odd, peers), Leave)
+
+
+@pytest.mark.parametrize(("num_present", "decision_type"), [(1, Wait), (2, Attempt)])
+def test_a_step_needs_the_minimum_number_of_groups(num_present: int, decision_type: type) -> None:
+    members = [make_member(name, 3, ran=True) for name in NAMES[:num_present]]
+    assert [type(each) for each in decide_all(members, min_groups=2).values()] == [decision_type] * num_present
