@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from outlast.config import Settings
+from outlast.config.launch_context import launch_context
 from outlast.config.parser import last_value, with_long_names
+from outlast.config.rank_plan import RankPlan
 from outlast.config.script_options import FLOAT_ACCUMULATION, ScriptOptions, take_script_options
 from outlast.config.script_settings import ignored_settings_warning, load_script_settings
 from outlast.config.torchtitan_args import TORCHTITAN_TRAIN, is_torchtitan_train
@@ -23,7 +25,7 @@ from outlast.errors import (
 from outlast.launch.rank_setup import (
     new_incarnation_id,
 )
-from outlast.launch.script_rank import run_rank, run_with_threads
+from outlast.launch.script_rank import run_script, run_with_threads
 from outlast.launch.titan import check_outlast_options
 from outlast.launch.unmodified.supervision import prepare_script
 from outlast.state.storage import checkpoint_files
@@ -81,10 +83,9 @@ def main(args: Sequence[str]) -> int:
         if RankEnv.from_env().rank == 0 and (warning := ignored_settings_warning(None, settings)):
             logger.warning(warning)
         if config.fault_tolerance.enable:
-            _fix_options(options, config).export()
-            return run_rank(config, new_incarnation_id(), program)
-        options.export()
-        prepare_script(program, config, options)
+            return run_script(RankPlan(config, new_incarnation_id(), None, program, _fix_options(options, config)))
+        launch_context.adopt(RankPlan(program=program, options=options))  # the script's own arguments describe its run
+        prepare_script(RankPlan(config, program=program, options=options))
         run_with_threads(program)
     except UserError as e:
         report_exit(str(e), e.exit_code)

@@ -76,7 +76,7 @@ def train_one_step(config: Config, ranks: Ranks, cls: type[Trainer] = Trainer) -
 def saved_after_a_stall(config: Config, ranks: Ranks) -> list[int]:
     """Save two steps and return those on disk. In the first, the last rank's disk hangs until the others time out."""
     trainer = Trainer(config, NullEventLog(group=0, life="probe", rank=ranks.rank), ranks)
-    impatient = trainer.keeper._writer_ranks = ranks.apart()
+    impatient = trainer.keeper.writer._writer_ranks = ranks.apart()
     distributed_c10d._set_pg_timeout(timedelta(seconds=0.5), impatient.group)
     manifest_entry = checkpoint_files.manifest_entry
 

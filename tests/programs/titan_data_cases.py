@@ -27,6 +27,7 @@ from titan_jobs import write_assets
 from outlast.api.integrations.interface import IntegrationRun
 from outlast.config import FaultToleranceSettings, Settings
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import ConfigError, DataError
 from outlast.examples.titan.cpu import IS_03
@@ -325,7 +326,7 @@ def running_out():
     assert run(trainer_with(config), "sync", 1000) == expected[: len(expected) // 4 * 4]
     assert run(trainer_with(config), "sync", 1000) == []
     rounds = FaultToleranceSettings(semi_sync_method="local_sgd", sync_steps=2)
-    with mock.patch.multiple(launch_context, config=Settings(fault_tolerance=rounds), incarnation="0", has_begun=False):
+    with mock.patch.multiple(launch_context, plan=RankPlan(Settings(fault_tolerance=rounds), "0"), has_begun=False):
         assert run(trainer_with(config), "rounds", 1000) == expected
 
 

@@ -107,6 +107,12 @@ class BatchFeed:
         epoch, steps = divmod(step - 1, self.epoch_steps)
         return epoch, steps * self.microbatches
 
+    def last_step_of_epoch(self, step: int) -> int:
+        """Return the step that ends the epoch in which training continues after `step`, or 0 if that is unknown."""
+        if not self.epoch_steps:
+            return 0
+        return step + self.epoch_steps - self.position(step + 1)[1] // self.microbatches
+
     def is_in_epoch(self, epoch: int) -> bool:
         """Return whether the next synchronous step would continue an epoch."""
         return not self._is_semi_sync and self._epoch == epoch

@@ -10,7 +10,8 @@ import torch
 from outlast.api.step import Step
 from outlast.api.workload import CustomLoop
 from outlast.config import remedies
-from outlast.config.script_options import MIN_RANDOM_SEED, ScriptOptions
+from outlast.config.launch_context import launch_context
+from outlast.config.script_options import MIN_RANDOM_SEED
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import UNUSED_SEED
 
@@ -54,7 +55,7 @@ def rejecting_cuda_graphs(reject: Callable[[str], None]) -> AbstractContextManag
 
 def unused_seed_notices() -> list[str]:
     """Return the notice for a run with the default `seed`, if the script has given PyTorch another one."""
-    if (seed := torch.initial_seed()) in (0, ScriptOptions.from_env().default_seed) or seed >= MIN_RANDOM_SEED:
+    if (seed := torch.initial_seed()) in (0, launch_context.plan.options.default_seed) or seed >= MIN_RANDOM_SEED:
         return []
     option = remedies.option("seed", seed)
     return [f"{UNUSED_SEED} torch.manual_seed({seed}): to change that, pass {option} to outlast in a new run directory"]

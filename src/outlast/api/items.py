@@ -147,4 +147,4 @@ class ItemMapper:
             is_last = ranks.first(ranks.rank == 0 and not engine.coordinator.has_live_peers())
             if engine.is_leader() or is_last:
                 with engine.coordinator.busy():
-                    engine.checkpoints.finish(engine.step, True, engine.stop.is_expired, engine.checkpoint_state)
+                    engine.finish(mark_done=False, is_leader=True)

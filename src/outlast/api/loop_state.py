@@ -323,7 +323,7 @@ class CustomLoopState:
     def restore(self, snapshot: StoredState) -> None:
         """Reset the training state and the step counter to a copy that `snapshot` made."""
         self.load_objects(snapshot)
-        self._engine.step, self._engine.previous_step = snapshot.facts["step"], snapshot.facts["before"]
+        self._engine.jump_to(snapshot.facts["step"], snapshot.facts["before"])
         self._engine.load_metadata(copy.deepcopy(snapshot.facts))
 
     @contextmanager

@@ -125,7 +125,7 @@ class MicrobatchRunner:
         if not self._engine.allows_rounding:
             raise UserError(f"microbatch {number} was computed twice, and gave two results{required_error_suffix()}")
         if not self._loop.state.is_healed:  # otherwise its peers have passed, so this host may be faulty
-            self._engine.suspected_nondeterminism = "a kernel rounds differently each time"
+            self._engine.suspect_nondeterminism("a kernel rounds differently each time")
 
     def _computing_first(self) -> AbstractContextManager[Any]:
         """Return a context manager in which peers wait only briefly, because compilation may take minutes."""

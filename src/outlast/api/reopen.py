@@ -5,7 +5,6 @@ its peers stop would continue training by itself.
 """
 
 import json
-import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -13,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config import Settings
+from outlast.config.launch_context import launch_context
 from outlast.state.storage import checkpoint_files
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import write_atomic
-from outlast.utils.user_program import LAUNCHED_AT
 
 RESTART_S = 600.0
 """A group that no launcher started counts as restarted if it starts within this time of the run's end."""
@@ -48,7 +47,7 @@ def reopen(
         if not (explicit() if callable(explicit) else explicit):
             return False
         if config.fault_tolerance.enable and end["ended_at"] >= _job_start():
-            if LAUNCHED_AT not in os.environ:
+            if launch_context.plan.launched_at is None:
                 log(
                     f"resume=True is ignored: the run ended at step {step} under {RESTART_S / 60:.0f} minutes ago, so "
                     "this process is taken for a restarted group; to train further now, increase steps"
@@ -63,4 +62,4 @@ def reopen(
 
 
 def _job_start() -> float:
-    return float(os.environ.get(LAUNCHED_AT, time.time() - RESTART_S))
+    return launch_context.plan.launched_at or time.time() - RESTART_S

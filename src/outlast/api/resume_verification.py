@@ -103,7 +103,7 @@ class ResumeVerifier:
             self.expected = self._engine.ranks.first(self._read().get(self._state_id))
             self._resumed_id = self._state_id
         self._has_checkpoint = self._is_resumed = bool(self._state_id) and self._state_id == self._resumed_id
-        self._engine.holds_events = bool(self.expected)
+        self._engine.hold_events(bool(self.expected))
 
     @property
     def needs_record(self) -> bool:
@@ -131,7 +131,7 @@ class ResumeVerifier:
             "epsilon": engine.workload.accumulator.epsilon,
             "kernels": [self._platform, bool(num_compilations())],
         }
-        found = engine.ranks.first(found | {"rollbacks": sorted(engine.checkpoints.rollbacks)})
+        found = engine.ranks.first(found | {"rollbacks": sorted(engine.checkpoints.loader.rollbacks)})
         if self.expected:
             self._verify(self.expected, found)
         elif self._is_resumed:

@@ -45,14 +45,15 @@ from outlast.config.launch_context import launch_context, training_location, tra
 from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
-from outlast.data.open_source import was_read_by_index
+from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.errors import ConfigError, exit_on_user_error
-from outlast.events import EventLog, NullEventLog
+from outlast.events import OPEN_ENDED_STEPS, EventLog, NullEventLog
 from outlast.parallel import Ranks
 from outlast.parallel.devices import use_script_device
 from outlast.parallel.mesh import MeshLayout
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.run_identity import is_allowed
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.cpu_cores import standalone_thread_count
 from outlast.utils.gpus import pin_nccl_algorithm
@@ -178,7 +179,12 @@ def run(
             readers, was_indexed = None if is_semi_sync else ranks, ranks.first(was_read_by_index(run_dir))
             feed = BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
         if feed and epochs:
-            steps = min(total := feed.total_steps(epochs), steps or total)
+            store_url = training_location(store or config.checkpoint.store, launch_context.training)
+            has_other_batch = not is_semi_sync and _has_other_batch(
+                run_dir, store_url, microbatches, allow_change, ranks
+            )
+            total = OPEN_ENDED_STEPS + epochs if has_other_batch else feed.total_steps(epochs)
+            steps = min(total, steps or total)
         training: dict[str, Any] = {"deterministic": is_deterministic, "require_deterministic": is_required}
         if exact is not None:
             training["accumulation"] = "exact" if exact else "float"
@@ -216,6 +222,7 @@ def run(
             frees=accumulate_in_backward,
             recheck_rate=recheck,
             recheck_after_heal=check is True,
+            keeps_position=feed is not None and not is_semi_sync,
         )
         loop.state.notices += notices + loop.gradients.notices()
         loop.tracker.program.untracked = check_names("untracked", untracked)
@@ -225,13 +232,21 @@ def run(
         return run_class(loop, built_in, check, check_data, epochs, settings)
 
 
+def _has_other_batch(run_dir: str, store: str, microbatches: int, allow_change: Sequence[str], ranks: Ranks) -> bool:
+    """Return whether a run's steps don't all have this many microbatches. Its epochs then end it, not a step count."""
+    stored = stored_metadata(run_dir, store, is_newest=True) if ranks.rank == 0 else None
+    has_changed = stored is not None and any(key == "units" for _, key, *_ in stored.get("changes", ()))
+    changes_now = stored is not None and stored["trajectory"].get("units") != microbatches
+    return ranks.first(has_changed or (changes_now and is_allowed("units", allow_change)))
+
+
 def _process_config(run_dir: str, settings: ExitStack) -> tuple[Settings, str]:
     """Return the launcher's config and incarnation id, or set up a process that runs on its own for `settings`."""
     if launch_context.before_run:
         launch_context.before_run()
     if launch_context.is_launched:
-        if launch_context.is_between_trainings and launch_context.on_next_training:
-            launch_context.on_next_training()
+        if launch_context.is_between_trainings and launch_context.script_end:
+            launch_context.script_end.begin_next()
         elif launch_context.has_begun:
             raise ConfigError(
                 "a second training begins: expected it after the first has finished, and with one launcher that has "

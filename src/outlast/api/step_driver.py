@@ -80,7 +80,7 @@ class StepDriver:
         step._map, step._calls = self.map, Counter()
         while self._feed and self._unchecked_schedulers:
             if message := self._feed.describe_unfinished(self._unchecked_schedulers.pop(), self._engine.total_steps):
-                if step == 1 and not self._engine.checkpoints.is_read_only:
+                if step == 1 and not self._engine.is_replay:
                     raise UserError(message)
                 self._engine.log(f"warning: {message}, in a new run")
         self.runner.phase, self.runner.is_skipping, self._numbers, self.first_result = 0, False, {}, None
@@ -200,7 +200,7 @@ class StepDriver:
         if self._loop.verifier.is_enabled and not is_close(expected, repr(microbatch.loss / max(microbatch.weight, 1))):
             loss, *_ = yield from self.runner.trial(0, microbatch.number, None)
             if repr(loss) != repr(microbatch.loss):
-                self._engine.suspected_nondeterminism = f"microbatch {microbatch.number} has another loss each time"
+                self._engine.suspect_nondeterminism(f"microbatch {microbatch.number} has another loss each time")
 
     def record_first_microbatch(self, step: Step) -> Iterator[Microbatch]:
         """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
@@ -333,6 +333,10 @@ class StepDriver:
             if state.verifier.hashes_batch and totals.tokens:
                 state.verifier.on_losses(self._loop.accumulator.mean_losses(), self._batch_hash)
             engine.release_events()
-            engine.emit_commit(totals, self._loop.learning_rate(step), step.norm, skipped, plan.commit_fields)
+            fields = dict(plan.commit_fields)
+            if self._feed and not self.runner.is_skipping:
+                span = self._feed.span
+                fields["batches"] = [span.epoch, span.start, span.start + span.count]
+            engine.emit_commit(totals, self._loop.learning_rate(step), step.norm, skipped, fields)
         is_routine = (self._overflowed_scale or 0.0) > 1  # the scaler has yet to find a scale that fits
         engine.count_skip(None if is_routine else skipped)

@@ -13,16 +13,13 @@ from outlast.api.workload import CustomLoop
 from outlast.engine.local_coordinator import LocalCoordinator
 from outlast.engine.step_plan import StepPlan
 from outlast.errors import EXIT_OK, EXIT_STOPPED, StorageError, UserError
+from outlast.lifecycle.outcome import Ended
 
 if TYPE_CHECKING:
     from outlast.api.data_check import DataCheck
 
 SLOW_STEP_S = 0.1
 """After a faster step, a process without peers doesn't prepare to abandon the next, which would cost too much."""
-
-
-class Ended(SystemExit):
-    """Raised to skip the rest of the script when this group was asked to stop or its peers have finished the run."""
 
 
 class StepSequence:

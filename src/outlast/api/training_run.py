@@ -1,7 +1,6 @@
 """The object that `outlast.run` returns: its loops, and what happens when it is entered and left."""
 
 import inspect
-import os
 import signal
 import time
 from collections.abc import Iterator, Sequence
@@ -26,13 +25,12 @@ from outlast.api.rank_agreement import (
 )
 from outlast.api.step import Evaluation, Step
 from outlast.api.step_driver import EVALUATION, StepDriver
-from outlast.api.step_sequence import Ended, StepSequence
+from outlast.api.step_sequence import StepSequence
 from outlast.api.variables import ScriptVariables
 from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
 from outlast.config.launch_context import launch_context
 from outlast.errors import (
-    EXIT_FAILED,
     EXIT_OK,
     EXIT_STOPPED,
     ConfigError,
@@ -43,14 +41,15 @@ from outlast.errors import (
 )
 from outlast.events import SCRIPT_TRAINER, known_steps
 from outlast.gradients.norms import norm_by_rows
+from outlast.lifecycle.outcome import Ended, Outcome, outcome_of
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
 from outlast.parallel.devices import use_script_device
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
+from outlast.state.storage.script_sources import report_sources
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
 from outlast.utils.rank_env import SchedulerTask
 from outlast.utils.signals import install_graceful_stop, program_handlers
-from outlast.utils.user_program import LAUNCHED_AT
 
 MAX_EVALUATION_MICROBATCHES = 10_000_000
 """Maximum microbatches of one evaluation, which keeps 16 bytes for each."""
@@ -208,6 +207,8 @@ class Run:
         if not self._epochs:
             raise ConfigError("run.epochs() has no data to count epochs of: call outlast.run(…, data=loader, epochs=N)")
         self._begin_loop()
+        assert self._feed
+        self._engine.checkpoints.interim.expect_evaluations(self._feed.last_step_of_epoch)
         return self._epochs.epochs(start)
 
     def _begin_loop(self) -> None:
@@ -264,8 +265,8 @@ class Run:
                 until_exit.callback(self._loop.tracker.close)
             engine.resume()
             self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
-            self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.checkpoints.is_read_only
-            engine.checkpoints.check_disk_space(engine.tensors())
+            self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.is_replay
+            engine.check_disk_space(engine.tensors())
             self._resumed_values = dict(self.state)
             if self._ranks.first(engine.is_done()):
                 self._leads_after_end = self._ranks.first(self.group == self._leader_of_finished_run())
@@ -276,11 +277,13 @@ class Run:
                     )
         except BaseException as e:
             engine.coordinator.__exit__(type(e), e, None)
+            self._close(e)
             if isinstance(e, UserError):
-                raise self._reject(e) from None
-            self._close(EXIT_FAILED, f"{type(e).__name__}: {e}")
+                raise exit_for_error(e) from None
             raise
         engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.total_steps)
+        if self._ranks.rank == 0 and not engine.is_replay:
+            self._report_sources()
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:
@@ -293,20 +296,41 @@ class Run:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Write the final checkpoint. Exceptions propagate; a `UserError` becomes one line and an exit code."""
-        engine = self._engine
-        try:
-            if kind is None and self._sequence.current is not None:
-                self._leave_loop()
-            if kind is None and self._epochs:
-                self._epochs.restore()
-        except (UserError, Ended, KeyboardInterrupt) as e:
-            error = e
+        error = self._end_loop(error)
+        error = self._store_last_step(error)
+        is_orderly = error is None or isinstance(error, Ended)
+        self._engine.coordinator.__exit__(None if is_orderly else type(error), error, trace)
+        if isinstance(error, Ended) and error.code:
+            self._announce_stop()
+        outcome = self._close(error)
+        if isinstance(error, UserError):
+            raise exit_for_error(error) from None
+        if outcome.code == EXIT_OK:
+            self._begin_rest_of_script()
+        if kind is None and isinstance(error, Ended):
+            raise error
+
+    def _end_loop(self, error: BaseException | None) -> BaseException | None:
+        """Commit or abandon the open step. Return what has ended the run, given what has left the `with` block."""
+        if error is None:
+            try:
+                if self._sequence.current is not None:
+                    self._leave_loop()
+                if self._epochs:
+                    self._epochs.restore()
+            except (UserError, Ended, KeyboardInterrupt) as e:
+                error = e
         if error and (hint := hint_for(error, self._loop, self._sequence.current, self._runner.phase)):
             error.add_note(f"outlast: {hint}")
         is_early = self._loop.state.is_ending and self._leads_after_end is None and error is None
         if (is_early or type(error) is SystemExit) and self._loop.tracker.hint:
-            engine.log(f"notice: the script has stopped right after its restart, and {self._loop.tracker.hint}")
+            self._engine.log(f"notice: the script has stopped right after its restart, and {self._loop.tracker.hint}")
         self._sequence.close()
+        return error
+
+    def _store_last_step(self, error: BaseException | None) -> BaseException | None:
+        """Write and upload the last checkpoint, if the state is intact. Return what has ended the run, or that has."""
+        engine = self._engine
         try:
             if error is None or isinstance(error, Ended):
                 self._finish()
@@ -314,35 +338,35 @@ class Run:
         except (UserError, KeyboardInterrupt) as e:
             error = e
         if isinstance(error, KeyboardInterrupt) and engine.stop.requested:
-            error = HurriedError(engine.step, checkpoint_files.newest_unverified_step(engine.run_dir))
-        engine.coordinator.__exit__(type(error) if error and not isinstance(error, Ended) else None, error, trace)
+            return HurriedError(engine.step, checkpoint_files.newest_unverified_step(engine.run_dir))
         if error and (message := nondeterminism_message(error)):
-            error = UserError(message)
-        if isinstance(error, UserError):
-            raise self._reject(error) from None
-        code, reason = EXIT_OK, "finished"
-        if isinstance(error, Ended):
-            code = int(str(error.code))
-            reason = "stopped as asked" if code else reason
-            if code and not launch_context.holds_run_lock:
-                # Without a checkpoint, a peer has the state.
-                is_saved = checkpoint_files.newest_unverified_step(engine.run_dir) >= engine.step
-                engine.log(
-                    f"stopped after step {engine.step} of {known_steps(engine.total_steps) or '?'}"
-                    f"{', with a checkpoint' * is_saved}: run the same command to resume"
-                )
-            if code:
-                self._call_displaced_handlers()
-        elif error:
-            code, reason = EXIT_FAILED, f"{type(error).__name__}: {error}"
-        self._close(code, reason)
-        if code == EXIT_OK and launch_context.choose_final_leader:
-            self._leads_after_end = launch_context.choose_final_leader(engine, self.is_leader_group)
-        if code == EXIT_OK:
-            launch_context.finished_dirs.add(engine.run_dir.resolve())
-            follow_leader(engine, self.is_leader_group)
-        if kind is None and isinstance(error, Ended):
-            raise error
+            return UserError(message)
+        return error
+
+    def _announce_stop(self) -> None:
+        engine = self._engine
+        if not launch_context.holds_run_lock:  # otherwise the launcher prints a summary
+            is_saved = checkpoint_files.newest_unverified_step(engine.run_dir) >= engine.step  # else a peer has it
+            engine.log(
+                f"stopped after step {engine.step} of {known_steps(engine.total_steps) or '?'}"
+                f"{', with a checkpoint' if is_saved else ''}: run the same command to resume"
+            )
+        self._call_displaced_handlers()
+
+    def _begin_rest_of_script(self) -> None:
+        """Learn whether this group leads the code after a finished run. A group that must not run it exits here."""
+        if launch_context.script_end:
+            self._leads_after_end = launch_context.script_end.choose(self._engine, self.is_leader_group)
+        launch_context.finished_dirs.add(self._engine.run_dir.resolve())
+        follow_leader(self._engine, self.is_leader_group)
+
+    def _report_sources(self) -> None:
+        """Record the code that trains the run, or say that an earlier job has left nothing to train."""
+        engine = self._engine
+        marker = checkpoint_files.done_marker(engine.run_dir) or {}
+        is_finished = engine.step >= engine.total_steps
+        if not (is_finished and launch_context.plan.is_during_launch(marker.get("time_s", 0))):
+            report_sources(engine.config.checkpoint.store or str(engine.run_dir), engine.step, is_finished)
 
     def _call_displaced_handlers(self) -> None:
         """Pass the stop signals on to the handlers that the run has displaced, such as one that requeues the job."""
@@ -359,7 +383,7 @@ class Run:
     def _leader_of_finished_run(self) -> int | None:
         """Return the group that leads the rest of the script: the one that has finished the run in this job, or 0."""
         marker = checkpoint_files.done_marker(self._engine.run_dir) or {}
-        return marker.get("leader") if marker.get("time_s", 0) > float(os.environ.get(LAUNCHED_AT, "inf")) else 0
+        return marker.get("leader") if launch_context.plan.is_during_launch(marker.get("time_s", 0)) else 0
 
     def _leave_loop(self) -> None:
         """End the run because the script has left the loop over the steps with `break` or `return`."""
@@ -371,18 +395,16 @@ class Run:
             )
         self._sequence.leave()
 
-    def _reject(self, error: UserError) -> SystemExit:
-        """Close the run, and return an exit that prints the error without a traceback."""
-        if error.exit_code != EXIT_STOPPED:
-            self._engine.events.emit("refused", reason=str(error))
-        self._close(error.exit_code, str(error))
-        return exit_for_error(error)
-
-    def _close(self, code: int, reason: str) -> None:
-        launch_context.has_finished = code == EXIT_OK
+    def _close(self, error: BaseException | None) -> Outcome:
+        """Undo what entering the run has set up, and log the outcome of a run that `error` has ended."""
+        outcome, events = outcome_of(error), self._engine.events
+        if isinstance(error, UserError) and outcome.code != EXIT_STOPPED:
+            events.emit("refused", reason=outcome.reason)
+        launch_context.has_finished = outcome.code == EXIT_OK
         self._until_exit.close()
-        self._engine.events.emit("exit", code=code, step=self.step, reason=reason)
-        self._engine.events.close()
+        events.emit("exit", code=outcome.code, step=self.step, reason=outcome.reason)
+        events.close()
+        return outcome
 
     def _finish(self) -> None:
         engine, was_unfinished = self._engine, self._leads_after_end is None

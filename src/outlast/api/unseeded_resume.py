@@ -59,7 +59,7 @@ class UnseededResume:
 
     def on_first_commit(self) -> None:
         """Record the initial weights, now that the run has accepted them."""
-        config, is_read_only = self._engine.config, self._engine.checkpoints.is_read_only
+        config, is_read_only = self._engine.config, self._engine.is_replay
         if self._init and (config.checkpoint.enable or config.fault_tolerance.enable) and not is_read_only:
             self._init.record(self._engine.run_dir)
 

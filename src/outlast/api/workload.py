@@ -53,6 +53,7 @@ class CustomLoop(Workload):
         frees: Whether gradients are accumulated and freed during the backward pass.
         recheck_rate: The fraction of microbatches that a second group computes too.
         recheck_after_heal: Whether a group that has loaded its state must reproduce a peer's microbatch.
+        keeps_position: Whether the run reads the data, and saves its position there in batches.
     """
 
     def __init__(
@@ -70,6 +71,7 @@ class CustomLoop(Workload):
         frees: bool = False,
         recheck_rate: float = 0.0,
         recheck_after_heal: bool = False,
+        keeps_position: bool = False,
     ) -> None:
         self.spec = WorkSpec(
             config.fault_tolerance.share_of(microbatches),
@@ -78,6 +80,7 @@ class CustomLoop(Workload):
             checkpoint_interval=checkpoint_interval,
             digest_every=digest_every,
             recheck_after_heal=recheck_after_heal,
+            keeps_position=keeps_position,
         )
         self.microbatches, self._seed, self._recheck_rate = microbatches, seed, recheck_rate
         self.objects = objects

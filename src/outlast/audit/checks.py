@@ -296,6 +296,33 @@ def _check_samples(run: RecordedRun) -> Iterator[Finding]:
             break
 
 
+def check_coverage(run: RecordedRun) -> Iterator[Finding]:
+    """Check that each step continues in the data where the last one has ended, also across changed settings.
+
+    A step may also begin a later epoch, because a script may leave an epoch early.
+    """
+    for before, commit in pairwise(run.final_commits.values()):
+        if commit.step != before.step + 1 or not (before.batches and commit.batches):
+            continue
+        (last_epoch, _, stop), (epoch, start, _) = before.batches, commit.batches
+        if (epoch, start) != (last_epoch, stop) and not (epoch > last_epoch and start == 0):
+            text = (
+                f"step {commit.step} began at batch {start} of epoch {epoch}: expected batch {stop} of epoch "
+                f"{last_epoch}, where step {before.step} ended"
+            )
+            yield Finding(commit.step, "samples", text)
+
+
+def unknown_coverage(run: RecordedRun) -> Iterator[str]:
+    """Yield a note for each change of the batch whose effect on the samples the events don't show."""
+    for before, commit in pairwise(run.final_commits.values()):
+        if commit.units != before.units and not commit.batches:
+            yield (
+                f"the microbatches per step changed from {before.units} to {commit.units} after step {before.step}, "
+                "and the events don't show the position in the data, so samples may have been skipped or repeated"
+            )
+
+
 def _check_commits_agree(run: RecordedRun) -> Iterator[Finding]:
     """Check that all groups report the same results for a step, also if it was committed in several attempts.
 

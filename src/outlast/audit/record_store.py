@@ -71,7 +71,7 @@ class _UnpackedBlock(Generic[R]):
         columns: dict[str, Iterable[Any]] = json.loads(zlib.decompress(block.data))
         for name in columns.keys() & {"samples", "members", "active"}:
             columns[name] = map(tuple, columns[name])
-        for name in columns.keys() & {"by", "held", "work"}:
+        for name in columns.keys() & {"by", "held", "work", "batches"}:
             read, _ = event_fields(block.kind)[name]
             columns[name] = map(read, columns[name])
         names, rows = ("life", *columns), zip(repeat(block.life), *columns.values())

@@ -185,6 +185,8 @@ class Commit(Committed):
     skipped: str | None
     by: Mapping[str, frozenset[int]] | None = _parsed(mapping_of(microbatch_ranges), default=None)
     checked: int = 0
+    batches: tuple[int, int, int] | None = _parsed(optional(event_checks.epoch_span), default=None)
+    """The epoch and the range of its batches that the step has trained on, if the run reads the data itself."""
 
     @property
     def holders(self) -> Mapping[str, frozenset[int]]:
@@ -399,6 +401,14 @@ class Died(Record):
     group: int
     pid: int | None = None
     code: int
+
+
+@_event("end", LAUNCHER_KINDS)
+class End(Record):
+    """Event: the launcher exited."""
+
+    code: int
+    reason: str = ""
 
 
 @_event("chaos", LAUNCHER_KINDS)

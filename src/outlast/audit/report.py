@@ -52,7 +52,7 @@ def audit_command(args: list[str]) -> int:
     else:
         _print_report(audits, names, comparison)
     if all(_is_empty(a) for a in audits):
-        return EXIT_REFUSED
+        return EXIT_FAILED if any(a.failure for a in audits) else EXIT_REFUSED
     passed = not any(a.broken for a in audits) and (comparison is None or comparison.same)
     return EXIT_OK if passed else EXIT_FAILED
 
@@ -179,6 +179,8 @@ def _summary(a: Audit, name: str) -> Table:
     if a.finished and not a.rounds and (unchecked := a.steps - a.committed_steps):
         verdict += f", but {pluralize(unchecked, 'step')} had no events to check"
     table.add_row("run", _literal(name))
+    if a.failure:
+        table.add_row("last launch", _literal(f"failed with {a.failure}"))
     if _is_empty(a):
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
         table.add_row("groups, process starts", f"{a.groups}, {a.lives}")

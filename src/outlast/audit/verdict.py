@@ -11,20 +11,23 @@ from outlast.audit import semisync_checks as rounds
 from outlast.audit.checks import (
     Finding,
     allowed_differences,
+    check_coverage,
     find_violations,
     fingerprint,
     first_difference,
     missing_events,
+    unknown_coverage,
 )
 from outlast.audit.incident_causes import Disruption, find_disruptions, incarnation_end_time
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
 from outlast.audit.record_store import group_by
-from outlast.audit.records import Branch, Change, Checkpoint, Digest, Undo, Upgrade
+from outlast.audit.records import Branch, Change, Checkpoint, Digest, End, Undo, Upgrade
 from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
+from outlast.errors import EXIT_FAILED, EXIT_UNSAVED
 from outlast.events.suspect_steps import SuspectSteps
 from outlast.state.storage.run_identity import NUMERICS_KEY, UNSAID, describe_changes, differences, numerics_version
 
@@ -78,6 +81,7 @@ class Audit:
         suspect: The steps to which a faulty host contributed work that was neither rechecked nor rolled back.
         nondeterminism: Why the run isn't reproducible, such as an operation without a deterministic kernel, or "".
         shares: The terms and the shares per term of float accumulation, if all steps were added in that order.
+        failure: The error with which the run's last launch has failed, or "".
     """
 
     steps: int
@@ -105,6 +109,7 @@ class Audit:
     suspect: tuple[SuspectSteps, ...] = ()
     nondeterminism: str = ""
     shares: tuple[int, int] | None = None
+    failure: str = ""
 
 
 @dataclass(frozen=True)
@@ -155,6 +160,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
     findings = [f for part in (RecordedRun((), unreadable=recorded.unreadable), *parts) for f in find_violations(part)]
     kept = tuple(incarnation for part in parts for incarnation in part.incarnations)
     run = RecordedRun(kept, recorded.launcher, recorded.unreadable)
+    findings += check_coverage(run)
     current_start = next((part.reference for part in reversed(parts) if part.reference), None)
     history, logged = tuple(_history(run)), run.digests
     num_redone, useful_s = _count_work(recorded, run)
@@ -164,6 +170,7 @@ def audit_run(recorded: RecordedRun) -> Audit:
     last = history[-1].step if history else 0
     notes = [f.text for part in parts for f in allowed_differences(part)]
     notes += [note for part in parts for note in missing_events(part)]
+    notes += unknown_coverage(run)
     return Audit(
         steps=steps,
         committed_steps=len(history),
@@ -233,7 +240,17 @@ def _common_results(
         "suspect": suspect,
         "nondeterminism": run.nondeterminism,
         "shares": run.shares,
+        "failure": _last_failure(recorded),
     }
+
+
+def _last_failure(run: RecordedRun) -> str:
+    """Return the error of the launch that has ended last, unless a group has started or committed since."""
+    last = max((record for record in run.launcher if isinstance(record, End)), key=lambda end: end.t, default=None)
+    if last is None or last.code not in (EXIT_FAILED, EXIT_UNSAVED):
+        return ""
+    has_continued = any(x.first_t > last.t or (x.commits and x.commits[-1].t > last.t) for x in run.incarnations)
+    return "" if has_continued else f"exit code {last.code}: {last.reason}"
 
 
 def _digests_equal(part: RecordedRun) -> bool:

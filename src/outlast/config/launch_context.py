@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
+from outlast.config.rank_plan import RankPlan
 from outlast.config.settings import Settings
 from outlast.utils.batch_multiplier import data_parallel
 
@@ -19,6 +20,18 @@ def training_suffix(number: int) -> str:
     return f"-{number}" if number > 1 else ""
 
 
+class ScriptEnd(Protocol):
+    """Decides which groups run the part of a launched program that follows a training."""
+
+    def choose(self, engine: Any, is_leader: bool) -> bool:
+        """Return whether this group leads the rest of the program, given whether it led the finished run."""
+        ...
+
+    def begin_next(self) -> None:
+        """Note that the program calls `outlast.run` again."""
+        ...
+
+
 @dataclass
 class LaunchContext:
     """The context in which this process trains. The defaults describe a process that plain `python` has started.
@@ -27,12 +40,10 @@ class LaunchContext:
     Nothing can be passed through that program, so `outlast.run` and the integrations read them from `launch_context`.
     """
 
-    config: Settings = field(default_factory=Settings)
-    """The settings that the launcher was given for a user's program."""
-    incarnation: str = ""
-    """The id that the launcher has given this process, if it runs a user's program."""
+    plan: RankPlan = field(default_factory=RankPlan)
+    """What this process was told to run."""
     holds_run_lock: bool = False
-    """Whether the launcher holds the lock on the run directory for this process."""
+    """Whether the launcher or a replay holds the lock on the run directory for this process."""
     is_unmodified: bool = False
     """Whether outlast has called `survive` for the script, which therefore has no call to add an argument to."""
     shares: tuple[int, int] | None = None
@@ -45,10 +56,8 @@ class LaunchContext:
     """Given an engine of any front end, returns the coordinator that replaces the one that the settings select."""
     before_run: Callable[[], None] | None = None
     """Called first by `outlast.run`, so that a rank can reject a run in its child process."""
-    choose_final_leader: Callable[[Any, bool], bool] | None = None
-    """Given the engine and whether this group led the finished run, returns whether it leads the rest of the script."""
-    on_next_training: Callable[[], None] | None = None
-    """Called when a launched program that has finished a training calls `outlast.run` again."""
+    script_end: ScriptEnd | None = None
+    """Chooses the group that continues a launched program after a training."""
     has_begun: bool = False
     """Whether this process has called `outlast.run`."""
     has_finished: bool = False
@@ -59,6 +68,22 @@ class LaunchContext:
     """Whether a launched program has finished a training, and may begin another."""
     finished_dirs: set[Path] = field(default_factory=set)
     """The resolved directories of the runs that this process has finished, or has found finished."""
+
+    def adopt(self, plan: RankPlan) -> None:
+        """Make this process follow a plan."""
+        self.plan, self.holds_run_lock = plan, self.holds_run_lock or plan.placement is not None
+        if plan.program:
+            plan.options.export()
+
+    @property
+    def config(self) -> Settings:
+        """The settings that the launcher was given."""
+        return self.plan.config
+
+    @property
+    def incarnation(self) -> str:
+        """The id that the launcher has given this process, or ""."""
+        return self.plan.incarnation
 
     @property
     def is_launched(self) -> bool:

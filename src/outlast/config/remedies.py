@@ -1,11 +1,9 @@
 """Spells the options in a message as the program takes them: as flags, or as arguments. Imports no torch."""
 
-import os
 import shlex
 from collections.abc import Iterable
 
 from outlast.config.launch_context import launch_context
-from outlast.config.script_options import SCRIPT_OPTIONS
 
 
 def option(name: str, value: int | list[str]) -> str:
@@ -19,4 +17,4 @@ def option(name: str, value: int | list[str]) -> str:
 def allow_change(names: Iterable[str]) -> str:
     """Return how a script resumes although these entries of its fingerprint differ."""
     names = [*dict.fromkeys(names)]
-    return f"--allow-change {shlex.quote(','.join(names))}" if SCRIPT_OPTIONS in os.environ else f"allow_change={names}"
+    return f"--allow-change {shlex.quote(','.join(names))}" if launch_context.is_launched else f"allow_change={names}"

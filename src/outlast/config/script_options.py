@@ -1,7 +1,6 @@
 """The launcher's options that apply only to a user's script. Imports no torch."""
 
 import dataclasses
-import json
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -10,8 +9,6 @@ from typing import Any
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 
-SCRIPT_OPTIONS = "OUTLAST_SCRIPT_OPTIONS"
-"""Environment variable in which the launcher passes the options to its ranks, as JSON."""
 MAX_BATCH_MULTIPLIER = 100_000
 MIN_RANDOM_SEED = 2**44
 """PyTorch starts with a random 64-bit seed. One that a script sets is smaller, even if it is a time in milliseconds."""
@@ -73,18 +70,12 @@ class ScriptOptions:
         """Build the options from a dictionary that includes the result of `to_dict`."""
         return cls(**{f.name: values.get(f.name) for f in dataclasses.fields(cls)})
 
-    @classmethod
-    def from_env(cls) -> "ScriptOptions":
-        """Return the options that the launcher has passed to this process."""
-        return cls.from_dict(json.loads(os.environ.get(SCRIPT_OPTIONS) or "{}"))
-
     def to_dict(self) -> dict[str, Any]:
         """Return the options that were given."""
         return {name: value for name, value in dataclasses.asdict(self).items() if value is not None}
 
     def export(self) -> None:
-        """Put the options into the environment, from which ranks read them."""
-        os.environ[SCRIPT_OPTIONS] = json.dumps(self.to_dict())
+        """Put the multiplier of the batch into the environment, where the program's child processes see it too."""
         os.environ[DATA_PARALLEL] = str(self.data_parallel or "")
         if self.batch_multiplier is not None:
             os.environ[BATCH_MULTIPLIER] = str(self.batch_multiplier)

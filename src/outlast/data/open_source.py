@@ -1,7 +1,6 @@
 """The choice of a `BatchSource` for a user's training data."""
 
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from outlast.data.streams import is_hf_stream
 from outlast.errors import DataError
 from outlast.parallel import Ranks
 from outlast.state.storage.checkpoint_files import checkpoint_steps, read_metadata
+from outlast.utils.background import run_briefly
 
 
 def open_source(
@@ -64,14 +64,17 @@ def as_loader(data: Any) -> Any:
     return DataLoader(data, batch_size=None, collate_fn=copy_batch) if _is_sequence(data) else data
 
 
-def stored_metadata(run_dir: str | Path, store: str = "") -> Mapping[str, Any] | None:
-    """Return the metadata of a checkpoint in a run directory, or else in a store, if there is one."""
+def stored_metadata(run_dir: str | Path, store: str = "", is_newest: bool = False) -> Mapping[str, Any] | None:
+    """Return the metadata of a checkpoint in a run directory, or else in a store, if there is one.
+
+    With `is_newest`, the store's newest checkpoint takes precedence if it is ahead of the directory's.
+    """
     metadata = next(filter(None, (read_metadata(run_dir, step) for step in checkpoint_steps(run_dir))), None)
-    if store and not metadata:
+    if store and (is_newest or not metadata):
         from outlast.state.storage.checkpoint_store import CheckpointStore  # only a run with a store loads its code
 
-        with suppress(Exception):  # each driver has its own types; the run reports an unusable store
-            metadata = next(filter(None, CheckpointStore(store).steps().values()), None)
+        stored = run_briefly(lambda: CheckpointStore(store).steps()) or {}  # the run reports an unusable store
+        metadata = max(filter(None, (metadata, *stored.values())), key=lambda each: each["step"], default=None)
     return metadata
 
 

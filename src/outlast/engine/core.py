@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from outlast.config import Settings
+from outlast.config.launch_context import launch_context
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.share_setup import ShareSetup
@@ -38,11 +39,16 @@ from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.numerics.host_description import describe_gpu, describe_platform, gpu_differences
 from outlast.gradients.numerics.rounding import likely_kernels
+from outlast.lifecycle.effects import drive
+from outlast.lifecycle.ending import LeavingGroup, store_last_step
+from outlast.lifecycle.last_checkpoint import LastCheckpoint
 from outlast.parallel import Ranks
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterministic_operation, watch_warnings
 from outlast.parallel.devices import warn_if_gpu_is_unseen
-from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot, passes_multiple
+from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
 from outlast.state.checkpoint.numerics_version import ARITHMETIC
+from outlast.state.checkpoint.resume import ResumeRequest
+from outlast.state.checkpoint.schedule import passes_multiple
 from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.program_record import record_program
@@ -50,7 +56,6 @@ from outlast.utils.log import logger
 from outlast.utils.startup_notices import MIXED_HARDWARE_NOTICE, NOT_REPRODUCIBLE, OTHER_KERNELS
 from outlast.utils.stop_token import StopToken
 from outlast.utils.tested_versions import warn_if_untested
-from outlast.utils.user_program import JOURNAL
 
 
 class Engine:
@@ -72,11 +77,9 @@ class Engine:
         changes: `[step, setting, old value, new value]` for each deliberate change of a setting on resume.
         digests: The last digest that was computed, by its step.
         plan: The current step.
-        pinned_fingerprint: If set, it replaces the fingerprint of the state. A replay uses the recorded one.
-        holds_events: Whether microbatch events wait, because the step may yet be rejected as another program's.
+        is_replay: Whether this process only recomputes a recorded run, and so never writes a checkpoint.
         nondeterminism: Why the run isn't reproducible, or "". It is equal on all ranks, and turns off the checks that
             compare recomputed results.
-        suspected_nondeterminism: A reason that this rank has found, for `share_nondeterminism`.
         gpu_difference: A suffix for messages about a mismatch, or "". It says how the GPUs or their kernel libraries
             differ between the groups, or from those of the resumed checkpoint.
     """
@@ -97,9 +100,11 @@ class Engine:
         self.changes: list[list[Any]] = []
         self.digests: dict[int, str] = {}
         self.plan: StepPlan | None = None
-        self.pinned_fingerprint: dict[str, Any] | None = None
-        self.holds_events = self._must_heal = False
-        self.nondeterminism = self.suspected_nondeterminism = self.gpu_difference = ""
+        self._recorded_fingerprint: dict[str, Any] | None = None
+        self.is_replay = self._holds_events = self._must_heal = False
+        self._left_to_peers_at = 0
+        """The step whose checkpoint `finish` has left to other groups."""
+        self.nondeterminism = self._suspected_nondeterminism = self.gpu_difference = ""
         self._microbatch_events: list[dict[str, Any]] = []
         self._committed_at = time.perf_counter()
         self.coordinator = make_coordinator(self)
@@ -109,11 +114,23 @@ class Engine:
         self.state, self.workload = state, workload
         self.sync = make_strategy(self)
         self.shares = ShareSetup(self.config, workload, self.ranks, self.events, self.log)
-        uses_flags = not workload.spec.is_user_program
-        interval, on_saved = workload.spec.checkpoint_interval, workload.on_checkpoint_saved
         self.checkpoints = CheckpointManager(
-            self.config, interval, self.events, self.ranks, self.log, uses_flags, on_saved
+            lambda: self.config,
+            workload.spec.checkpoint_interval,
+            self.events,
+            self.ranks,
+            self.log,
+            lambda: self.coordinator,
+            workload.on_checkpoint_saved,
         )
+
+    def override_settings(self, config: Settings) -> None:
+        """Replace the settings that the program has chosen, as a replay and a rehearsal do before the first step."""
+        self.config, self.stop.grace_s = config, config.checkpoint.stop_grace_s
+
+    def begin_replay(self, fingerprint: dict[str, Any]) -> None:
+        """Make this process recompute a recorded run, under that run's fingerprint."""
+        self._recorded_fingerprint, self.is_replay = fingerprint, True
 
     def log(self, text: str) -> None:
         """Log a line, on rank 0 only."""
@@ -124,18 +141,31 @@ class Engine:
 
     def resume(self) -> SavedCheckpoint | None:
         """Load the newest complete checkpoint and return it, if there is one."""
-        saved = self.checkpoints.resume(
-            self.fingerprint(),
-            self._load,
-            self.stop,
-            self.coordinator.has_live_peers,
+        spec = self.workload.spec
+        request = ResumeRequest(
+            self.config, self.fingerprint(), not spec.is_user_program, self.events, self.log, spec.keeps_position
         )
+        saved = self.checkpoints.resume(request, self._load, self.stop, self.coordinator.has_live_peers)
+        if saved and not self.is_replay:
+            is_replicated = self.config.fault_tolerance.enable
+            self.checkpoints.suspects.on_resume(saved.meta, self.checkpoints.loader.rollbacks, is_replicated)
         if saved:
-            self.step = self.previous_step = saved.step
+            self.jump_to(saved.step, saved.step)
             self.load_metadata(saved.meta)
             self.compare_gpus("the checkpoint and this host", [saved.meta.get("gpu"), describe_gpu(self.ranks.device)])
         self.sync.on_resume()
         return saved
+
+    def jump_to(self, step: int, previous_step: int | None = None) -> None:
+        """Set the step counter to that of a state that has been loaded."""
+        self.step = step
+        if previous_step is not None:
+            self.previous_step = previous_step
+
+    def check_disk_space(self, state: Mapping[str, Tensor]) -> None:
+        """Raise `UnsavedError` if this process will write checkpoints that the disk can't hold."""
+        if not self.is_replay:
+            self.checkpoints.check_disk_space(state)
 
     def _load(self, stored: StoredState) -> None:
         if stored.facts.get("rank_metadata"):
@@ -164,10 +194,10 @@ class Engine:
             self.note_nondeterminism("its groups may have different hardware")
             self.log(MIXED_HARDWARE_NOTICE)
         self.shares.on_start()
-        if self.ranks.rank == 0 and JOURNAL in os.environ:
-            from outlast.state.outputs.transfer import on_start  # only a run with a store loads its code
+        if launch_context.plan.outputs:
+            from outlast.state.outputs.hooks import on_start  # only a run with a store loads its code
 
-            on_start(self.config, self.step)
+            self.ranks.wait_first(lambda: on_start(self.config, self.step, lambda: self.stop.requested))
         self._committed_at = time.perf_counter()
         (microbatches, microbatch_samples), ft = self.sync.step_shape, self.config.fault_tolerance
         self.events.emit(
@@ -304,17 +334,21 @@ class Engine:
 
     def flush_microbatch_events(self) -> None:
         """Emit the pending microbatch events of all ranks. Only rank 0 has an event log."""
-        if self.holds_events:
+        if self._holds_events:
             return
         pending, self._microbatch_events = self._microbatch_events, []
         for events in [pending] if self._ranks_share_microbatches else self.ranks.all(pending):
             for fields in events:
                 self.events.emit("unit", **fields)
 
+    def hold_events(self, holds: bool) -> None:
+        """Set whether microbatch events wait, because the step may yet be rejected as another program's."""
+        self._holds_events = holds
+
     def release_events(self) -> None:
         """Stop holding microbatch events back, and emit those that have waited."""
-        if self.holds_events:
-            self.holds_events = False
+        if self._holds_events:
+            self._holds_events = False
             self.flush_microbatch_events()
 
     def reduce_gradients(self, peers: Exchange | None = None, seal: int = 0) -> Totals:
@@ -332,10 +366,14 @@ class Engine:
         self.workload.accumulator.clear()
         self.sync.discard()
 
+    def suspect_nondeterminism(self, reason: str) -> None:
+        """Record why this rank takes the run not to be reproducible, for `share_nondeterminism`."""
+        self._suspected_nondeterminism = reason
+
     def own_nondeterminism(self) -> str:
         """Return why this rank has found that the run isn't reproducible, or ""."""
         operation = nondeterministic_operation()
-        return f"{operation} has no deterministic kernel" if operation else self.suspected_nondeterminism
+        return f"{operation} has no deterministic kernel" if operation else self._suspected_nondeterminism
 
     def share_nondeterminism(self, is_found: bool | None = None) -> None:
         """Warn once if any rank has an `own_nondeterminism`, and record it. `is_found` says so, if that is known."""
@@ -452,18 +490,18 @@ class Engine:
 
     def _note_leader(self) -> None:
         """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
-        if JOURNAL in os.environ:
-            from outlast.state.outputs.journal import note
+        if launch_context.plan.outputs:
+            from outlast.state.outputs.hooks import on_commit
 
             group, rank = self.config.fault_tolerance.replica_id, self.ranks.rank
-            note("leads", f"g{group}.{rank}", self.is_leader() and rank == 0)
+            on_commit(f"g{group}.{rank}", self.is_leader() and rank == 0, self.step)
 
     # End -------------------------------------------------------------------------------------------
 
     def end_run(self) -> None:
         """Make the current step the run's last."""
         training = replace(self.config.training, steps=self.step)
-        self.config = self.checkpoints.config = replace(self.config, training=training)
+        self.config = replace(self.config, training=training)
         self.coordinator.end_run()
         self.workload.on_early_end()
 
@@ -471,19 +509,49 @@ class Engine:
         """Return whether this or another group has marked the run as finished."""
         return checkpoint_files.is_done(self.run_dir, self.total_steps)
 
-    def finish(self, *, mark_done: bool = True, **marker_fields: Any) -> bool:
-        """Wait for the final checkpoint. Return whether this group then marked the run as finished."""
-        writes = self.is_leader() or self.coordinator.is_directory_leader
+    def finish(self, *, mark_done: bool = True, is_leader: bool = False, **marker_fields: Any) -> bool:
+        """Make sure that the last step survives this group's exit; see `lifecycle.ending.store_last_step`.
+
+        Args:
+            mark_done: Whether to mark a finished run as such.
+            is_leader: Whether to write the checkpoint even if the protocol hasn't chosen this group for that.
+            marker_fields: Further contents of the end marker.
+
+        Returns:
+            Whether this group has marked the run as finished.
+        """
+        if self.step and self.step == self._left_to_peers_at:  # a script's stop calls this twice
+            return False
         if self.is_leader():  # it wasn't at its commit, if that was its first
             self._note_leader()
-        if self.config.checkpoint.enable:
-            is_stopping = self.step < self.total_steps and self.ranks.any(self.stop.deadline < math.inf)
-            relies_on_peers = self.coordinator.relies_on_peers if is_stopping else None
-            self.checkpoints.finish(self.step, writes, self.stop.is_expired, self.checkpoint_state, relies_on_peers)
-        if self.step < self.total_steps or not writes or not mark_done:
-            return False
+        is_finished = self.step >= self.total_steps
+        group = LeavingGroup(
+            self.step,
+            is_finished,
+            is_stopping=not is_finished and self.ranks.any(self.stop.deadline < math.inf),
+            is_leader=is_leader or self.coordinator.writes_checkpoints,
+            was_leader=self.checkpoints.schedule.is_leader,
+            has_checkpoints=self.config.checkpoint.enable,
+            marks_done=mark_done,
+            run_dir=str(self.run_dir),
+            store=self.config.checkpoint.store,
+        )
+        last = LastCheckpoint(
+            self.checkpoints,
+            self.step,
+            group.is_leader,
+            self.checkpoint_state,
+            self.stop.is_expired,
+            relies_on_peers=self.coordinator.relies_on_peers if group.is_stopping else lambda: not group.is_leader,
+            mark_done=lambda: self._mark_done(marker_fields),
+        )
+        departure = drive(store_last_step(group), last.perform)
+        self._left_to_peers_at = self.step if departure.relies_on_peers else 0
+        return departure.has_marked_done
+
+    def _mark_done(self, fields: Mapping[str, Any]) -> bool:
         digest = self.digests.get(self.step) or self.digest()
-        marker = {"step": self.step, "digest": digest, "trajectory": self.fingerprint(), **marker_fields}
+        marker = {"step": self.step, "digest": digest, "trajectory": self.fingerprint(), **fields}
         return self.ranks.first(self.ranks.rank == 0 and checkpoint_files.mark_done(self.run_dir, **marker))
 
     # State -----------------------------------------------------------------------------------------
@@ -541,7 +609,7 @@ class Engine:
 
     def fingerprint(self) -> dict[str, Any]:
         """Return the settings, data hashes and versions that determine the weights. Peers and resumes must match."""
-        return self.pinned_fingerprint or self.state.fingerprint()
+        return self._recorded_fingerprint or self.state.fingerprint()
 
     def digest(self) -> str:
         """Return a hash of this replica group's weights and optimizer state."""

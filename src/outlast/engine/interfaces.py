@@ -26,8 +26,10 @@ class Coordinator:
 
     is_leader = True
     """Whether this group writes the run's checkpoints and metrics."""
-    is_directory_leader = False
-    """Whether this group writes the final checkpoint to its run directory, because the leader uses another one."""
+    awaits_verification = False
+    """Whether a due checkpoint must wait until the other groups have verified the state."""
+    hash_s = 0.0
+    """Seconds that hashing the state for them adds to a checkpoint's pause."""
     final_leader: int | None = None
     """The number of the group that led the run's end, if this one has ended together with it."""
     num_groups = 1
@@ -36,6 +38,11 @@ class Coordinator:
     """How many of this group's ranks communicate with peers: all, or only rank 0 if group sizes differ."""
     position = (0, 1)
     """This group's index among the groups that committed the current step, and the number of those groups."""
+
+    @property
+    def writes_checkpoints(self) -> bool:
+        """Whether this group is the leader, or writes the last checkpoint because the leader has another directory."""
+        return self.is_leader
 
     def __enter__(self) -> Self:
         return self
@@ -74,6 +81,13 @@ class Coordinator:
     def relies_on_peers(self) -> bool:
         """Return whether this group, after it has left the run on a stop signal, needn't save its state."""
         return False
+
+    def is_serving_state(self) -> bool:
+        """Return whether a peer still needs a copy of the state that this rank holds."""
+        return False
+
+    def on_store_outage(self) -> None:
+        """Note that the last upload waits for a store that fails or doesn't answer."""
 
     def divide(self, name: str, count: int, results: dict[int, bytes]) -> Generator[int | None]:
         """Yield the items of the current step that this group computes, and None from time to time while it waits.

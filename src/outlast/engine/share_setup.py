@@ -1,6 +1,5 @@
 """Chooses, stores and reports the shares of a run with float accumulation; see `outlast.gradients.shares`."""
 
-import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -12,7 +11,6 @@ from outlast.events import EventLog
 from outlast.gradients.shares import Shares, divide
 from outlast.parallel import Ranks
 from outlast.utils.batch_multiplier import data_parallel
-from outlast.utils.rank_env import OPEN_POOL
 from outlast.utils.startup_notices import NO_SHARES, OTHER_SHARES
 
 
@@ -49,7 +47,7 @@ class ShareSetup:
         if recorded := launch_context.shares:
             count = recorded[0] * recorded[1]
         elif not (count := data_parallel()):
-            if os.environ.get(OPEN_POOL):
+            if launch_context.plan.has_unknown_groups:
                 return None, "the number of groups isn't known"
             count = max(min(groups, microbatches // per_term), 1) * per_term
         elif count % per_term:  # the launcher can't know whether a script has a mesh

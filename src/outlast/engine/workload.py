@@ -30,6 +30,7 @@ class WorkSpec:
         validation_microbatches: Forward-only microbatches that groups share in the steps that validate.
         validation_interval: Steps between those.
         recheck_after_heal: Whether a group that has loaded its state must reproduce a peer's microbatch.
+        keeps_position: Whether the position in the data is saved by itself, rather than following from the step.
     """
 
     microbatches: int
@@ -43,6 +44,7 @@ class WorkSpec:
     validation_microbatches: int = 0
     validation_interval: int = 1
     recheck_after_heal: bool = False
+    keeps_position: bool = False
 
 
 class TrainState(Protocol):

@@ -124,6 +124,13 @@ def span(value: Any) -> tuple[int, int]:
     return count(value[0]), count(value[1])
 
 
+def epoch_span(value: Any) -> tuple[int, int, int]:
+    """Check that an event field is `[epoch, first, end]`, which denotes a range of an epoch's batches."""
+    if not isinstance(value, list) or len(value) != 3:
+        raise ValueError("expected an epoch and a range of its batches, as three integers")
+    return count(value[0]), count(value[1]), count(value[2])
+
+
 def step_range(value: Any) -> tuple[int, int]:
     """Check that an event field is a pair of integers `[first, last]` that denotes steps, including both."""
     if not isinstance(value, list) or len(value) != 2 or count(value[0]) > count(value[1]):
@@ -226,6 +233,7 @@ _KINDS = {
     "validation": _fields("step", loss=optional(finite)),
     "prompts": _fields("step", "texts"),
     "checkpoint": _fields("action", "step", if_present=("path",)),
+    "digest": _fields("life", "step", "sha256"),
     "undo": _fields("step"),
     "exit": _fields("life"),
     "quorum": _fields("members"),

@@ -141,6 +141,7 @@ class Session:
         self.run = self.microbatches.run = self._run_context.enter_context(run)
         self._stack.callback(run.tracker.close)
         run.watch_data(steps.source, [steps.loader])
+        run.expect_evaluations(self._next_evaluation)
         run.report_batch_size(t.args.per_device_train_batch_size)
         if sampler := steps.reseeded_sampler():
             run.notify(
@@ -150,6 +151,18 @@ class Session:
         self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
         self._original_backward = self._replace(t.accelerator, "backward", self._backward)
         steps.begin(self._with_leader(iter(self.run)), self._offer, self.microbatches.train_mode)
+
+    def _next_evaluation(self, step: int) -> int:
+        """Return the first step after `step` in which the trainer evaluates, if it is one of the next two, or 0."""
+        t, steps = self._trainer, self.steps
+        for later in (step + 1, step + 2):
+            if t.args.eval_strategy == "steps" and t.state.eval_steps:
+                is_due = (later + steps.prior_steps) % t.state.eval_steps == 0
+            else:
+                is_due = t.args.eval_strategy == "epoch" and steps.locate(later)[1].stop == steps.length
+            if is_due:
+                return later
+        return 0
 
     def _stateful_objects(self) -> list[Any]:
         """Return the objects that are checkpointed besides the model. Their order is part of the checkpoint format."""

@@ -20,7 +20,7 @@ from outlast.events import HEARTBEAT_S, EventLog, last_commit
 from outlast.launch.front_end import LauncherFrontEnd
 from outlast.state.storage.event_sync import upload_events
 from outlast.state.storage.remote_fs import RemoteFS
-from outlast.state.storage.run_id import check_run_id
+from outlast.state.storage.run_id import check_run_id, read_run_id
 from outlast.state.storage.shared_settings import (
     NAME,
     SCRIPT,
@@ -35,6 +35,7 @@ from outlast.utils.sockets import is_loopback
 
 _MAX_NAME = 200
 _LAST_UPLOAD_S = 10.0
+_MAX_FAILURE_LOG_BYTES = 1 << 20
 _uploading = threading.Lock()
 """Keeps a slow upload from replacing a later one."""
 
@@ -194,6 +195,31 @@ def upload_last_events(store: str, log: Path, has_trained: bool) -> None:
             the beginning of the log, because a rejected launch must add nothing to a run.
     """
     run_briefly(lambda: _upload_events(store, log, has_trained), _LAST_UPLOAD_S)
+
+
+def upload_failure(store: str, log: Path) -> None:
+    """Try briefly to leave a failed launch's events and the ends of its groups' logs in the store.
+
+    That is worthwhile even if the launch has failed before it could tell whether the store holds its run. But the
+    events of its groups go there only if it does.
+
+    Args:
+        store: The checkpoint store.
+        log: This launcher's event log.
+    """
+    run_dir, remote = log.parent.parent, RemoteFS(store)
+
+    def upload() -> None:
+        with _uploading:
+            has_joined = bool(check_run_id(store, run_dir)) and bool(read_run_id(run_dir))
+            upload_events(run_dir, store, only=None if has_joined else log)
+        for file in run_dir.glob("logs/*.log"):
+            with file.open("rb") as text:
+                text.seek(max(0, file.stat().st_size - _MAX_FAILURE_LOG_BYTES))
+                if tail := text.read(_MAX_FAILURE_LOG_BYTES):
+                    remote.write(f"failures/{log.stem}/{file.name}", tail)
+
+    run_briefly(upload, _LAST_UPLOAD_S)
 
 
 def start_heartbeats(events: EventLog, store: Callable[[], str]) -> None:

@@ -16,6 +16,7 @@ from rich.text import Text
 from outlast.events import SCRIPT_TRAINER, known_steps
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
+from outlast.state.storage.store_outage import StoreOutage
 from outlast.utils.formatting import format_duration
 from outlast.utils.plain_text import single_line
 
@@ -55,7 +56,7 @@ class Progress:
         self.previous_launch_step = 0
         """The highest step that was committed before the launch, and not rolled back since."""
         self.stored_step = 0
-        """The newest checkpoint that was uploaded to the remote store during this launch, or 0."""
+        """The newest checkpoint that was uploaded to the remote store or fetched from it during this launch, or 0."""
         self.store = ""
         """The store that received it, which a script may have chosen itself."""
         self.steps = 0
@@ -81,6 +82,11 @@ class Progress:
         self.members: set[int] = set()
         """Groups in the latest quorum, including those on other hosts."""
         self.suspect_steps = SuspectTracker()
+        self._outage = StoreOutage()
+        self._lineages: dict[str, str | None] = {}
+        """The lineage of each incarnation's last commit."""
+        self._digests: dict[str, tuple[int, str | None, str]] = {}
+        """The step, the lineage and the value of each incarnation's last digest."""
         self.incident = ""
         self.incident_t = 0.0
         self._members_t = 0.0
@@ -100,6 +106,7 @@ class Progress:
         """Update the progress with an event."""
         kind = event["kind"]
         self.suspect_steps.add(event)
+        self._outage.observe(event)
         self._left_behind_t.pop(event.get("life"), None)
         if kind in ("unit", "commit", "exit"):
             self._past_first_microbatch.add(event["life"])
@@ -114,6 +121,7 @@ class Progress:
                 self.step = max(self.step, event["step"])
             else:
                 self.committed[incarnation] += 1
+                self._lineages[incarnation] = event.get("lineage")
                 self._add_commit(event)
                 if "round" in event:
                     self._rounds.append(event)
@@ -125,9 +133,16 @@ class Progress:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}
         elif kind == "checkpoint" and event["action"] == "store":
-            self.stored_step, store = event["step"], event["path"].rpartition("/checkpoints/")[0]
+            self.stored_step = max(self.stored_step, event["step"])  # older checkpoints follow the newest
+            store = event["path"].rpartition("/checkpoints/")[0]
             self.store = re.sub(r"/trainings/\d+$", "", store)
+        elif kind == "checkpoint" and event["action"] == "fetch":
+            self.stored_step = max(self.stored_step, event["step"])
+        elif kind == "digest":
+            self._digests[event["life"]] = event["step"], self._lineages.get(event["life"]), event["sha256"]
         elif kind == "undo":
+            self._digests.clear()
+            self.stored_step = min(self.stored_step, event["step"])
             self.step = min(self.step, event["step"])
             self.previous_launch_step = min(self.previous_launch_step, event["step"])
             self._recent.clear()
@@ -160,6 +175,23 @@ class Progress:
                         f"warning: g{group} hasn't completed its first microbatch, and the others train without it; "
                         f"unless it is loading, compiling or healing, restart it with `outlast kill RUN g{group}`"
                     )
+
+    @property
+    def disagreement(self) -> str:
+        """How the digests of the highest step differ between groups that have committed it together, or ""."""
+        first = dict[str, str]()
+        for step, lineage, digest in self._digests.values():
+            if step == self.step and lineage and first.setdefault(lineage, digest) != digest:
+                return f"their digests of step {step} are {first[lineage][:16]} and {digest[:16]}"
+        return ""
+
+    def _work_at_risk(self, now: float) -> str:
+        """Return what losing this host would lose because uploads fail, or ""."""
+        self._outage.close_if_over(now)
+        if self._outage.began is None or self.step <= self.stored_step:
+            return ""
+        steps = f"steps {self.stored_step + 1}-{self.step}" if self.stored_step else f"the steps up to {self.step}"
+        return f"uploads have failed for {format_duration(now - self._outage.began)}: {steps} are at risk"
 
     def _late_starters(self) -> dict[int, str]:
         """Return the incarnation of each of this launcher's groups that is left behind in its first microbatch."""
@@ -208,6 +240,7 @@ class Progress:
             throughput,
             self._format_groups() if self.reached or self.members else "",
             f"ETA {format_duration(remaining_s)}" if remaining_s is not None else "",
+            self._work_at_risk(now),
             f"last: {self.incident}" if self.incident and now < self.incident_t + INCIDENT_S else "",
         ]
         return "  ".join(p for p in parts if p)

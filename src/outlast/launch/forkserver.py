@@ -7,7 +7,7 @@ thread, because a fork copies neither thread pools nor the threads that hold loc
 
 Request from the launcher (see `outlast.launch.ipc`; "life" is the incarnation id):
 
-    {"do": "fork", "group", "rank", "life", "config", "entry", "env"}
+    {"do": "fork", "group", "rank", "life", "plan", "entry", "env"}
         + the pipe for the rank's output, and the listening socket of the group's store if this rank hosts it
 
 Messages to the launcher:
@@ -33,13 +33,11 @@ import signal
 import socket
 import sys
 import time
-import traceback
 import typing
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from outlast.config.trainer_entry_points import RANK_ENTRY
 from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
@@ -52,6 +50,7 @@ from outlast.utils.rank_env import STORE_FD
 from outlast.utils.safe_stdout import fast_exit
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import reset_stop_signals
+from outlast.utils.user_program import print_program_traceback
 
 
 class _Result(ctypes.Structure):
@@ -174,7 +173,7 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
     """Call a rank's entry point, and then let the interpreter shut down."""
     code, why, pid = EXIT_FAILED, "", os.getpid()
     try:
-        code = pkgutil.resolve_name(message["entry"])(message["config"], message["life"])
+        code = pkgutil.resolve_name(message["entry"])(message["plan"])
     except UserError as e:
         print(error_line(str(e)), flush=True)
         code, why = e.exit_code, str(e)
@@ -184,18 +183,18 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
         else:
             print(why := str(e.code), file=sys.stderr)
     except BaseException as e:
-        traceback.print_exc()  # the launcher parses this format, so the program's hook runs without its output
+        print_program_traceback(e)  # the launcher parses this format, so the program's hook runs without its output
         with contextlib.suppress(BaseException), contextlib.redirect_stderr(io.StringIO()):
             sys.excepthook(type(e), e, e.__traceback__)
         why = f"{type(e).__name__}: {e}"
     if os.getpid() == pid:  # not a fork that the program made
         result.why = why.partition("\n")[0][:200] * (code == EXIT_FAILED)  # a CUDA error's other lines are only hints
         result.code, result.is_final = code, bool(code)
-        shut_down(code, message["config"]["checkpoint"]["stop_grace_s"])
+        shut_down(code, message["plan"]["config"]["checkpoint"]["stop_grace_s"])
         result.is_final = True
         if "triton" in sys.modules:  # it reports leaks unless the preloaded modules are freed, which takes a second
             gc.unfreeze()
-    if message["entry"] == RANK_ENTRY:
+    if not message["plan"]["program"]:  # only a user's program may rely on destructors
         fast_exit(code)
     sys.exit(code)
 

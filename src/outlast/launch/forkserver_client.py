@@ -1,18 +1,20 @@
 """The launcher's side of the fork server: starts it, requests ranks, and receives their exits."""
 
-import dataclasses
 import os
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from outlast.config import Settings
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.launch import ipc
 from outlast.launch.helper_process import start_helper
 
+RANK_MAIN = "outlast.launch.rank:main"
+"""The entry point of the ranks."""
 PRELOAD = (
+    "outlast.launch.rank",
     "outlast.replication.coordinator",
     # torch imports this at the first step, with sympy and 900 modules in total: 1.1 s per restart.
     "torch._dynamo",
@@ -35,8 +37,7 @@ class ForkServerClient:
 
     Args:
         preload: Modules to import before the first fork.
-        entry: The ranks' entry point as `module:function`, which takes the settings as JSON and the incarnation id,
-            and returns the exit code.
+        entry: The ranks' entry point as `module:function`, which takes the plan as JSON and returns the exit code.
         env: Environment variables that the interpreter needs when it starts.
     """
 
@@ -66,16 +67,12 @@ class ForkServerClient:
         self.sock = parent_end
         return self._output
 
-    def fork(
-        self, group: int, rank: int, life: str, config: Settings, env: Mapping[str, str], output: int, *store: int
-    ) -> None:
+    def fork(self, rank: int, plan: RankPlan, env: Mapping[str, str], output: int, *store: int) -> None:
         """Ask the fork server to start the process of one rank.
 
         Args:
-            group: The group number.
             rank: The rank within the group.
-            life: The group's incarnation id.
-            config: The config to run.
+            plan: What the group runs.
             env: Additional environment variables.
             output: Descriptor for the rank's stdout and stderr. The caller closes its copy.
             store: Listening socket of the group's store, if this rank hosts it. The caller closes its copy.
@@ -84,7 +81,8 @@ class ForkServerClient:
             OSError: The fork server has exited.
         """
         assert self.sock is not None and self.ready
-        message = {"do": "fork", "group": group, "rank": rank, "life": life, "config": dataclasses.asdict(config)}
+        group = plan.config.fault_tolerance.replica_id
+        message = {"do": "fork", "group": group, "rank": rank, "life": plan.incarnation, "plan": plan.to_dict()}
         ipc.send(self.sock, message | {"entry": self.entry, "env": {**self.rank_env, **env}}, [output, *store])
 
     def receive(self) -> dict[str, Any] | None:

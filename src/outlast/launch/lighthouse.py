@@ -158,9 +158,10 @@ class LighthouseProcess:
         """Start the lighthouse without waiting until it listens, and return its process id."""
         assert self.process is None
         standby, self._standby = self._standby, None
-        if standby and standby.poll() is not None:
-            standby = None
-        self.process = standby or self._spawn_standby()
+        has_died = standby is not None and standby.poll() is not None
+        if standby and has_died:
+            standby.communicate()  # which closes its pipe
+        self.process = standby if standby and not has_died else self._spawn_standby()
         assert self.process.stdin
         with contextlib.suppress(BrokenPipeError):  # the exit is detected through `exit_fd`
             self.process.stdin.write(b"\n")
@@ -170,6 +171,12 @@ class LighthouseProcess:
         if standby:
             self._standby = self._spawn_standby()
         return self.process.pid
+
+    def replace_dead_standby(self) -> None:
+        """Start another spare process if the one that is kept for restarts has exited."""
+        if self._standby and self._standby.poll() is not None:
+            self._standby.communicate()
+            self._standby = self._spawn_standby()
 
     def _spawn_standby(self) -> subprocess.Popen[bytes]:
         """Spawn a spare lighthouse process for a fast restart. It does its imports, then waits for a byte on stdin."""

@@ -10,6 +10,9 @@ from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.lighthouse import LighthouseAddress, LighthouseProcess
 
+STANDBY_CHECK_S = 5.0
+"""Interval at which the standby is checked. It also limits how often one that can't start is tried."""
+
 
 class LighthouseMonitor:
     """Starts, signals and restarts the lighthouse, if this launcher manages one.
@@ -28,6 +31,7 @@ class LighthouseMonitor:
         self.fatal_error: restart_policy.LaunchResult | None = None
         """The launch's result if the lighthouse has failed too often to be restarted again. Otherwise None."""
         self._restart_at_s: float | None = None
+        self._standby_check_at_s = 0.0
         self._failures = 0
         self._killed = False
 
@@ -50,7 +54,10 @@ class LighthouseMonitor:
         self._loop.emit("lighthouse", action="start", pid=pid, address=self.lighthouse.address.url, first=self._first)
 
     def poll(self, now_s: float) -> None:
-        """Restart the lighthouse if a restart is due."""
+        """Restart the lighthouse if a restart is due, and replace its standby if that has died."""
+        if self.lighthouse and now_s >= self._standby_check_at_s:
+            self._standby_check_at_s = now_s + STANDBY_CHECK_S
+            self.lighthouse.replace_dead_standby()
         if self._restart_at_s is not None and now_s >= self._restart_at_s:
             self._spawn()
 

@@ -11,6 +11,8 @@ from typing import Any
 from outlast.config import Alerts, FaultToleranceSettings, Settings, host_and_port, with_run_dir
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
 from outlast.config.parser import last_value, take_config_file, value_in_file, with_long_names
+from outlast.config.placement import Local, Placement, RayCluster, SharedDirectory, SharedStore, StandaloneLighthouse
+from outlast.config.script_options import ScriptOptions
 from outlast.errors import ConfigError
 from outlast.launch import chaos_schedule as chaos
 from outlast.launch.alerts import resolve_destinations
@@ -31,6 +33,7 @@ from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.log import logger
 from outlast.utils.signals import AFTER_GRACE_S
 from outlast.utils.sockets import is_local_host
+from outlast.utils.user_program import Program
 
 DEFAULT_GROUPS = 3
 MAX_GROUPS = 1000
@@ -107,16 +110,17 @@ class LaunchOptions:
         run_dir: The run directory, or empty to create a new one.
         config_file: The file that the config was read from, if any.
         schedule: The faults to inject.
-        with_others: Whether other hosts take part through the shared run directory or the checkpoint store.
-        lighthouse: URL of a standalone lighthouse through which other hosts take part, or empty.
+        placement: Where the groups run, and how the hosts find each other.
         page: The dashboard's address, or empty to disable it.
         alerts: Alert settings, including the secret destinations that `config` omits.
         nodes: Number of hosts per group. Above 1, `groups` counts the groups of all hosts.
-        uses_store: Whether the hosts share the checkpoint store, and no run directory.
         has_host: Whether the command line sets `fault_tolerance.host`, even to its default.
         is_open: Whether other hosts add an unknown number of groups, so that `group_size` is only a lower bound.
         ray: The Ray cluster on which the groups run, if any.
         notice: The service to poll for a preemption notice, if any.
+        program: The user's script or module. None for a trainer class.
+        script_options: The options that apply only to such a program.
+        launched_at: The Unix time at which this launcher started, if it runs such a program on all groups of the job.
     """
 
     front_end: LauncherFrontEnd
@@ -126,16 +130,32 @@ class LaunchOptions:
     run_dir: str
     config_file: str | None
     schedule: chaos.Schedule
-    with_others: bool = False
-    lighthouse: str = ""
+    placement: Placement = field(default_factory=Local)
     page: str = ""
     alerts: Alerts = field(default_factory=Alerts)
     nodes: int = 1
-    uses_store: bool = False
     has_host: bool = False
     is_open: bool = False
     ray: RaySettings | None = None
     notice: NoticeSource | None = None
+    program: Program | None = None
+    script_options: ScriptOptions = field(default_factory=ScriptOptions)
+    launched_at: float | None = None
+
+    @property
+    def with_others(self) -> bool:
+        """Whether other launchers take part through the shared run directory or the checkpoint store."""
+        return isinstance(self.placement, SharedDirectory | SharedStore)
+
+    @property
+    def lighthouse(self) -> str:
+        """The URL of a standalone lighthouse through which other launchers take part, or ""."""
+        return self.placement.url if isinstance(self.placement, StandaloneLighthouse) else ""
+
+    @property
+    def uses_store(self) -> bool:
+        """Whether the hosts share the checkpoint store, and no run directory."""
+        return isinstance(self.placement, SharedStore) or self.placement == RayCluster(shares_run_dir=False)
 
     @property
     def is_script(self) -> bool:
@@ -297,9 +317,8 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
     url = "" if counts_all_groups else _check_multi_host(parsed, run_dir, groups)
     page = "" if parsed.page == "off" else parsed.page
     parse_address(page or DEFAULT_ADDRESS)
-    with_others, alerts = parsed.with_others or nodes > 1, resolve_destinations(parsed.alerts)
-    uses_store = bool(with_others or (ray and config.checkpoint.store)) and not command.names_run_dir
-    if with_others and nodes == 1 and config.checkpoint.store and not uses_store:
+    placement, alerts = _choose_placement(parsed, url, command.names_run_dir), resolve_destinations(parsed.alerts)
+    if isinstance(placement, SharedDirectory) and nodes == 1 and config.checkpoint.store:
         logger.info(
             f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "
             "share that directory; to use checkpoint.store for that, give no run directory"
@@ -312,17 +331,26 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         run_dir,
         file,
         schedule,
-        with_others=with_others,
-        lighthouse=url,
+        placement=placement,
         page=page,
         alerts=alerts,
         nodes=nodes,
-        uses_store=uses_store,
         has_host=last_value(args, "fault_tolerance.host") is not None,
         is_open=not (counts_all_groups or size_is_fixed),
         ray=ray,
         notice=NoticeSource(parsed.preemption_notice) if parsed.preemption_notice else None,
     )
+
+
+def _choose_placement(parsed: _Parsed, lighthouse: str, names_run_dir: bool) -> Placement:
+    """Return the placement that validated options describe. `lighthouse` is the URL of `--lighthouse`, or empty."""
+    if parsed.ray:
+        return RayCluster(shares_run_dir=names_run_dir or not parsed.checkpoint.store)
+    if lighthouse:
+        return StandaloneLighthouse(lighthouse)
+    if parsed.with_others or parsed.nodes_per_group > 1:
+        return SharedDirectory() if names_run_dir else SharedStore()
+    return Local()
 
 
 def _needed_groups(data_parallel: int, ranks: int) -> int:

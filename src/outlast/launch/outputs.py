@@ -1,27 +1,35 @@
 """Copying of a host's outputs to the store, by the process that outlives its ranks: a launcher or a Ray actor."""
 
+import math
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import astuple
+from functools import partial
 from pathlib import Path
 
 from outlast.errors import UserError
+from outlast.events import rollback_log
 from outlast.launch.multinode.pool_end import EndWatcher
-from outlast.state.outputs.journal import Journal
+from outlast.lifecycle import effects
+from outlast.lifecycle.effects import drive
+from outlast.lifecycle.ending import store_outputs
+from outlast.state.outputs.hooks import lost_outputs
+from outlast.state.outputs.index import OutputIndex, OutputVersion
+from outlast.state.outputs.journal import Journal, leads
 from outlast.state.outputs.selection import FINISHED, find_left_out
-from outlast.state.outputs.transfer import copy_files, copy_logs, leads
+from outlast.state.outputs.transfer import copy_files, copy_logs, update_index
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.run_id import check_run_id
 from outlast.utils.background import run_cancellable
-from outlast.utils.formatting import pluralize
+from outlast.utils.formatting import join_some, pluralize
 
 INTERVAL_S = 30.0
 """Interval between copies while the program runs."""
 RETRY_DELAYS_S = (1, 2, 4, 8)
 """Delays between the attempts at the last copy."""
-_MAX_NAMED = 5
 
 
 class OutputCopier:
@@ -30,48 +38,46 @@ class OutputCopier:
     Attributes:
         is_paused: Set it to abandon the periodic copies, which leaves the link to the checkpoint of a stop.
         end: In a pool, knows whether another host has finished the run.
+        summary: A line about the last copy, once that has succeeded.
+        lost: The outputs of a finished run whose newest version another host has failed to upload.
     """
 
     def __init__(self, journal: Journal) -> None:
         self.journal, self.is_paused = journal, False
         self.end: EndWatcher | None = None
+        self.summary, self.lost = "", list[str]()
         self._address, self._lock = f"{journal.store}/outputs", threading.Lock()
         journal.note("launch")
         threading.Thread(target=self._copy_periodically, name="outputs", daemon=True).start()
 
     def finish(self, has_ended: bool, is_finished: bool, is_late: Callable[[], bool]) -> tuple[bool, str]:
-        """Copy the rest, once the ranks have exited. Return whether that worked, and a line to log, which may be empty.
+        """Copy the rest and publish a finished run, once the ranks have exited. Return whether that worked, and a line.
 
         Args:
             has_ended: Whether the run is trained. Otherwise it must have made a step: a rejected one adds nothing.
             is_finished: Whether the rest of the program has succeeded too.
             is_late: Returns whether to give up.
         """
-        self.is_paused = True
-        if not (has_ended or self.journal.read()["leads"]):
+        if not self.has_outputs(has_ended):
             return True, ""
-        try:
-            copied = run_cancellable(
-                lambda: self._copy_last(is_finished), lambda: TimeoutError("time ran out") if is_late() else None
-            )
-        except Exception as e:  # each driver has its own types
-            return False, f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
-        if (records := self.journal.read())["superseded"]:
-            return True, f"the run had finished, so no file in {self._address} is replaced; see `outlast docs machines`"
-        left = find_left_out(self.journal, records, copied)
-        named = ", ".join(left[:_MAX_NAMED]) + f" and {len(left) - _MAX_NAMED:,} more" * (len(left) > _MAX_NAMED)
-        rest = f"; not copied (see `outlast docs outputs`): {named}" * bool(left)
-        return True, f"copied {pluralize(len(copied), 'file')} to {self._address}{rest}"
+        error = drive(store_outputs(is_finished), lambda effect: self.perform(effect, is_late))
+        return not error, error or self.summary
 
-    def _copy_last(self, is_finished: bool) -> set[Path]:
-        for delay_s in RETRY_DELAYS_S:
-            try:
-                return self._copy(RemoteFS(self._address), True, is_finished)
-            except UserError:
-                raise
-            except Exception:  # the last attempt reports it
-                time.sleep(delay_s)
-        return self._copy(RemoteFS(self._address), True, is_finished)
+    def has_outputs(self, has_ended: bool) -> bool:
+        """End the periodic copies, and return whether there is a last one. See `finish` for the argument."""
+        self.is_paused = True
+        return has_ended or bool(self.journal.read()["leads"])
+
+    def perform(self, effect: effects.Effect, is_late: Callable[[], bool]) -> str:
+        """Perform `CopyOutputs` or `Publish`, with retries, until `is_late` says to give up. Return an error or ""."""
+        call = (
+            partial(self._copy_last, effect.is_complete) if isinstance(effect, effects.CopyOutputs) else self._publish
+        )
+        try:
+            run_cancellable(partial(_retry, call), lambda: TimeoutError("time ran out") if is_late() else None)
+        except Exception as e:  # each driver has its own types
+            return f"the outputs can't all be copied to {self._address}: {describe_error(e)}"
+        return ""
 
     def _copy_periodically(self) -> None:
         remote = RemoteFS(self._address, is_cancelled=lambda: self.is_paused)
@@ -79,7 +85,7 @@ class OutputCopier:
             time.sleep(INTERVAL_S)
             with suppress(Exception):  # the ranks report an outage, and the last copy anything else
                 if not self.is_paused and self.journal.read()["leads"]:
-                    self._copy(remote, False, False)
+                    self._copy(remote, is_last=False, is_finished=False)
 
     def _copy(self, remote: RemoteFS, is_last: bool, is_finished: bool) -> set[Path]:
         with self._lock:
@@ -87,14 +93,43 @@ class OutputCopier:
             if self.end:
                 self.end.poll()
             copy_logs(self.journal)
-            copied = copy_files(self.journal, remote, is_last=is_last, is_finished=is_finished)
-            records = self.journal.read()
-            step = self.end.finished_step if self.end else 0  # that host may have been lost before the last write
-            if is_finished and not step and leads(records) and records["start"]:  # a spare host has none
-                step = max(CheckpointStore(self.journal.store).valid_steps(), default=0)
-                if self.end:
-                    self.end.mark_finished()
-            elif not (is_finished and step):
-                return copied
-            remote.write(f"{FINISHED}{step}", b"")
-            return copied
+            return copy_files(self.journal, remote, is_last=is_last, is_finished=is_finished)
+
+    def _copy_last(self, is_finished: bool) -> None:
+        copied = self._copy(RemoteFS(self._address), is_last=True, is_finished=is_finished)
+        if (records := self.journal.read())["superseded"]:
+            self.summary = (
+                f"the run had finished, so no file in {self._address} is replaced; see `outlast docs machines`"
+            )
+            return
+        self.summary = f"copied {pluralize(len(copied), 'file')} to {self._address}"
+        if left := find_left_out(self.journal, records, copied):
+            self.summary += f"; not copied (see `outlast docs outputs`): {join_some(left)}"
+        if is_finished and leads(records):
+            self.lost = lost_outputs(self.journal, OutputIndex.read(self.journal.store), math.inf)
+
+    def _publish(self) -> None:
+        journal, records = self.journal, self.journal.read()
+        step = self.end.finished_step if self.end else 0  # that host may have been lost before the last write
+        if not step:
+            if not (leads(records) and records["start"]):  # a spare host has none
+                return
+            step = max(CheckpointStore(journal.store).valid_steps(), default=0)
+            if self.end:
+                self.end.mark_finished()
+        # The marker belongs to the last step, so a rollback to an earlier one withdraws it.
+        rollbacks = [each.machine for each in rollback_log.read_all(journal.run_dir)]
+        journal.note("stored", f"{FINISHED}{step}", astuple(OutputVersion(time.time(), step - 1, rollbacks)))
+        update_index(journal)
+        RemoteFS(self._address).write(f"{FINISHED}{step}", b"")
+
+
+def _retry(call: Callable[[], None]) -> None:
+    for delay_s in RETRY_DELAYS_S:
+        try:
+            return call()
+        except UserError:
+            raise
+        except Exception:  # the last attempt reports it
+            time.sleep(delay_s)
+    return call()

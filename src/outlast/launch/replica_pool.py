@@ -10,11 +10,12 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from outlast.errors import EXIT_FAILED, EXIT_REFUSED
+from outlast.config.rank_plan import RankPlan
+from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_REFUSED
 from outlast.launch import restart_policy
 from outlast.launch.event_loop import EventLoop
 from outlast.launch.exit_notifier import ExitNotifier
@@ -24,7 +25,7 @@ from outlast.launch.replica_process import ProcessOutput, RankProcess, ReplicaGr
 from outlast.launch.restart_policy import LaunchResult, Outcome, RestartDecision
 from outlast.launch.run_directory import RunDirectory
 from outlast.launch.traceback_dedup import ExceptionInfo
-from outlast.replication.lighthouse.hang_limits import longest_killed_s
+from outlast.replication.lighthouse.hang_limits import KILLED_BY_WATCHDOG, longest_killed_s
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
 from outlast.utils.sockets import listen
@@ -40,6 +41,7 @@ class JobSpec:
     Attributes:
         options: The launch options.
         run_dir: The run directory.
+        plan: What the ranks run, without the settings and the incarnation of their group.
         lighthouse: The lighthouse's URL.
         first: Number of this launcher's first group.
         fork_server: The fork server, which may have been started.
@@ -48,6 +50,7 @@ class JobSpec:
 
     options: LaunchOptions
     run_dir: RunDirectory
+    plan: RankPlan
     lighthouse: str
     first: int
     fork_server: ForkServerClient
@@ -67,6 +70,8 @@ class ReplicaPool:
         self.groups: list[ReplicaGroup] = []
         self.fatal_error: LaunchResult | None = None
         """The launch's result if the fork server keeps failing, so that no group can be started. Otherwise None."""
+        self.last_error = ""
+        """The error with which a group has failed last."""
         self.ending = False
         """Whether the launcher is shutting down, so that nothing is started or restarted."""
         self._loop, self._run_dir, self._job = loop, job.run_dir, job
@@ -262,9 +267,10 @@ class ReplicaPool:
                 inherited = () if member.rank else (store.fileno(),)
                 # the fork server has exited, which `_on_fork_server_message` handles
                 with contextlib.suppress(OSError):
-                    self._fork_server.fork(
-                        group.number, member.rank, group.incarnation, group.config, env(member.rank), pipe, *inherited
-                    )
+                    self._fork_server.fork(member.rank, self._plan_of(group), env(member.rank), pipe, *inherited)
+
+    def _plan_of(self, group: ReplicaGroup) -> RankPlan:
+        return replace(self._job.plan, config=group.config, incarnation=group.incarnation)
 
     def _open_pipe(self, output: ProcessOutput, fds: contextlib.ExitStack) -> int:
         """Create a pipe for a child process's output, and return its write end.
@@ -337,10 +343,15 @@ class ReplicaPool:
         self._finish_events(group)
         rank, code, detail = restart_policy.first_failure(group.exits)
         group.raised = group.member(rank).output.raised if code == EXIT_FAILED else None
+        if code in (EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING):
+            output = group.member(rank).output
+            self.last_error = detail or (output.raised.text if output.raised else output.last)
         if not group.killed:
             self._count_failure(group, code)
         decision = self._decide(group, code)
         reason = f"{decision.reason}; {detail}" if detail else decision.reason
+        if code == -signal.SIGKILL and not (detail or self._has_sent_kill(group, rank)):
+            self._loop.log(f"{group.name}: {restart_policy.UNEXPLAINED_KILL}")
         extra_fields: dict[str, Any] = {}
         if len(group.members) > 1:
             extra_fields = {"rank": rank}
@@ -352,6 +363,10 @@ class ReplicaPool:
             "died", group=group.number, pid=group.pid, code=code, restart_in=wait_s, reason=reason, **extra_fields
         )
         self._apply_decision(group, decision, reason)
+
+    def _has_sent_kill(self, group: ReplicaGroup, rank: int) -> bool:
+        """Return whether the launcher or a rank's watchdog has killed a rank, or may have."""
+        return group.killed or group.leaving or self.ending or KILLED_BY_WATCHDOG in group.member(rank).output.last
 
     def _decide(self, group: ReplicaGroup, code: int) -> RestartDecision:
         return restart_policy.after_exit(code, group.failures, chaos=group.killed)

@@ -8,6 +8,7 @@ from typing import Literal
 
 from outlast.errors import EXIT_FAILED, EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED
 from outlast.launch.traceback_dedup import ExceptionInfo
+from outlast.lifecycle.ending import LaunchResult
 
 MAX_FAILURES = 6
 """A process is no longer restarted after this many consecutive failures at the same point."""
@@ -17,6 +18,10 @@ FIRST_BACKOFF_S = 0.5
 MAX_BACKOFF_S = 30.0
 STEADY_S = 0.5
 """A lighthouse that ran for this many seconds counts as started: one that can't start exits within about 0.05 s."""
+UNEXPLAINED_KILL = (
+    "outlast didn't send that SIGKILL. If you didn't either, the host may have run out of memory: look for the "
+    "kernel's OOM killer in `dmesg`"
+)
 
 Outcome = Literal["restart", "finished", "refused", "stopped", "given up", "unsaved"]
 
@@ -29,14 +34,6 @@ class RestartDecision:
     reason: str
     restart_in_s: float | None = None
     """Seconds until the restart, or None if there is none."""
-
-
-@dataclass(frozen=True)
-class LaunchResult:
-    """The exit code of the launch, and the reason for it."""
-
-    code: int
-    reason: str
 
 
 def describe_exit(code: int) -> str:
@@ -160,22 +157,29 @@ def after_service_exit(code: int, count: int, *, chaos: bool = False) -> Restart
     return after_exit(code, FailureStreak(None, count, "at startup"), chaos=chaos)
 
 
-def end_of_run(outcomes: Iterable[Outcome]) -> LaunchResult | None:
-    """Return the launcher's exit code and reason, given each group's outcome, or None if any group will continue."""
+def end_of_run(outcomes: Iterable[Outcome], last_error: str = "") -> LaunchResult | None:
+    """Return the launcher's exit code and reason, or None if any group will continue.
+
+    Args:
+        outcomes: Each group's outcome.
+        last_error: The error with which a group has failed last, if it is known.
+    """
+    outcomes = list(outcomes)
+    is_single, logs = len(outcomes) == 1, "its log" if len(outcomes) == 1 else "the groups' logs"
     seen = set(outcomes)
     if "restart" in seen:
         return None
     if "finished" in seen:
         return LaunchResult(EXIT_OK, "finished")
     if "unsaved" in seen:
-        return LaunchResult(
-            EXIT_UNSAVED, "steps were lost because no checkpoint could be written; see the groups' logs"
-        )
+        return LaunchResult(EXIT_UNSAVED, f"a checkpoint couldn't be written or uploaded; see {logs}")
     if "given up" in seen:
-        return LaunchResult(EXIT_FAILED, "no group is left after repeated failures; see the groups' logs")
+        subject = "the group keeps failing" if is_single else "no group is left after repeated failures"
+        return LaunchResult(EXIT_FAILED, f"{subject}: {last_error}" if last_error else f"{subject}; see {logs}")
     if "stopped" in seen:
-        return LaunchResult(EXIT_STOPPED, "all groups were stopped")
-    return LaunchResult(EXIT_REFUSED, "all groups were rejected; see their logs")
+        return LaunchResult(EXIT_STOPPED, "the group was stopped" if is_single else "all groups were stopped")
+    reason = "the group was rejected; see its log" if is_single else "all groups were rejected; see their logs"
+    return LaunchResult(EXIT_REFUSED, reason)
 
 
 def check_common_error(raised: Sequence[ExceptionInfo | None]) -> LaunchResult | None:
@@ -190,20 +194,6 @@ def check_common_error(raised: Sequence[ExceptionInfo | None]) -> LaunchResult |
         return None
     subject = "all groups failed with the same error" if len(raised) > 1 else "the group failed"
     return LaunchResult(EXIT_FAILED, f"{subject} before the first step: {raised[0].text}")
-
-
-def check_unsaved_steps(committed: int, saved: int, died: Sequence[str]) -> LaunchResult | None:
-    """Return a failed launch result if a requested shutdown lost steps that no checkpoint holds, or else None.
-
-    Args:
-        committed: The highest committed step.
-        saved: The step of the newest checkpoint.
-        died: Names of the groups that failed instead of stopping gracefully.
-    """
-    if not died or saved >= committed:
-        return None
-    lost = f"steps {saved + 1}-{committed} are" if saved + 1 < committed else f"step {committed} is"
-    return LaunchResult(EXIT_UNSAVED, f"stopped, and {lost} lost: {', '.join(died)} exited before writing a checkpoint")
 
 
 def check_weights_lost(committed: int, newest_checkpoint: int | None, done: bool, run_dir: str) -> LaunchResult | None:

@@ -4,7 +4,7 @@ RUN/config.toml     the config, without the settings that differ between groups
 RUN/users/          the processes that use the directory: see `outlast.state.storage.run_lock`
 RUN/job.json        while a launcher runs: its token, lighthouse address and process id. Mode 0600
 RUN/launch.sock     while a launcher runs: the control socket for `outlast join`, `leave` and `kill`
-RUN/command.sha256  without --run-dir: a hash of the program and its arguments
+RUN/command.sha256  without --run-dir: a hash of the command; see `run_dir_choice`
 RUN/numbers.json    this launcher's group numbers, if a standalone lighthouse assigned them
 RUN/machines/       multi-host discovery: see `multinode.discovery`. Each launcher then has its own job file and
                     socket, named after its host and first group: `job-HOST.g100.json`, `launch-HOST.g100.sock`.
@@ -13,10 +13,8 @@ RUN/logs/           the output of each process
 """
 
 import contextlib
-import hashlib
 import json
 import re
-import shlex
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,8 +26,8 @@ from outlast.errors import StorageError
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import CONFIG
 from outlast.state.storage.run_lock import LockHolder, RunLock
-from outlast.utils.atomic_fs import sweep, write_atomic
-from outlast.utils.log import logger
+from outlast.utils import bounded_json
+from outlast.utils.atomic_fs import refresh, sweep, write_atomic
 from outlast.utils.rank_env import SchedulerTask
 
 
@@ -59,19 +57,25 @@ def make_run_dir(given: str, config_file: str | None, keeps_saves: bool = True, 
     return path.absolute()
 
 
-def point_to_unfinished_run(new: Path, command: str) -> None:
-    """Record the command of a new run directory, and warn if a run beside it has that command and can be resumed."""
-    digest = hashlib.sha256(command.encode()).hexdigest()  # the arguments may contain secrets
-    with contextlib.suppress(OSError):
-        files = [file for file in new.parent.glob("*/command.sha256") if file.read_text() == digest]
-        (new / "command.sha256").write_text(digest)
-        unfinished = [file.parent for file in files if not checkpoint_files.done_marker(file.parent)]
-        step, run = max(((checkpoint_files.newest_unverified_step(run), run) for run in unfinished), default=(0, new))
-        if step:
-            logger.warning(
-                "outlast launch: warning: starting over, although this command has an unfinished run with a checkpoint "
-                f"of step {step}: to resume that, add --run-dir {shlex.quote(str(run))}"
-            )
+SCRIPT_END = Path("after_training", "done.json")
+"""The file in a run directory with the step and time at which a group last left the code after that run's training."""
+
+
+def script_outcome(run_dir: Path, since_s: float, step: int | None = None) -> str:
+    """Return how a group has left the code after a run's training: "done", "continued" with another training, or "".
+
+    Args:
+        run_dir: The run directory.
+        since_s: The Unix time before which a record doesn't count.
+        step: The step after which that code must have run, if it is known.
+    """
+    refresh((run_dir / SCRIPT_END).parent)
+    try:
+        record = bounded_json.load(run_dir / SCRIPT_END)
+        is_current = record["time_s"] >= since_s and step in (None, record["step"])
+        return str(record.get("outcome", "done")) if is_current else ""
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""
 
 
 @dataclass(frozen=True)

@@ -1,13 +1,12 @@
 """Runs a user's training script or module as one rank of a replica group, the way that `python` would run it."""
 
 import functools
-import json
 import os
 import signal
 import socket
 import threading
-import traceback
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +14,7 @@ import torch
 
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
-from outlast.config.script_options import ScriptOptions
-from outlast.config.settings import config_from_dict
+from outlast.config.rank_plan import RankPlan
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_FAILED_AFTER_TRAINING,
@@ -45,44 +43,39 @@ from outlast.utils.rank_env import STORE, STORE_FD, UNDER_TORCHRUN, RankEnv, tor
 from outlast.utils.shutdown import shut_down
 from outlast.utils.signals import SignalRelay
 from outlast.utils.sockets import listen, serve_store
-from outlast.utils.user_program import JOURNAL, PROGRAM, Program
+from outlast.utils.user_program import Program, print_program_traceback
 
 _stores: list[object] = []
 """The rendezvous store, which serves for as long as it is referenced."""
 
 
-def run_script(values: dict[str, Any], incarnation: str) -> int:
-    """Run the launcher's program, given its settings as JSON, and return the exit code. `SystemExit` propagates."""
-    config = config_from_dict(Settings, values)
-    launch_context.holds_run_lock = True
-    if JOURNAL in os.environ:
+def run_script(plan: RankPlan) -> int:
+    """Run a plan's program as one rank of a replica group, and return the exit code. `SystemExit` propagates."""
+    launch_context.adopt(plan)
+    if plan.outputs:
         from outlast.launch.unmodified.output_watch import watch_outputs  # only a run with a store loads its code
 
         watch_outputs()
+    start_heartbeat(plan.config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
     try:
-        return run_rank(config, incarnation, Program.from_dict(json.loads(os.environ[PROGRAM])))
+        return run_program(plan, functools.partial(prepare_script, plan))
     except SystemExit as e:
-        if launch_context.has_finished and e.code == EXIT_STOPPED:
+        if plan.placement and launch_context.has_finished and e.code == EXIT_STOPPED:
             return -signal.SIGTERM  # unless the whole launch is stopping, a restart completes the rest of the script
         raise
 
 
-def run_rank(config: Settings, incarnation: str, program: Program) -> int:
-    """Run a program as one rank of a replica group, and return the exit code."""
-    start_heartbeat(config.fault_tolerance, RankEnv.from_env())  # first: it forks, which is unsafe with threads
-    prepare = functools.partial(prepare_script, program, config, ScriptOptions.from_env())
-    return run_program(config, incarnation, program, prepare)
-
-
-def run_program(config: Settings, incarnation: str, program: Program, prepare: Callable[[], AfterTraining]) -> int:
-    """Set up this process as a rank, call `prepare`, run the program, and return the exit code."""
+def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
+    """Set up this process as a rank, call `prepare`, run the plan's program, and return the exit code."""
+    config, program = plan.config, plan.program
+    assert program
     rank_env = RankEnv.from_env()
     os.environ["OUTLAST_GROUP"] = str(config.fault_tolerance.replica_id or 0)
     torch.set_num_threads(config.training.threads or 1)
     retain_freed_memory()
-    launch_context.config, launch_context.incarnation = configure_network(config, rank_env), incarnation
+    launch_context.adopt(replace(plan, config=configure_network(config, rank_env)))
     if UNDER_TORCHRUN not in os.environ:
-        num_gpus = ScriptOptions.from_env().gpus_per_rank or 1
+        num_gpus = plan.options.gpus_per_rank or 1
         if rank_env.size == 1:
             restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance), num_gpus)
         elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
@@ -142,7 +135,7 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
                     f'{os.environ.get("CUDA_VISIBLE_DEVICES")}): use "cuda" without an index, or pass --gpus-per-rank N'
                 ) from None
             raise
-        traceback.print_exc()
+        print_program_traceback(e)
         if message := nondeterminism_message(e):
             report_exit(message)
         code = EXIT_FAILED_AFTER_TRAINING

@@ -16,7 +16,7 @@ from outlast.api.training_run import Run
 from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for, package_of
-from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, share_versions, switch_version
+from outlast.lightning.local_logs import LOCAL_LOGGERS, continue_csv, csv_restorer, share_versions, switch_version
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
 
@@ -53,6 +53,8 @@ class LeaderRole:
         self._buffered: list[Callable[[], None]] = []
         self._new_dirs: dict[int, Path] = {}
         """Logger index -> the directory that this `fit` creates for it."""
+        self._earlier_logs: list[Callable[[], bool]] = []
+        """For each logger, restores the file that it had before this `fit`, and returns whether there was one."""
         self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
         self._is_leader_group = not launch_context.is_launched
         self._until_elected = ExitStack()
@@ -64,6 +66,7 @@ class LeaderRole:
         if not launch_context.is_launched:
             local = {i: Path(logger.log_dir) for i, logger in enumerate(loggers) if inherits(logger, LOCAL_LOGGERS)}
             self._new_dirs = {i: log_dir for i, log_dir in local.items() if not log_dir.exists()}
+            self._earlier_logs = [*map(csv_restorer, loggers)]
             yield
             return
         share_versions(loggers)
@@ -104,6 +107,8 @@ class LeaderRole:
                 if log_dir := self._new_dirs.pop(i, None):  # it holds only the hyperparameters
                     shutil.rmtree(log_dir, ignore_errors=True)
                 switch_version(logger, values[str(i)])
+                continue_csv(package_of(self._trainer), logger)
+            elif self._is_leader and self._earlier_logs and self._earlier_logs[i]():
                 continue_csv(package_of(self._trainer), logger)
             switch_version(logger, values[str(i)])
 

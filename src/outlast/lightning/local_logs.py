@@ -1,9 +1,8 @@
 """Makes every process continue the CSV and TensorBoard logs of a run's first. Uses private names of Lightning."""
 
 import csv
-import os
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from importlib import import_module
 from pathlib import Path
@@ -16,7 +15,6 @@ from outlast.lightning.hooks import inherits
 from outlast.state.fingerprint.hyperparameters import short_hash
 from outlast.state.storage.script_start import first_value
 from outlast.utils.patching import replaced
-from outlast.utils.user_program import LAUNCHED_AT
 
 LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 
@@ -41,7 +39,7 @@ def switch_version(logger: Any, version: object) -> None:
         writer.close()
         logger._experiment = None
     with suppress(OSError):  # a peer may have picked the same directory
-        if all(file.stat().st_mtime > float(os.environ.get(LAUNCHED_AT, "inf")) for file in own.iterdir()):
+        if all(launch_context.plan.is_during_launch(file.stat().st_mtime) for file in own.iterdir()):
             (restarts := Path(logger.log_dir, "_restarts")).mkdir(parents=True, exist_ok=True)
             own.rename(restarts / f"{own.name}.{uuid.uuid4().hex[:8]}")
 
@@ -52,6 +50,26 @@ def continue_csv(root: str, logger: Any) -> None:
         hparams, logger._experiment = getattr(logger._experiment, "hparams", {}), None
         with keeping_csv_files(root):
             logger.experiment.hparams = hparams
+
+
+def csv_restorer(logger: Any) -> Callable[[], bool]:
+    """Return a function that puts back the rows which a `CSVLogger`'s file has now, and returns whether it has any.
+
+    Lightning deletes that file when `fit` begins, before it is known whether a run resumes. The function works once.
+    """
+    file, rows = Path(), b""
+    if inherits(logger, ["CSVLogger"]):
+        with suppress(OSError):
+            rows = (file := Path(logger.log_dir, "metrics.csv")).read_bytes()
+
+    def restore() -> bool:
+        nonlocal rows
+        earlier, rows = rows, b""
+        if earlier:
+            file.write_bytes(earlier)
+        return bool(earlier)
+
+    return restore
 
 
 def keeping_csv_files(root: str) -> AbstractContextManager[None]:

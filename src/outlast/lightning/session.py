@@ -4,6 +4,7 @@ A step is committed when the loop fetches the first batch of the next one. So it
 optimizer: schedulers, callbacks, validation, and the hooks at the end of an epoch and the start of the next.
 """
 
+import math
 import os
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
@@ -91,6 +92,7 @@ class Session:
             )
         )
         record_program()
+        self._run.expect_evaluations(self._next_validation)
         if launch_context.is_semi_sync and trainer.enable_validation:
             (shared := self._run.shared_weights).expect_evaluation()
             # A checkpoint has the weights that its metrics describe.
@@ -152,6 +154,15 @@ class Session:
         if filepath != self._trainer._checkpoint_connector.hpc_save_path(self._trainer.default_root_dir):
             self._run.request_checkpoint()
             save(filepath, *args, **kwargs)
+
+    def _next_validation(self, step: int) -> int:
+        """Return the step after which Lightning validates next, given the one that has just been made, or 0."""
+        trainer, progress = self._trainer, self._loop.epoch_loop.batch_progress
+        interval = trainer.val_check_batch if trainer.enable_validation else None
+        if not isinstance(interval, int) or interval < 1:  # a time, or a stream of unknown length
+            return 0
+        done = progress.total.ready if trainer.check_val_every_n_epoch is None else progress.current.ready
+        return step + math.ceil((interval - done % interval) / self._num_microbatches)
 
     def _next_step(self) -> None:
         self._window: Window | None = None

@@ -7,7 +7,6 @@ ranks agree on each outcome before the protocol sees it.
 # pyright: reportIncompatibleVariableOverride=false
 
 import math
-import os
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -20,6 +19,7 @@ import torch
 import xxhash
 
 from outlast.config import lighthouse_address
+from outlast.config.launch_context import launch_context
 from outlast.config.timeouts import Timeouts
 from outlast.engine.core import Engine
 from outlast.engine.interfaces import Coordinator
@@ -52,7 +52,6 @@ from outlast.state.checkpoint.state_dict import copy_state, fast_digest
 from outlast.state.storage.checkpoint_files import checkpoints_dir, is_complete
 from outlast.utils.atomic_fs import writer_progress
 from outlast.utils.background import run_briefly
-from outlast.utils.rank_env import POOL_HOST
 
 if TYPE_CHECKING:
     from outlast.semisync.strategy import RoundTotals, SemiSync
@@ -129,8 +128,8 @@ class ReplicatedCoordinator(Coordinator):
         return self.replica is not None and self.replica.is_leader
 
     @property
-    def is_directory_leader(self) -> bool:
-        return self.replica is not None and self.replica.leads_run_dir
+    def writes_checkpoints(self) -> bool:
+        return self.replica is not None and (self.replica.is_leader or self.replica.leads_run_dir)
 
     @property
     def final_leader(self) -> int | None:
@@ -178,6 +177,13 @@ class ReplicatedCoordinator(Coordinator):
         is_fit = self.is_leader or (is_verified and self.engine.sync.is_synchronous)
         return not is_fit or (self.ranks.rank == 0 and bool(run_briefly(self.has_live_peers, self.timeouts.heartbeat)))
 
+    def is_serving_state(self) -> bool:
+        return self.replica is not None and isinstance(self.recovery, Recovery) and self.recovery.is_serving_state()
+
+    def on_store_outage(self) -> None:
+        if launch_context.plan.is_in_pool:  # where this group may wait long, and only one host finishes in any case
+            self.heartbeat.stop("its store is unavailable")
+
     def report_update(self, plan: StepPlan) -> None:
         assert self.replica is not None
         values = [*plan.update_values.items()]
@@ -191,7 +197,11 @@ class ReplicatedCoordinator(Coordinator):
         engine, plan = self.engine, self._plan
         if len(plan.active) == 1:
             return True
-        tensors, leader, buffer = engine.replicated_tensors(), plan.active.index(plan.leader), engine.checkpoints.buffer
+        tensors, leader, buffer = (
+            engine.replicated_tensors(),
+            plan.active.index(plan.leader),
+            engine.checkpoints.writer.buffer,
+        )
         own, result = int(self._hash_state()[:15], 16), None
         if self.position[1] > 1:
             result = self.exchange(
@@ -272,7 +282,7 @@ class ReplicatedCoordinator(Coordinator):
             elif plan.totals:
                 self._result = self.after_update(plan)
         is_finished = engine.step == engine.total_steps
-        if is_finished and engine.config.checkpoint.enable and (self.is_leader or self.is_directory_leader):
+        if is_finished and engine.config.checkpoint.enable and self.writes_checkpoints:
             self.perform(effects.SaveCheckpoint())  # now, because the user's code after the loop may change the model
         if engine.has_next_step():
             engine.stop.requested = True  # the peers have finished without this group
@@ -494,18 +504,17 @@ class ReplicatedCoordinator(Coordinator):
                     return self._hash_state() if always or checkpoints.is_due(engine.step) else ""
             case effects.SaveCheckpoint():
                 with self.heartbeat.phase(self.timeouts.phase):
-                    writes = self.is_leader or self.is_directory_leader
-                    checkpoints.maybe_save(engine.step, writes, engine.checkpoint_state, verified=True)
+                    checkpoints.maybe_save(engine.step, self.writes_checkpoints, engine.checkpoint_state, verified=True)
             case effects.SharesRunDir(members):
                 return self.ranks.first(any(has_events(engine.run_dir, member) for member in members))
             case effects.ScanCheckpoints():
                 with self.heartbeat.phase(self.timeouts.phase):
-                    newest = checkpoints.newer_step(engine.step)
+                    newest = checkpoints.loader.newer_step(engine.step)
                 return effects.CheckpointScan(
                     newest, self.ranks.first(bool(writer_progress(checkpoints_dir(engine.run_dir))))
                 )
             case effects.FindCheckpoints(steps):
-                return checkpoints.newest_until(steps) if self.ranks.rank == 0 else ()
+                return checkpoints.loader.newest_until(steps) if self.ranks.rank == 0 else ()
             case effects.Sleep(seconds):
                 time.sleep(seconds)
             case effects.SetAway(reason):
@@ -553,9 +562,10 @@ class ReplicatedCoordinator(Coordinator):
         """Return the time, and whether the group must stop or the run is done, as agreed between the ranks."""
         engine, stop = self.engine, self.engine.stop
         status = [time.monotonic(), stop.requested, stop.must_abandon_step(), self.ranks.rank == 0 and engine.is_done()]
-        status.append(engine.checkpoints.stored_step > engine.step)
+        status.append(engine.checkpoints.loader.stored_step > engine.step)
         clocks, stopping, late, done, overtaken = zip(*self.ranks.all(status), strict=True)
-        return effects.Status(clocks[0], any(stopping), any(late), done[0], engine.checkpoints.durable, overtaken[0])
+        saved_step, digest = engine.checkpoints.saved_step, engine.digests.get(engine.step, "")
+        return effects.Status(clocks[0], any(stopping), any(late), done[0], saved_step, overtaken[0], digest)
 
     def _reduce(self, effect: effects.AllReduce) -> effects.AllReduced | Failed:
         began_at = time.perf_counter()
@@ -565,7 +575,7 @@ class ReplicatedCoordinator(Coordinator):
         # Without this group's time, a restarted peer doesn't warn again.
         took_us = 0 if self._warnings.warned_of_exchange else round(1e6 * seconds_since(began_at))
         self.totals, self._previous_lineage, by_tensor = result, self._protocol.lineage, dict[str, str]()
-        self.engine.checkpoints.awaits_peers = self.replica is not None and self.replica.needs_verification
+        self.awaits_verification = self.replica is not None and self.replica.needs_verification
         seal, step_hash = self.recovery.hash_step(self._protocol.step, result.hash, result.seal, by_tensor)
         self._gradient_hash = mean_gradient_hash(step_hash.split()[::2])  # the others hash the state
         if not has_custom_update(self.engine):  # which `report_update` hashes
@@ -576,7 +586,7 @@ class ReplicatedCoordinator(Coordinator):
     def _hash_state(self) -> str:
         by_tensor, began_at = dict[str, str](), time.perf_counter()
         state_hash = fast_digest(self.engine.replicated_tensors(), self.ranks, by_tensor)
-        self.engine.checkpoints.hash_s = 2 * seconds_since(began_at)  # to announce a checkpoint, and to verify it
+        self.hash_s = 2 * seconds_since(began_at)  # to announce a checkpoint, and to verify it
         self._publish_tensor_hashes(by_tensor)
         return state_hash
 
@@ -663,7 +673,6 @@ class ReplicatedCoordinator(Coordinator):
         self.recovery, self.items = links.recovery, links.items
         self.quorums = QuorumClient(engine, self.name, self.lighthouse, links, self.heartbeat, timeouts)
         self._away = ExitStack()
-        engine.checkpoints.on_store_outage = self._leave_end_to_others
         set_hang_limits(engine, self.name, self.heartbeat, timeouts)
 
         window = dict(self._history.window)
@@ -678,7 +687,7 @@ class ReplicatedCoordinator(Coordinator):
         compares_updates = has_custom_update(engine)
         protocol = StepStateMachine(rules, max(window), window, work=engine.sync.work, custom_loop=compares_updates)
         logged = {entry.machine: entry.step for entry in rollback_log.read_all(engine.run_dir)}
-        logged = engine.checkpoints.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
+        logged = engine.checkpoints.loader.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
         protocol.load_history(self._history, self._changed_at, logged)
         self.replica = replica = Replica(protocol, timeouts.quorum_request)
         if (step := max(engine.step, rules.floor)) < engine.total_steps:
@@ -686,10 +695,6 @@ class ReplicatedCoordinator(Coordinator):
         else:
             self.heartbeat.start(self.name)
         return replica
-
-    def _leave_end_to_others(self) -> None:
-        if POOL_HOST in os.environ:  # where this group may wait long, and only one host finishes in any case
-            self.heartbeat.stop("its store is unavailable")
 
     def _warm_up(self, step: int) -> None:
         """Compute a first microbatch, which may be slow, before any peer depends on this group."""

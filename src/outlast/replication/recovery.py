@@ -55,11 +55,10 @@ class Recovery(StateLoader):
         self._server, self._has_left = server, has_left
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
         self._keeps_last_update = has_custom_update(engine)
-        self._buffer = engine.checkpoints.buffer
+        self._buffer = engine.checkpoints.writer.buffer
         self._buffer.reserve(shard_bytes(engine.tensors()))
         last_update = HostBuffer(self._ranks.device) if self._keeps_last_update else None
         self._cache = SnapshotCache(server, self._buffer, timeouts.phase, last_update, not engine.sync.is_synchronous)
-        engine.checkpoints.is_serving_state = partial(self._cache.is_serving_state, timeouts.exchange)
         self._has_updated = self._keeps_update = False
         self._serves_unsharded = False
         """Whether the lagging groups have another number of ranks."""
@@ -69,6 +68,10 @@ class Recovery(StateLoader):
     def first_kept_step(self) -> int | None:
         """The first step whose update is cached for peers to replay, or None."""
         return self._cache.cached_from
+
+    def is_serving_state(self) -> bool:
+        """Return whether a peer still needs the copy of the state in this rank's host buffer."""
+        return self._cache.is_serving_state(self._timeouts.exchange)
 
     def close(self, timeout_s: float) -> None:
         """Stop serving, once the peers' downloads have ended or the time is up."""

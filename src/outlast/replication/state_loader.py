@@ -74,7 +74,7 @@ class StateLoader(ABC):
         with self._heartbeat.phase(self._timeouts.phase):
             engine.state.load(stored)
         engine.discard()
-        engine.step = request.step
+        engine.jump_to(request.step)
         engine.load_metadata(fetched.metadata)
         return self._result(fetched, began_at)
 

@@ -463,7 +463,8 @@ class SemiSync(SyncStrategy):
                 f"{self._microbatch_samples}: expected the same training.local_batch_size"
             )
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
-        self.round, self._engine.step = int(metadata["round"]), self.work.step
+        self.round = int(metadata["round"])
+        self._engine.jump_to(self.work.step)
         self._is_new = True
         if self.clock:
             self.clock.step = int(metadata.get("loop_step", self.work.step))  # missing in older checkpoints

@@ -8,6 +8,7 @@ from pathlib import Path
 from outlast.config.launch_context import training_location
 from outlast.config.store_urls import check_store
 from outlast.errors import EXIT_FAILED, EXIT_OK, UserError, report_exit
+from outlast.state.outputs.index import OutputIndex, describe_lost, pending_rollbacks
 from outlast.state.outputs.selection import APPENDED, FINISHED, PARTIAL
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore
@@ -33,6 +34,8 @@ def download_command(args: Sequence[str]) -> int:
         raise UserError(f"{directory} already exists: expected a new or empty directory")
     with explain_read_errors(store.address):
         steps, stored = store.valid_steps(), {name.removeprefix("outputs/") for name in remote.files("outputs")}
+        index, rollbacks = OutputIndex.read(store.address), store.rollbacks()
+        stored -= index.discarded(stored, pending_rollbacks(store.address, rollbacks)).keys()
     if not (steps or stored):
         raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
     if wants_weights and run_briefly(CheckpointStore(later := training_location(store.address, 2)).valid_steps):
@@ -59,6 +62,9 @@ def download_command(args: Sequence[str]) -> int:
             + ", whose weights --weights fetches" * bool(steps and not wants_weights)
             + "; if no host is running, repeat the launch"
         )
+    if not wants_weights and (lost := index.missing(rollbacks, newest)):
+        logger.warning(describe_lost(lost))
+        return EXIT_FAILED
     return EXIT_OK if is_finished or wants_weights else EXIT_FAILED
 
 

@@ -272,7 +272,7 @@ class Trainer(ReleasedTrainerApi):
         engine, config = self._outlast_engine, self.config
         if config.checkpoint.enable:
             self.resume()
-            engine.checkpoints.check_disk_space(self.state())
+            engine.check_disk_space(self.state())
         self.write_config()
         has_builtin_schedule = type(self).learning_rate is Trainer.learning_rate
         is_first_group = self.events.common.get("group", 0) == 0

@@ -29,7 +29,7 @@ from outlast.parallel.devices import pick_device, set_numerics
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
-from outlast.trainer.loader import config_from_json, load_trainer
+from outlast.trainer.loader import load_trainer
 from outlast.utils.cpu_cores import usable_cores
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
@@ -111,11 +111,6 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         events.emit("exit", code=code, step=trainer.step if trainer else 0, reason=reason)
         events.close()
     return code
-
-
-def run_forked_rank(values: dict[str, Any], incarnation: str) -> int:
-    """Train in a rank that the launcher has started, given its config as JSON, and return the exit code."""
-    return run_rank(config_from_json(values), incarnation)
 
 
 def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:

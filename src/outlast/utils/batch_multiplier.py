@@ -6,7 +6,7 @@ from outlast.errors import ConfigError
 from outlast.utils.startup_notices import IDLE_GROUPS
 
 BATCH_MULTIPLIER = "OUTLAST_BATCH_MULTIPLIER"
-"""Environment variable in which the launcher passes the multiplier to its ranks."""
+"""Environment variable that holds the multiplier in a rank and its child processes."""
 DATA_PARALLEL = "OUTLAST_DATA_PARALLEL"
 """The same for `--data-parallel`."""
 

@@ -1,6 +1,7 @@
 """Formatting of durations, counts and JSON values for reports."""
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 
@@ -23,3 +24,9 @@ def to_jsonable(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [to_jsonable(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def join_some(names: Sequence[str], limit: int = 5) -> str:
+    """Return the first of some names, and the number of the others."""
+    others = f" and {len(names) - limit:,} more" if len(names) > limit else ""
+    return ", ".join(names[:limit]) + others

@@ -21,6 +21,9 @@ OTHER_SHARES = "notice: from now on, gradients are added as by"
 LARGE_SUMS = "notice: exact accumulation takes"
 NO_TRITON = "outlast: Triton can't run here"
 OTHER_ARGUMENTS = "warning: the script's arguments differ from the run's in"
+ALREADY_FINISHED = "notice: the run is already finished"
+EDITED_SINCE_FINISHED = "warning: the code in"
+MISSING_OUTPUTS = "warning: the store lacks the newest version of"
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
 
@@ -30,4 +33,5 @@ def is_startup_notice(line: str) -> bool:
     starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
     warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON, OTHER_ARGUMENTS, UNSEEN_GPU
     rounding = NO_SHARES, OTHER_SHARES, LARGE_SUMS, OTHER_KERNELS, NO_BENCHMARK
-    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *rounding))
+    resumes = ALREADY_FINISHED, EDITED_SINCE_FINISHED, MISSING_OUTPUTS
+    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *rounding, *resumes))

@@ -8,6 +8,7 @@ import runpy
 import shutil
 import sys
 import sysconfig
+import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,12 +19,6 @@ from typing import Any
 
 from outlast.errors import ConfigError
 
-PROGRAM = "OUTLAST_SCRIPT"
-"""Environment variable in which the launcher passes `Program.to_dict()` to its ranks, as JSON."""
-LAUNCHED_AT = "OUTLAST_LAUNCHED_AT"
-"""Environment variable with the Unix time at which the launcher started, if it runs all groups of the job."""
-JOURNAL = "OUTLAST_OUTPUTS"
-"""Environment variable in which the launcher describes its `Journal`, if it copies outputs."""
 MODULE_FLAGS = ("-m", "--module")
 _started: dict[str, Any] = {}
 
@@ -54,7 +49,7 @@ class Program:
         return {"script": [self.target, *self.args]} | ({"module_root": self.module_root} if self.module_root else {})
 
     def to_json(self) -> str:
-        """Return the program as JSON, for the environment variable through which the launcher passes it to ranks."""
+        """Return the program as JSON, by which two commands can be compared."""
         return json.dumps(self.to_dict())
 
     def find_script(self) -> Path:
@@ -136,6 +131,15 @@ class Program:
                 return
             main.update(__file__=self.target, __cached__=None, __loader__=SourceFileLoader("__main__", self.target))
             exec(compile(Path(self.target).read_bytes(), self.target, "exec"), main)
+
+
+def print_program_traceback(error: BaseException) -> None:
+    """Print an exception as `python` would: without the frames through which outlast has started the program."""
+    first = entry = error.__traceback__
+    while entry and entry.tb_frame.f_code is not Program.run.__code__:
+        entry = entry.tb_next
+    in_program = entry.tb_next if entry else None
+    traceback.print_exception(type(error), error, in_program or first)
 
 
 def note_start(program: Program | None = None) -> None:

@@ -33,6 +33,7 @@ def test_ranks_are_killed_at_any_moment_and_then_an_entire_group(tmp_path: Path)
 
 
 @pytest.mark.parametrize("repetition", range(by_check(2, full=20)))
+@pytest.mark.timing
 def test_groups_that_start_together_share_the_first_step(tmp_path: Path, repetition: int) -> None:
     run = Launch(tmp_path / "run", 2, ranks=2, training__steps=5, fault_tolerance__detection=4.0)
     run.same_bits(training__steps=5)

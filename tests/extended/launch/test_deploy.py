@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import uuid
 import venv
 from collections.abc import Iterator, Sequence
@@ -17,6 +18,7 @@ from typing import Any
 import hosts
 import psutil
 import pytest
+from cases import in_full
 from metadata_server import AWS_NOTICE, MetadataServer
 from remote_stores import bucket, server  # noqa: F401 (fixtures)
 from runs import Process, Shell, end_all, eventually
@@ -45,6 +47,17 @@ def wait_for_commit(folder: Path, processes: Sequence[Process], after: int = 0) 
         return next((e["step"] for e in commits(folder) if e["step"] > after and len(e["by"]) == len(processes)), None)
 
     return eventually(step, f"a commit of {len(processes)} groups after step {after}")
+
+
+BASES = ["with the dependencies", *in_full("empty")]
+
+
+def create_environment(directory: Path, base: str) -> None:
+    """Create a virtual environment. Unless it is empty, it sees this one's packages, which saves their installation."""
+    venv.create(directory, with_pip=True)
+    if base != "empty":
+        (packages,) = directory.glob("lib/python*/site-packages")
+        (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
 
 
 # --- Kubernetes ------------------------------------------------------------------------------------
@@ -164,11 +177,14 @@ def test_task_prepares_the_corpus_and_trains(tmp_path: Path, bucket: str) -> Non
 
 
 @pytest.mark.timeout(1800)
-def test_task_installs_from_an_upload_without_symlinks(tmp_path: Path, bucket: str) -> None:  # noqa: F811
+@pytest.mark.parametrize("base", BASES)
+def test_task_installs_from_an_upload_without_symlinks(base: str, tmp_path: Path, bucket: str) -> None:  # noqa: F811
     workdir = copy_clone(tmp_path / "sky_workdir")
     for link in [path for path in workdir.rglob("*") if path.is_symlink()]:
         link.unlink()
     venv.create(tmp_path / "sky-user-env", with_pip=True)
+    if base != "empty":
+        create_environment(tmp_path / "outlast-env", base)
     env = os.environ | {
         "HOME": str(tmp_path),
         "PATH": f"{tmp_path}/sky-user-env/bin:{os.environ['PATH']}",
@@ -184,9 +200,10 @@ def test_task_installs_from_an_upload_without_symlinks(tmp_path: Path, bucket: s
 
 def test_task_matches_the_skypilot_schema(tmp_path: Path) -> None:
     """Install SkyPilot separately, because its pins conflict with ours."""
-    venv.create(tmp_path / "env", with_pip=True)
+    venv.create(tmp_path / "env")
     python = tmp_path / "env/bin/python"
-    subprocess.run([python, "-m", "pip", "install", "--quiet", "--no-compile", "skypilot==0.14.1"], check=True)
+    uv = pytest.importorskip("uv").find_uv_bin()
+    subprocess.run([uv, "pip", "install", "--quiet", "--python", python, "skypilot==0.14.1"], check=True)
     validate = f"""
 import json, jsonschema
 from sky.utils import schemas
@@ -204,10 +221,11 @@ jsonschema.validate(task["resources"], schemas.get_resources_schema())
 
 
 @pytest.mark.timeout(1800)
-def test_dockerfile_installs_from_its_build_context(tmp_path: Path) -> None:
+@pytest.mark.parametrize("base", BASES)
+def test_dockerfile_installs_from_its_build_context(base: str, tmp_path: Path) -> None:
     """Run the image's pip steps and its default command, with a new virtual environment as the base image."""
     context = build_context(copy_clone(tmp_path / "clone"))
-    venv.create(tmp_path / "env", with_pip=True)
+    create_environment(tmp_path / "env", base)
     env = os.environ | {"PATH": f"{tmp_path}/env/bin:{os.defpath}", "TORCH_INDEX_URL": ""}
     for step in re.findall(r"^RUN (pip .*)", DOCKERFILE, re.MULTILINE):
         subprocess.run(["sh", "-c", step], cwd=context, env=env, check=True)

@@ -88,7 +88,7 @@ def test_a_new_host_heals_without_a_download_and_finishes_if_the_leader_is_lost_
     eventually(lambda: "saving the model" in first.shell.output(), "the leader is past the loop", 120)
     assert "saving the model" not in second.shell.output()
     first.signal(signal.SIGKILL)
-    assert second.shell.end() == 0 and "in place of g0" in second.shell.output(), second.shell.output()
+    assert second.shell.end() == 0 and "in place of the leader" in second.shell.output(), second.shell.output()
     assert (tmp_path / "store/outputs/model.txt").read_text() == (second.disk / "model.txt").read_text()
     assert [*(tmp_path / "store/outputs/_finished").iterdir()]
 

@@ -113,7 +113,7 @@ def test_the_wheel_prepares_survives_a_kill_and_exports(versions: str, venv: Pat
             pytest.skip("old releases have no wheels for new Python versions")
         pins = [f"{r.name}=={lower_bound(r)}" for r in BASE if lower_bound(r)]
         pins = [pin for pin in pins if not pin.startswith("protobuf")]  # grain needs a newer one
-    run(venv / "pip", "install", "--quiet", build_wheel(venv / "pip", tmp_path), *pins, cwd=tmp_path)
+    run(venv / "pip", "install", "--quiet", "--no-compile", build_wheel(venv / "pip", tmp_path), *pins, cwd=tmp_path)
 
     def outlast(*args: str) -> str:
         return run(venv / "outlast", *args, cwd=tmp_path)

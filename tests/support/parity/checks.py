@@ -48,7 +48,7 @@ def record(program: Program, folder: Path, recorder: Recorder | None = None) -> 
     recorder = recorder or Recorder()
     try:
         with (
-            mock.patch("outlast.state.checkpoint.manager.LAST_TRIES_S", ()),  # don't retry a checkpoint that fails
+            mock.patch("outlast.lifecycle.ending.LAST_TRIES_S", ()),  # don't retry a checkpoint that fails
             mock.patch.object(launch_context, "shares", (program.shares, 1)),  # as on that many groups
         ):
             frontend_of(program).train(program, recorder, folder)

@@ -14,6 +14,7 @@ from typing import Any
 from unittest import mock
 
 from outlast.config.launch_context import LaunchContext
+from outlast.config.rank_plan import RankPlan
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
 from outlast.replication.protocol import effects
@@ -140,6 +141,6 @@ class InProcessHeal:
             stack.enter_context(mock.patch("outlast.engine.factory.LocalCoordinator", build))
             if "outlast.lightning.session" in sys.modules:  # it exchanges the batches' effects only when launched
                 stack.enter_context(
-                    mock.patch("outlast.lightning.session.launch_context", LaunchContext(incarnation="life"))
+                    mock.patch("outlast.lightning.session.launch_context", LaunchContext(RankPlan(incarnation="life")))
                 )
             yield

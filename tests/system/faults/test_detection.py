@@ -231,7 +231,7 @@ def assert_only_the_hung_group_was_restarted(run: BaseLaunch) -> None:
     (died,) = (e for e in events if e["kind"] == "died" and e["code"])
     assert (died["group"], died["code"]) == (1, -signal.SIGKILL)
     assert re.search(
-        r"\[g1\] outlast: a microbatch has run for .* took over its work, so .* killed as hung", run.output()
+        r"\[g1\] outlast: watchdog: a microbatch has run for .* took over its work, so .* killed as hung", run.output()
     )
     causes = {e["cause"] for e in events if e["kind"] == "retry" and e["step"] == 9 and e["group"] != 1}
     assert f"g1: {LATE}" in causes

@@ -24,6 +24,7 @@ from torch import nn
 
 import outlast
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.config.script_settings import load_script_settings
 from outlast.config.settings import Settings, with_values
 from outlast.config.validation import check_settings
@@ -65,7 +66,7 @@ def train(flags: str, steps: int = STEPS, scale: float = 1.0, at_step: Callable[
     code, seen, options = EXIT_OK, [], {"microbatches": 3, "seed": 0, "check": False, "untracked": ["*"]}
     try:
         with (
-            mock.patch.multiple(launch_context, config=config, has_begun=False, has_finished=False),
+            mock.patch.multiple(launch_context, plan=RankPlan(config), has_begun=False, has_finished=False),
             outlast.run("unused", model, optimizer, steps=steps, **options) as run,
         ):
             for step in run:

@@ -14,12 +14,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from cases import in_release
 
+from outlast.config import FaultToleranceSettings
+from outlast.config.rank_plan import RankPlan
 from outlast.events import read_events
 from outlast.launch.console import Screen
 from outlast.launch.event_loop import EventLoop
@@ -36,8 +40,8 @@ from outlast.config.settings import config_from_dict
 from outlast.events import EventLog, last_commit
 from outlast.trainer.config import Config
 
-def run_rank(values, life):
-    config = config_from_dict(Config, values)
+def run_rank(plan):
+    config, life = config_from_dict(Config, plan["config"]), plan["incarnation"]
     group, run = config.fault_tolerance.replica_id, Path(config.job.run_dir)
     assert os.environ["OUTLAST_TOKEN"]
     print("voil\\xe0")
@@ -70,8 +74,8 @@ def run_rank(values, life):
     sys.stdout.write(f"last step {step}")
     return 143 if stopping else 0
 
-def echo(values, life):
-    config = config_from_dict(Config, values)
+def echo(plan):
+    config, life = config_from_dict(Config, plan["config"]), plan["incarnation"]
     child = subprocess.Popen(["sleep", "60"])
     print("life", life, os.environ["OUTLAST_TOKEN"], os.getppid(), child.pid, flush=True)
     print("to stderr", file=sys.stderr)
@@ -205,9 +209,11 @@ class ForkServerFixture:
 
     def fork(self, seed: int) -> tuple[int, str, int]:
         """Fork a rank, and return its process id, start time and output pipe."""
-        config = Config(training=Config().training.__class__(seed=seed))
+        config = Config(
+            training=replace(Config().training, seed=seed), fault_tolerance=FaultToleranceSettings(replica_id=4)
+        )
         read_end, write_end = os.pipe()
-        self.client.fork(4, 1, f"life{seed}", config, {"RANK": "1"}, write_end)
+        self.client.fork(1, RankPlan(config, f"life{seed}"), {"RANK": "1"}, write_end)
         os.close(write_end)
         message = self.receive()
         assert (message["is"], message["group"], message["life"]) == ("forked", 4, f"life{seed}")
@@ -309,6 +315,20 @@ def test_nothing_outlives_a_killed_launch_and_the_run_is_resumed(launch: Callabl
     assert code == 0 and "already finished" in out
 
 
+def test_a_dead_standby_lighthouse_is_replaced(launch: Callable[..., Launch]) -> None:
+    run = launch("--groups", "1")
+    run.ready(1)
+    serving = run.events("lighthouse")[0]["pid"]
+
+    def standbys() -> set[int]:
+        children = (child for child in psutil.Process(run.process.pid).children() if alive(child.pid))
+        return {child.pid for child in children if "lighthouse_main" in " ".join(child.cmdline())} - {serving}
+
+    (first,) = eventually(standbys)
+    os.kill(first, signal.SIGKILL)
+    eventually(lambda: standbys() - {first})
+
+
 @pytest.mark.parametrize("fault", ["kill lighthouse at step 5", *in_release("stop lighthouse for 1h at step 5")])
 def test_lighthouse_restarts_on_the_same_port(launch: Callable[..., Launch], fault: str) -> None:
     run = launch("--groups", "1", "--training.steps=1000000", "--chaos", fault)
@@ -346,7 +366,7 @@ if os.environ.get("PYTORCH_NVML_BASED_CUDA_CHECK") != "1":  # as torch.cuda.is_a
     "uses_gpu": "from asks_for_gpu import driver; driver.cuInit(0)",
     "gpu_rank": """
 import ctypes, os, sys
-def run(config, life):
+def run(plan):
     preloaded = [name for name in ("asks_for_gpu", "uses_gpu") if name in sys.modules]
     status = ctypes.CDLL(os.environ["DRIVER"]).cuDeviceGetCount(ctypes.byref(ctypes.c_int()))
     print(*preloaded, status, os.environ.get("PYTORCH_NVML_BASED_CUDA_CHECK"))

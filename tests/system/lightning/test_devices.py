@@ -9,6 +9,7 @@ import torch
 from lightning_devices import fit
 
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, ConfigError
 from outlast.lightning import device_setup, survive
 from outlast.lightning.device_window import reduce_logged
@@ -36,7 +37,7 @@ def test_more_gpus_than_ranks_are_answered_with_the_flag() -> None:
 
 
 def test_the_second_group_of_a_host_uses_its_own_gpus_and_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launch_context, "incarnation", "launched")
+    monkeypatch.setattr(launch_context, "plan", RankPlan(incarnation="launched"))
     monkeypatch.setattr(RankEnv, "from_env", lambda: RankEnv(rank=0, size=2, local_rank=2))
     monkeypatch.setattr(torch.cuda, "current_device", lambda: 2)
     trainer = L.Trainer(accelerator="cpu", devices=2, logger=False)

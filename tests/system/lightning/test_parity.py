@@ -22,6 +22,7 @@ from paths import PROGRAMS_DIR, SUPPORT
 from torch.utils.data import DataLoader, default_collate
 
 from outlast.config.launch_context import LaunchContext, launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.lightning import survive
 from outlast.lightning.leader import LeaderRole
@@ -107,7 +108,7 @@ def test_shared_batches_have_a_hooks_edits_of_a_mapping(tmp_path: Path, monkeypa
             batch[1] = -batch[1]
 
     expected = outcome(fit(Edits, tmp_path, 3, plain, max_epochs=2))
-    monkeypatch.setattr("outlast.lightning.session.launch_context", LaunchContext(incarnation="launched"))
+    monkeypatch.setattr("outlast.lightning.session.launch_context", LaunchContext(RankPlan(incarnation="launched")))
     assert_same(outcome(fit(Edits, tmp_path, 3, max_epochs=2)), expected, rtol=1e-3)
 
 
@@ -129,7 +130,7 @@ def test_a_module_without_an_optimizer_is_fitted(tmp_path: Path, caplog: pytest.
 
 
 def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launch_context, "incarnation", "launched")
+    monkeypatch.setattr(launch_context, "plan", RankPlan(incarnation="launched"))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     leading = LeaderRole(Mock(loggers=[]))
     with pytest.warns(UserWarning) as caught, leading.during_fit():
@@ -140,7 +141,7 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
 
 
 def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(launch_context, "incarnation", "launched")
+    monkeypatch.setattr(launch_context, "plan", RankPlan(incarnation="launched"))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     parser = Mock(save=lambda config, path, **_: Path(path).write_text(config))
     callback = SaveConfigCallback(parser, cast(Any, "seed: 1"))

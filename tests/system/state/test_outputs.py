@@ -8,9 +8,11 @@ import pytest
 from remote_stores import address, bucket, make_store_sync, server, store_config, upload_all, write_checkpoint  # noqa: F401
 
 from outlast.cli import main
+from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.launch.outputs import OutputCopier
+from outlast.state.outputs.restore import restore_logs
 from outlast.state.outputs.selection import find_left_out
-from outlast.state.outputs.transfer import restore_logs
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from tests.unit.state.test_outputs import Host
@@ -55,8 +57,7 @@ def test_download_says_whether_the_run_has_finished(tmp_path: Path, address: str
 
 def test_a_checkpoint_follows_the_logs_that_led_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     host, logs = Host(tmp_path / "a", tmp_path / "store"), []
-    for name, value in host.journal.to_env().items():
-        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(launch_context, "plan", RankPlan(outputs=host.journal))
     host.write("train.log", "step 5\n", "log")
     write_checkpoint(host.cwd / "run", 5)
     sync = make_store_sync(store_config(host.cwd / "run", host.journal.store))

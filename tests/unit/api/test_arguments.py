@@ -7,6 +7,7 @@ import torch
 
 import outlast
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.config.settings import CheckpointSettings, Settings
 from outlast.state.storage import checkpoint_files
 
@@ -46,16 +47,16 @@ def test_bad_arguments_get_one_line(tmp_path, capsys, arguments, message):
     assert exit_info.value.code == 2 and message in capsys.readouterr().err
 
 
-def test_a_change_of_microbatches_can_be_allowed_by_that_name(tmp_path, capsys):
+def test_a_loop_that_picks_its_data_by_the_step_cannot_change_its_microbatches(tmp_path, capsys):
     train(tmp_path, microbatches=2)
-    train(tmp_path, microbatches=3, allow_change=["microbatches"])
-    assert "from 2 to 3" in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        train(tmp_path, microbatches=3, allow_change=["microbatches"])
+    assert "another batch would skip or repeat samples" in capsys.readouterr().err
 
 
 def test_the_launchers_checkpoint_interval_is_the_default(tmp_path, capsys, monkeypatch):
     config = Settings(checkpoint=CheckpointSettings(interval=2))
-    monkeypatch.setattr(launch_context, "config", config)
-    monkeypatch.setattr(launch_context, "incarnation", "launched")
+    monkeypatch.setattr(launch_context, "plan", RankPlan(config, "launched"))
     for name, arguments in (("flag", {}), ("argument", {"checkpoint_every": 50})):
         monkeypatch.setattr(launch_context, "has_begun", False)
         train(tmp_path / name, **arguments)

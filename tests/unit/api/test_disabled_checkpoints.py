@@ -7,6 +7,7 @@ import torch
 
 import outlast
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.config.settings import CheckpointSettings, Settings
 from outlast.errors import EXIT_REFUSED
 from outlast.events import read_events
@@ -16,7 +17,7 @@ from outlast.state.storage import checkpoint_files
 def train(run_dir, function=str, **settings):
     model = torch.nn.Linear(1, 1)
     config = Settings(checkpoint=CheckpointSettings(**settings))
-    with mock.patch.object(launch_context, "config", config), outlast.run(str(run_dir), model, steps=2) as run:
+    with mock.patch.object(launch_context, "plan", RankPlan(config)), outlast.run(str(run_dir), model, steps=2) as run:
         for step in run:
             step.map(function, [2 - step])
             for _ in step:

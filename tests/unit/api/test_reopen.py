@@ -14,9 +14,10 @@ from torch import nn
 import outlast
 from outlast.api.reopen import RESTART_S, reopen
 from outlast.config import with_run_dir
+from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.state.storage import checkpoint_files
 from outlast.trainer.config import Config
-from outlast.utils.user_program import LAUNCHED_AT
 
 
 def script(run_dir: Path, end_at: int, steps: int = 4, **options: Any) -> tuple[int, list[float]]:
@@ -51,12 +52,11 @@ def test_a_group_that_restarts_while_its_peers_stop_does_not_reopen(
     now = time.time()
     metadata = {"step": 1, "ended_at": now, "trajectory": {"steps": config.training.steps}}
     (tmp_path / checkpoint_files.DONE).write_text(json.dumps({"step": 1}))
-    monkeypatch.delenv(LAUNCHED_AT, raising=False)
     assert not reopen(config, metadata, True, print), "started by hand, just after the end"
-    monkeypatch.setenv(LAUNCHED_AT, repr(now - 2 * RESTART_S))
+    monkeypatch.setattr(launch_context, "plan", RankPlan(launched_at=now - 2 * RESTART_S))
     assert not reopen(config, metadata, True, print) and checkpoint_files.is_done(tmp_path, 1), (
         "restarted by the same launch"
     )
-    monkeypatch.setenv(LAUNCHED_AT, repr(now + 1))
+    monkeypatch.setattr(launch_context, "plan", RankPlan(launched_at=now + 1))
     assert reopen(config, metadata, True, print) and not checkpoint_files.done_marker(tmp_path), "a later launch"
     assert reopen(config, metadata, False, print), "it stays open"

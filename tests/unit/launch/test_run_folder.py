@@ -4,12 +4,10 @@ import errno
 from pathlib import Path
 
 import pytest
-from remote_stores import write_checkpoint
 
 from outlast.errors import UserError
 from outlast.events import EventLog
-from outlast.launch.run_directory import RunDirectory, point_to_unfinished_run
-from outlast.state.storage import checkpoint_files
+from outlast.launch.run_directory import RunDirectory
 from outlast.trainer.config import load_config
 from outlast.trainer.config.stored import check_stored_config
 
@@ -33,18 +31,3 @@ def test_run_directory_works_without_file_locks(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("fcntl.flock", fail_to_lock)
     monkeypatch.setattr("fcntl.lockf", fail_to_lock)
     RunDirectory(tmp_path).close()
-
-
-def test_a_new_run_points_to_an_unfinished_one_of_the_same_command(tmp_path, caplog):
-    def start(name, command):
-        (tmp_path / name).mkdir()
-        caplog.clear()
-        point_to_unfinished_run(tmp_path / name, command)
-        return caplog.text
-
-    assert not start("first", "train.py --lr 1") and not start("second", "train.py --lr 1")
-    write_checkpoint(tmp_path / "first", 7)
-    assert not start("other", "train.py --lr 2")
-    assert f"step 7: to resume that, add --run-dir {tmp_path / 'first'}" in start("third", "train.py --lr 1")
-    checkpoint_files.mark_done(tmp_path / "first", step=7)
-    assert not start("fourth", "train.py --lr 1")

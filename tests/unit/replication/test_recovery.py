@@ -197,7 +197,7 @@ class TestSharedHostBuffer:
 
     def saved_step(self, source: SkippingTrainer) -> int:
         """Finish the running checkpoint write, check its contents, and return its step."""
-        write = self.checkpoints._write
+        write = self.checkpoints.writer.running
         assert write
         write.join()
         saved = SavedCheckpoint.read(source.run_dir, write.step)
@@ -210,7 +210,7 @@ class TestSharedHostBuffer:
         result = recipient.coordinator.recovery.heal(effects.FetchState(donor(source), step, lineage))
         assert isinstance(result, effects.FetchResult), result
         assert recipient.digest() == digests_of(source.config)[step]
-        buffer = recipient._outlast_engine.checkpoints.buffer
+        buffer = recipient._outlast_engine.checkpoints.writer.buffer
         buffer.wait_until_free(30.0)
         assert buffer._loan() is None, "the joiner downloads into its own buffer, and frees it"
 
@@ -220,7 +220,7 @@ class TestSharedHostBuffer:
         source.train_to(2)
         source.coordinator.behind = ("g1:b",)
         source.train_to(4)
-        assert self.checkpoints._write is None and not self.checkpoints.is_due(4)
+        assert self.checkpoints.writer.running is None and not self.checkpoints.is_due(4)
         if end == "the joiner is back":
             self.assert_heals(source, 2)
             source.coordinator.recovery._cache.prune(["g0:a"], replaying=["g1:b"])
@@ -241,8 +241,8 @@ class TestSharedHostBuffer:
         monkeypatch.setattr(snapshot_cache, "CHECKPOINT_WAIT_S", 60.0 if disk == "recovers" else 0.01)
         source.train_to(5)
         if disk == "recovers":
-            wait = self.checkpoints.buffer.wait_until_free
-            monkeypatch.setattr(self.checkpoints.buffer, "wait_until_free", lambda s: may_write.set() or wait(s))
+            wait = self.checkpoints.writer.buffer.wait_until_free
+            monkeypatch.setattr(self.checkpoints.writer.buffer, "wait_until_free", lambda s: may_write.set() or wait(s))
         source.coordinator.behind = ("g1:b",)
         source.train_to(6)
         may_write.set()

@@ -12,8 +12,9 @@ from outlast.cli import main
 from outlast.launch import outputs
 from outlast.launch.outputs import OutputCopier
 from outlast.state.outputs.journal import Journal
+from outlast.state.outputs.restore import join_logs, restore_logs
 from outlast.state.outputs.selection import find_left_out
-from outlast.state.outputs.transfer import copy_files, copy_logs, join_logs, restore_logs
+from outlast.state.outputs.transfer import copy_files, copy_logs
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.script_arguments import changed_arguments
 

@@ -126,7 +126,15 @@ class IntegrationRun(Run):
 
     def request_checkpoint(self) -> None:
         """Have the open step checkpointed once it is committed. Call this when the framework saves its own state."""
-        self._engine.checkpoints.interim.requested_step = self.step + 1
+        self._engine.checkpoints.interim.request(self.step + 1)
+
+    def expect_evaluations(self, next_evaluation: Callable[[int], int]) -> None:
+        """Have the steps before a long evaluation checkpointed, because a stop during it couldn't save them.
+
+        Args:
+            next_evaluation: Given a committed step, returns the next step after which the framework evaluates, or 0.
+        """
+        self._engine.checkpoints.interim.expect_evaluations(next_evaluation)
 
     def seed_end(self) -> None:
         """Seed the global RNGs so that the rest of the script is the same when a finished run is called again."""

@@ -8,39 +8,26 @@ A launch that begins after the end can extend the run, but otherwise keeps the s
 
 import contextlib
 import json
-import math
-import os
 import secrets
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from outlast.config.fault_tolerance import REPLICA_IDS_PER_LAUNCHER
-from outlast.errors import EXIT_OK, EXIT_REFUSED, StorageError, UnsavedError, UserError, exit_for_error
+from outlast.config.placement import SharedStore
+from outlast.errors import EXIT_OK, EXIT_REFUSED, StorageError, UnsavedError, UserError
 from outlast.launch.multinode.shared_files import StoreFiles
-from outlast.launch.restart_policy import LaunchResult
-from outlast.state.outputs.journal import Journal
-from outlast.state.outputs.transfer import leads
+from outlast.lifecycle.effects import JobState, JobStatus
+from outlast.lifecycle.ending import LaunchResult
+from outlast.state.outputs.journal import Journal, leads
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.run_id import stored_run_id
 from outlast.state.storage.store_outage import POOL_OUTAGE_S
 from outlast.utils.background import run_briefly
-from outlast.utils.rank_env import POOL_HOST
-
-if TYPE_CHECKING:
-    from outlast.engine.core import Engine
 
 WATCH_INTERVAL_S = 10.0
 """Interval at which a launcher looks for the end."""
-CLAIM_INTERVAL_S = 1.0
-"""Interval at which a group that has trained the last step looks for its turn."""
-HEAD_START_S = 600.0
-"""How long such a group leaves the claim to a live leader, which has the newest outputs but may still be uploading."""
-PATIENCE_S = 10.0
-"""Time after which such a group logs what it is waiting for."""
 
 
 class EndWatcher:
@@ -52,6 +39,7 @@ class EndWatcher:
         journal: This host's journal of outputs.
 
     Attributes:
+        placement: What this launcher's ranks need in order to claim the end.
         result: How this launch must end, once that is known.
         finished_step: The step at which another launch has finished the run, or 0.
 
@@ -69,7 +57,7 @@ class EndWatcher:
         except OSError as e:
             raise StorageError(f"cannot read {files.location}: {e}") from None
         self._known_ends = {"", self._earlier["end"]}
-        self.host = PoolHost(journal.store, holder, self._earlier["end"])
+        self.placement = SharedStore(holder, self._earlier["end"])
         threading.Thread(target=self._watch, name="end", daemon=True).start()
 
     def _watch(self) -> None:
@@ -89,8 +77,8 @@ class EndWatcher:
                 self._known_ends.add(end)
                 self.finished_step = marker["step"]
                 self.result = LaunchResult(EXIT_OK, "finished on another host")
-        if (run_id := run_briefly(lambda: stored_run_id(self.host.store))) not in (None, "", self._files.run_id):
-            found = f"{self.host.store} now holds the run {run_id}, but this host has trained {self._files.run_id}"
+        if (run_id := run_briefly(lambda: stored_run_id(self._journal.store))) not in (None, "", self._files.run_id):
+            found = f"{self._journal.store} now holds the run {run_id}, but this host has trained {self._files.run_id}"
             self.result = LaunchResult(EXIT_REFUSED, f"{found}: to join, delete {self._run_dir} and start again")
 
     def keep_stored_outputs(self) -> None:
@@ -107,95 +95,65 @@ class EndWatcher:
                 self._files.write("finished", json.dumps({**marker, "end": end}))
 
 
-@dataclass(frozen=True)
-class PoolHost:
-    """What a launcher tells its ranks, so that they can take part in the end.
+class StoreClaims:
+    """Observes and makes the claims by which the rest of the script falls to one host. Used on a group's rank 0.
 
-    Attributes:
+    Args:
         store: The store's URL.
-        holder: Identifies the launcher.
-        known_end: Identifies the end that the store had when the launcher started, or is empty.
+        run_dir: This host's run directory.
+        placement: Identifies this host's launcher.
+        group: This group's number.
+        leader: The number of another group that has led the end of the run, or None.
     """
 
-    store: str
-    holder: str
-    known_end: str
+    def __init__(self, store: str, run_dir: Path, placement: SharedStore, group: int, leader: int | None) -> None:
+        self._store, self._run_dir, self._placement = store, run_dir, placement
+        self._group, self._leader = group, leader
+        self._files, self._number = StoreFiles(store, run_dir), 1
+        self._answered_at = time.monotonic()
 
-    @classmethod
-    def from_env(cls) -> "PoolHost":
-        """Return the description from this process's launcher."""
-        return cls(*json.loads(os.environ[POOL_HOST]))
+    def inspect(self) -> JobStatus:
+        """Return the status of the newest claim.
 
-    def to_env(self) -> dict[str, str]:
-        """Return the environment from which `from_env` reads this description."""
-        return {POOL_HOST: json.dumps(astuple(self))}
-
-
-def await_turn(engine: "Engine", is_leader: bool) -> bool | None:
-    """Wait until the rest of the script falls to this host, and return whether this group leads it.
-
-    All ranks call this together after the last step. The result is None once another host has finished the run. If the
-    store stays unavailable, the program exits.
-    """
-    group = engine.config.fault_tolerance.replica_id or 0
-    if engine.step < engine.total_steps:  # the run has been finished without this group
-        return None
-    leader = engine.coordinator.final_leader
-    preferred = None if is_leader or leader == group else leader  # this host may have got a cut-off leader's number
-
-    def wait() -> tuple[int | None, str]:
+        Raises:
+            UnsavedError: The store has been unavailable for too long.
+        """
         try:
-            return _await_claim(engine.run_dir, group, preferred, engine.log), ""
-        except (OSError, UserError) as e:
-            return None, str(e)
-
-    leader, error = engine.ranks.wait_first(wait)
-    if error:
-        raise exit_for_error(UnsavedError(f"the run can't finish without its store: {error}; repeat the command"))
-    if leader == group:
-        if preferred is not None:
-            engine.log(f"finishing the run in place of g{preferred}")
-        if (journal := Journal.from_env()) and not leads(journal.read()):
-            journal.note("leads", f"g{group}.0")
-    return None if leader is None else leader == group
-
-
-def _await_claim(run_dir: Path, group: int, preferred: int | None, log: Callable[[str], None]) -> int | None:
-    """Return the group with which this host has claimed the end, or None once another host has finished the run.
-
-    The group `preferred`, if there is one, gets a head start.
-    """
-    host = PoolHost.from_env()
-    files, number = StoreFiles(host.store, run_dir), 1
-    began_at = answered_at = time.monotonic()
-    notice_at = began_at + PATIENCE_S
-    while True:
-        try:
-            leader, holder = _read_claim(files, number) or (
-                preferred if answered_at < began_at + HEAD_START_S else None,
-                "",
-            )
-            is_taken = leader is not None and (holder == host.holder or _is_alive(files, leader, holder))
-            if _read_end(files)["end"] not in ("", host.known_end):  # second, because a host leaves after writing it
-                return None
-            answered_at = time.monotonic()
-            if holder and (not is_taken or _read_claim(files, number + 1)):
-                number += 1
-                continue
-            if not is_taken:
-                files.create(f"end-{number}", json.dumps([group, host.holder]))
-                continue
-            if holder == host.holder:
-                return leader
-            reason = f"g{leader} is finishing the run, and this group takes over if that host is lost"
+            status, self._answered_at = self._read_status(), time.monotonic()
         except OSError as e:
-            if time.monotonic() > answered_at + POOL_OUTAGE_S:
-                raise
-            files, reason = StoreFiles(host.store, run_dir), f"{files.location} is unavailable: {e}"
-        if time.monotonic() > notice_at:
-            notice_at = math.inf
-            log(f"after the last step: waiting: {reason}")
-        time.sleep(CLAIM_INTERVAL_S)
+            self._on_outage(e)
+            return JobStatus(JobState.HELD, reason=f"{self._files.location} is unavailable: {e}")
+        return status
+
+    def claim(self) -> None:
+        """Try to make the next claim. See `inspect` for the errors."""
+        try:
+            self._files.create(f"end-{self._number}", json.dumps([self._group, self._placement.holder]))
+        except OSError as e:
+            self._on_outage(e)
+
+    def _read_status(self) -> JobStatus:
+        files, own_holder = self._files, self._placement.holder
+        while claim := _read_claim(files, self._number):
+            is_held = claim[1] == own_holder or _is_alive(files, *claim)
+            if is_held and not _read_claim(files, self._number + 1):
+                break
+            self._number += 1
+        group, holder = claim or (self._leader, "")
+        is_lost = not claim and (group is None or not _is_alive(files, group))
+        if _read_end(files)["end"] not in ("", self._placement.known_end):  # last: a host leaves after writing it
+            return JobStatus(JobState.DONE)
+        if is_lost:
+            return JobStatus(JobState.ABANDONED)
+        if holder == own_holder:
+            return JobStatus(JobState.CLAIMED, group)
+        reason = f"g{group} is finishing the run, and this group takes over if that host is lost"
+        return JobStatus(JobState.HELD if claim else JobState.OPEN, group, reason=reason)
+
+    def _on_outage(self, error: OSError) -> None:
+        if time.monotonic() > self._answered_at + POOL_OUTAGE_S:
+            raise UnsavedError(f"the run can't finish without its store: {error}; repeat the command")
+        self._files = StoreFiles(self._store, self._run_dir)  # the silence that it has observed proves nothing
 
 
 def _is_alive(files: StoreFiles, group: int, holder: str = "") -> bool:

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import json
 import os
 import select
 import shutil
@@ -18,7 +17,8 @@ from typing import Any
 import ray
 from ray._private.state import state as cluster_state
 
-from outlast.config import Settings, host_and_port, with_run_dir
+from outlast.config import host_and_port, with_run_dir
+from outlast.config.rank_plan import OutputLocation, RankPlan
 from outlast.errors import EXIT_FAILED_AFTER_TRAINING, EXIT_OK, EXIT_STOPPED
 from outlast.events import event_files, iter_line_blocks
 from outlast.launch.forkserver_client import ForkServerClient
@@ -30,7 +30,7 @@ from outlast.utils.log import logger
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.rank_env import torchrun_variables
 from outlast.utils.sockets import address_of, address_towards, listen
-from outlast.utils.user_program import PROGRAM, Program
+from outlast.utils.user_program import Program
 
 POLL_S = 0.1
 """Maximum duration of `GroupActor.poll`, which delays the calls behind it."""
@@ -75,9 +75,9 @@ class GroupActor:
         {"is": "events", "name", "data"}    new lines of an event file in the temporary run directory
     """
 
-    def start(self, spec: ActorSpec, config: Settings) -> list[Message]:
+    def start(self, spec: ActorSpec, plan: RankPlan) -> list[Message]:
         """Prepare this node's directories, and start the fork server."""
-        ft = config.fault_tolerance
+        config, program, ft = plan.config, plan.program, plan.config.fault_tolerance
         self._host = address_of(ft.interface) if ft.interface else address_towards(host_and_port(ft.lighthouse)[0])
         if spec.marker and not _has_text(*spec.marker):
             return [{"is": "unshared", "host": self._host}]
@@ -90,16 +90,15 @@ class GroupActor:
         os.environ.update({**spec.default_env, **os.environ, **spec.env})
         if spec.directory:  # Ray's copy serves other groups and later jobs too
             shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] * (folder == "."))
-            if PROGRAM in spec.env:
-                program = Program.from_dict(json.loads(spec.env[PROGRAM]))
-                os.environ[PROGRAM] = _relocate(program, spec.directory, work).to_json()
+            program = program and _relocate(program, spec.directory, work)
         work.mkdir(exist_ok=True)
         os.chdir(work)
         self._prefix = os.fsencode(f"{Path.cwd()}/")
-        self._outputs = OutputCopier(Journal(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True))
-        os.environ.update(self._outputs.journal.to_env())
+        outputs = OutputLocation(spec.store, str(self._run_dir), str(Path.cwd()), is_private=True)
+        self._outputs = OutputCopier(Journal.at(outputs))
         config = dataclasses.replace(config, fault_tolerance=dataclasses.replace(ft, host=self._host))
         self._config = config if spec.shares_run_dir else with_run_dir(config, str(self._run_dir))
+        self._plan = dataclasses.replace(plan, config=self._config, program=program, outputs=outputs)
         self._fork_server, self._offsets, self._ranks = spec.fork_server, dict[Path, int](), dict[int, ProcessHandle]()
         self._pipes = {self._fork_server.start(): 0}
         self._notices, node = list[str](), ray.get_runtime_context().get_node_id()
@@ -109,14 +108,14 @@ class GroupActor:
 
     def fork(self, incarnation: str, size: int) -> list[Message]:
         """Request the group's processes."""
-        number, self._outputs.is_paused = self._config.fault_tolerance.replica_id or 0, False
+        plan, self._outputs.is_paused = dataclasses.replace(self._plan, incarnation=incarnation), False
         with listen(self._host, self._config.fault_tolerance.ports) as store:
             for rank in range(size):
                 read_end, write_end = os.pipe()
                 self._pipes[read_end] = rank
                 env = torchrun_variables(rank, size, rank, *store.getsockname()[:2])
                 inherited = () if rank else (store.fileno(),)
-                self._fork_server.fork(number, rank, incarnation, self._config, env, write_end, *inherited)
+                self._fork_server.fork(rank, plan, env, write_end, *inherited)
                 os.close(write_end)
         return []
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import ray
 
 from outlast.config import host_and_port, host_port, is_folder
-from outlast.config.script_options import ScriptOptions
 from outlast.config.store_urls import absolute_location
 from outlast.errors import ConfigError, StorageError
 from outlast.launch.forkserver_client import ForkServerClient
@@ -52,7 +51,7 @@ def connect(options: LaunchOptions, run_dir: Path) -> tuple[LaunchOptions, Light
     except Exception as e:  # Ray raises a dozen types
         raise ConfigError(f"--ray {settings.address}: {' '.join(str(e).split())}") from None
     exit_on_stop_signal()  # Ray has replaced the handler
-    device, gpus = config.training.device, ScriptOptions.from_env().gpus_per_rank
+    device, gpus = config.training.device, options.script_options.gpus_per_rank
     uses_gpus = gpus or device == "cuda" or (device != "cpu" and ray.cluster_resources().get("GPU"))
     threads = config.training.threads or max(1, int(settings.resources.get("CPU", 0)) // options.ranks)
     resources = {"CPU": threads * options.ranks, "GPU": (gpus or 1) * options.ranks if uses_gpus else 0}

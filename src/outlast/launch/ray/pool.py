@@ -120,7 +120,7 @@ class RayPool(ReplicaPool):
             actor = self._actors[group.number] = _Actor(_RemoteActor.options(**self._request).remote())
         except ValueError as e:
             raise ConfigError(f"--ray-resources {self._needs}: {''.join(map(str, e.args))}") from None
-        actor.call("start", self._spec, group.config)
+        actor.call("start", self._spec, self._plan_of(group))
 
     def _release_actor(self, number: int) -> None:
         if actor := self._actors.pop(number, None):

@@ -1,9 +1,7 @@
-"""Lets one group run the part of an unmodified script that follows training, so that its results are written once.
+"""Performs the effects of `ending.claim_rest_of_script` in a rank, and acts on the role that the group gets.
 
-The other groups wait, and one of them takes over if that group dies. If it begins another training, they follow.
-
-    RUN/after_training/users/        the lock of the group that runs that part: see `outlast.state.storage.run_lock`
-    RUN/after_training/done.json     the step and time at which a group last ended the script, or began a next training
+RUN/after_training/users/        the lock of the group that runs that part: see `outlast.state.storage.run_lock`
+RUN/after_training/done.json     the step and time at which a group last ended the script, or began a next training
 """
 
 import contextlib
@@ -12,39 +10,98 @@ import os
 import random
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outlast.config.launch_context import launch_context
+from outlast.config.placement import Local, SharedStore
 from outlast.engine.core import Engine
-from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, EXIT_UNSAVED, ConfigError, StorageError, report_exit
-from outlast.utils import bounded_json
-from outlast.utils.atomic_fs import refresh, write_atomic
-from outlast.utils.rank_env import POOL_HOST, SEVERAL_TRAININGS
+from outlast.errors import (
+    EXIT_FAILED,
+    EXIT_OK,
+    EXIT_STOPPED,
+    EXIT_UNSAVED,
+    ConfigError,
+    StorageError,
+    UnsavedError,
+    UserError,
+    exit_for_error,
+    report_exit,
+)
+from outlast.launch.run_directory import SCRIPT_END, script_outcome
+from outlast.lifecycle import effects, takeover
+from outlast.lifecycle.effects import JobState, JobStatus
+from outlast.lifecycle.ending import Continuation, FinishedGroup, Role, claim_rest_of_script
+from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.shutdown import flush_files
 
 if TYPE_CHECKING:
+    from outlast.launch.multinode.pool_end import StoreClaims
     from outlast.state.storage.run_lock import RunLock
 
-LEADER_HEAD_START_S = 10.0
-"""How long the other groups leave the lock to the leader, whose loggers are open."""
-POLL_S = 0.2
 
+class DirectoryClaim:
+    """Observes and makes the claim by which the rest of the script falls to one group of a run directory.
 
-def choose_host(engine: Engine, is_leader: bool) -> bool | None:
-    """Return whether this group leads the rest of the script, or None once another host of a pool has finished it."""
-    if POOL_HOST not in os.environ:
-        return is_leader
-    from outlast.launch.multinode.pool_end import await_turn  # only a run with a store loads its code
+    Args:
+        run_dir: The run directory of the finished training.
+        step: The step with which this group has left it.
+        has_weights: Whether that is the last. Otherwise another group's end at any step counts.
+        launched_s: The Unix time at which this job started. An earlier job's end doesn't count, so that launching a
+            finished run again repeats the end of the script.
+    """
 
-    return await_turn(engine, is_leader)
+    def __init__(self, run_dir: Path, step: int, has_weights: bool, launched_s: float) -> None:
+        self._run_dir, self._marker, self._step = run_dir, run_dir / SCRIPT_END, step
+        self._has_weights, self._launched_s = has_weights, launched_s
+        self._lock: RunLock | None = None
+        self.is_held = False
+        """Whether this group has the claim."""
+
+    def inspect(self) -> JobStatus:
+        """Return the status of the claim."""
+        from outlast.state.storage.run_lock import find_lock_holders  # a custom loop rarely gets here
+
+        is_taken = not self.is_held and bool(find_lock_holders(self._marker.parent))
+        # Second, because a group records its outcome before it releases the lock.
+        if outcome := script_outcome(self._run_dir, self._launched_s, self._step if self._has_weights else None):
+            self.release()
+            return JobStatus(JobState.DONE, has_next_training=outcome == "continued")
+        if self.is_held:
+            return JobStatus(JobState.CLAIMED)
+        return JobStatus(JobState.HELD if is_taken else JobState.OPEN)
+
+    def claim(self) -> None:
+        """Try to take the lock."""
+        from outlast.state.storage.run_lock import LockHolder, RunLock
+
+        try:
+            self._marker.parent.mkdir(exist_ok=True)
+            self._lock = RunLock(self._marker.parent, LockHolder("train"))
+            self._lock.start_heartbeat()
+        except ConfigError:  # another group has it
+            return
+        except (OSError, StorageError):  # the script may write to a disk that isn't full
+            pass
+        self.is_held = True
+
+    def record(self, outcome: str) -> None:
+        """Tell the other groups how this one has left the rest of the script: "done" or "continued"."""
+        with contextlib.suppress(OSError):  # another group then repeats this part
+            self._marker.parent.mkdir(exist_ok=True)
+            write_atomic(self._marker, json.dumps({"step": self._step, "time_s": time.time(), "outcome": outcome}))
+
+    def release(self) -> None:
+        """Give up the claim, if this group has it."""
+        if self._lock:
+            self._lock.close()
+        self._lock, self.is_held = None, False
 
 
 class AfterTraining:
-    """Chooses the group that continues the script once the run has finished.
+    """Takes a rank through the part of its script that follows each training.
 
     Args:
-        launched_s: The Unix time at which this job started. An earlier job's completion doesn't count, so that
-            launching a finished run again repeats the end of the script.
+        launched_s: The Unix time at which this job started.
 
     Attributes:
         is_exclusive: Whether only one group runs the rest of the script.
@@ -53,65 +110,56 @@ class AfterTraining:
 
     def __init__(self, launched_s: float) -> None:
         self._launched_s = launched_s
-        self._lock: RunLock | None = None
-        self._marker, self._step = Path(), 0
-        self._earlier_steps: dict[Path, int] = {}
-        """The last step of each earlier training, by its marker."""
+        self._claims: list[DirectoryClaim] = []
+        """One for each training that this process has finished."""
         self.is_exclusive = self.is_chosen = self._is_stopping = self._leads = False
 
     def choose(self, engine: Engine, is_leader: bool) -> bool:
         """Return whether this group leads the rest of the script, once it may run that. Otherwise, exit."""
-        self._marker, self._step = engine.run_dir / "after_training" / "done.json", engine.step
-        has_weights, may_continue = engine.step >= engine.total_steps, bool(os.environ.get(SEVERAL_TRAININGS))
-        if may_continue:
+        plan = launch_context.plan
+        group = FinishedGroup(
+            launch_context.group or 0,
+            is_leader,
+            has_weights=engine.step >= engine.total_steps,
+            is_exclusive=self.is_exclusive,
+            is_in_pool=plan.is_in_pool,
+            may_train_again=plan.allows_several_trainings,
+            has_peers=launch_context.num_groups > 1,
+        )
+        if group.may_train_again:
             launch_context.training += 1
             launch_context.is_between_trainings, self._is_stopping = True, engine.ranks.any(bool(engine.stop.signals))
-        # A group without the final weights waits too, because its exit would end a launch that has more to train.
-        if not self.is_exclusive and (has_weights or not may_continue):
-            launch_context.has_finished = not (may_continue and engine.ranks.first(self._outcome(False)) == "continued")
-            is_behind_peers = not launch_context.has_finished and launch_context.num_groups > 1  # who have newer files
-            self._leads = bool(choose_host(engine, is_leader)) and not is_behind_peers
-            return self._leads
-
-        def wait() -> str:
-            try:
-                return self._wait(is_leader and has_weights, has_weights)
-            except (OSError, StorageError):  # the script may write to a disk that isn't full
-                return "chosen" if is_leader else "done"
-
-        flush_files()  # now, so that this group's buffers don't overwrite what the chosen one writes
+        self._claims.append(DirectoryClaim(engine.run_dir, engine.step, group.has_weights, self._launched_s))
+        if self.is_exclusive:
+            flush_files()  # now, so that this group's buffers don't overwrite what the chosen one writes
         try:
-            leads_host = choose_host(engine, is_leader)
-            is_leader = bool(leads_host)
-            outcome = "done" if leads_host is None else engine.ranks.wait_first(wait)
+            continuation = self._agree_on_role(engine, group)
         except SystemExit as e:  # a stop signal, or a store that stays unavailable
-            os._exit(EXIT_UNSAVED if e.code == EXIT_UNSAVED else EXIT_STOPPED)
-        if outcome == "chosen" and has_weights:
-            if not is_leader:
-                engine.log("taking over the rest of the script from the leader")
-            self.is_chosen = True
-            return True
-        if (outcome == "continued" and has_weights) or (outcome == "done" and not self.is_exclusive):
-            launch_context.has_finished = outcome == "done"
-            return False
-        if outcome != "done":
-            report_exit("no group has finished the script, and this one must load the final checkpoint to do so")
-        flush_files()
-        # The script's `finally` blocks and `atexit` handlers may save the model too.
-        os._exit(EXIT_OK if outcome == "done" else EXIT_FAILED)
+            if self.is_exclusive:
+                os._exit(EXIT_UNSAVED if e.code == EXIT_UNSAVED else EXIT_STOPPED)
+            raise
+        if continuation.role in (Role.EXIT, Role.RESTART):
+            if continuation.role is Role.RESTART:
+                report_exit("no group has finished the script, and this one must load the final checkpoint to do so")
+            flush_files()
+            # The script's `finally` blocks and `atexit` handlers may save the model too.
+            os._exit(EXIT_OK if continuation.role is Role.EXIT else EXIT_FAILED)
+        launch_context.has_finished = not continuation.has_next_training
+        self._leads = continuation.role is Role.LEAD
+        self.is_chosen = self._leads and self.is_exclusive
+        return self._leads
 
     def finish(self, outcome: str = "done") -> None:
         """Record that this group has reached the end of the script, or an error that the others would repeat."""
-        if not (self._lock or (self._leads and launch_context.is_between_trainings)):
+        if not self._claims:
             return
-        # A group that is still passing through earlier trainings must not replace the results with theirs.
-        earlier = self._earlier_steps if self._lock and outcome == "done" else {}
-        for marker, step in (earlier | {self._marker: self._step}).items():
-            with contextlib.suppress(OSError):  # another group then repeats this part
-                marker.parent.mkdir(exist_ok=True)
-                write_atomic(marker, json.dumps({"step": step, "time_s": time.time(), "outcome": outcome}))
-        if self._lock:
-            self._lock.close()
+        *earlier, claim = self._claims
+        if claim.is_held and outcome == "done":
+            for each in earlier:  # a group that is still passing through those must not replace the results with theirs
+                each.record(outcome)
+        if claim.is_held or (self._leads and launch_context.is_between_trainings):
+            claim.record(outcome)
+        claim.release()
 
     def begin_next(self) -> None:
         """Let the waiting groups follow this one into the program's next training."""
@@ -119,36 +167,58 @@ class AfterTraining:
         if self._is_stopping:  # the signal came too late to stop the last training
             raise SystemExit(EXIT_STOPPED)
         self.finish("continued")
-        self._earlier_steps[self._marker] = self._step
-        launch_context.is_between_trainings, self._lock, self._leads = False, None, False
+        launch_context.is_between_trainings, self._leads = False, False
 
-    def _wait(self, is_leader: bool, has_weights: bool) -> str:
-        """Wait for as long as another live group runs the script. Return "chosen", or that group's outcome."""
-        from outlast.state.storage.run_lock import LockHolder, RunLock  # a custom loop rarely gets here
+    def _agree_on_role(self, engine: Engine, group: FinishedGroup) -> Continuation:
+        """Have rank 0 wait for the group's role, and return it on all ranks."""
 
-        directory, jitter = self._marker.parent, random.SystemRandom()
-        directory.mkdir(exist_ok=True)
-        due_s = time.monotonic() + (0 if is_leader else LEADER_HEAD_START_S * (1 if has_weights else 2))
-        while not (outcome := self._outcome(not has_weights)):
-            if self._lock:
-                return "chosen"
-            if time.monotonic() >= due_s:
-                with contextlib.suppress(ConfigError):  # another group has the lock
-                    self._lock = RunLock(directory, LockHolder("train"))
-                    self._lock.start_heartbeat()
-                    continue
-                due_s = time.monotonic() + 1
-            time.sleep(POLL_S * jitter.uniform(0.5, 1.5))  # groups that ask at once may both be rejected
-        if self._lock:
-            self._lock.close()
-        self._lock = None
-        return outcome
+        def wait() -> tuple[str, bool, str]:
+            try:
+                continuation = self._await_role(engine, group)
+            except UserError as e:
+                return "", False, str(e)
+            return continuation.role.name, continuation.has_next_training, ""
 
-    def _outcome(self, is_behind: bool) -> str:
-        refresh(self._marker.parent)
-        try:
-            done = bounded_json.load(self._marker)
-            is_current = done["time_s"] >= self._launched_s and (is_behind or done["step"] == self._step)
-            return str(done.get("outcome", "done")) if is_current else ""
-        except (OSError, ValueError, KeyError, TypeError):
-            return ""
+        role, has_next_training, error = engine.ranks.wait_first(wait)
+        if error:
+            raise exit_for_error(UnsavedError(error))
+        return Continuation(Role[role], has_next_training)
+
+    def _await_role(self, engine: Engine, group: FinishedGroup) -> Continuation:
+        in_directory, in_store = self._claims[-1], _store_claims(engine, group)
+
+        def perform(effect: effects.Effect) -> Any:
+            match effect:
+                case effects.ReadClock():
+                    return effects.Clock(time.monotonic())
+                case effects.Sleep(seconds, is_random):
+                    time.sleep(seconds * random.SystemRandom().random() if is_random else seconds)
+                case effects.Log(text):
+                    engine.log(text)
+                case effects.Inspect(job) | effects.Claim(job):
+                    claims = in_store if in_store and job == takeover.SCRIPT_IN_STORE else in_directory
+                    return claims.inspect() if isinstance(effect, effects.Inspect) else claims.claim()
+                case _:
+                    raise AssertionError(effect)
+            return None
+
+        continuation = effects.drive(claim_rest_of_script(group), perform)
+        if continuation.role is Role.LEAD and launch_context.plan.outputs:
+            from outlast.state.outputs.hooks import on_taking_the_end  # only a run with a store loads its code
+
+            has_other_hosts = not isinstance(launch_context.plan.placement, Local)
+            on_taking_the_end(f"g{group.number}.0", engine.step, has_other_hosts)
+        return continuation
+
+
+def _store_claims(engine: Engine, group: FinishedGroup) -> "StoreClaims | None":
+    """Return a group's access to the claims of its pool, if it is in one."""
+    plan = launch_context.plan
+    if not group.is_in_pool:
+        return None
+    from outlast.launch.multinode.pool_end import StoreClaims  # only a run with a store loads its code
+
+    assert plan.outputs and isinstance(plan.placement, SharedStore)
+    leader = engine.coordinator.final_leader
+    is_other = not group.is_leader and leader != group.number  # this host may have got a cut-off leader's number
+    return StoreClaims(plan.outputs.store, engine.run_dir, plan.placement, group.number, leader if is_other else None)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from outlast.config.launch_context import launch_context
+from outlast.state.outputs.hooks import on_process_start
 from outlast.state.outputs.journal import Journal, note
 from outlast.utils.import_hooks import when_imported
 
@@ -44,8 +45,9 @@ def watch_outputs() -> None:
     for target, describe in _CALLS.items():
         module, _, name = target.partition(":")
         when_imported(module, functools.partial(_wrap, name, describe))
-    journal, temporary = Journal.from_env(), set[Path]()
+    journal, temporary = Journal.of_this_rank(), set[Path]()
     assert journal
+    on_process_start()
 
     def on_event(event: str, args: tuple[Any, ...]) -> None:
         if event in _EVENTS and (event != "open" or args[2] & (os.O_WRONLY | os.O_RDWR)):

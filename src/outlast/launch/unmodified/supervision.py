@@ -8,9 +8,8 @@ from typing import Any
 
 from outlast.api.integrations.callback_setup import RECORDS, initialize_once
 from outlast.api.wandb_runs import share_runs
-from outlast.config import Settings
 from outlast.config.launch_context import launch_context
-from outlast.config.script_options import ScriptOptions
+from outlast.config.rank_plan import RankPlan
 from outlast.config.torchtitan_args import is_torchtitan_train
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.default_seed import use_default_seed
@@ -21,21 +20,18 @@ from outlast.launch.unmodified.trainer_hooks import TrainerHooks
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv
-from outlast.utils.user_program import LAUNCHED_AT, Program
 
 
-def prepare_script(program: Program, config: Settings, options: ScriptOptions) -> AfterTraining:
+def prepare_script(plan: RankPlan) -> AfterTraining:
     """Seed this process, and install the hooks for a program that doesn't call outlast itself.
 
     Returns:
         The object to notify when the program has ended.
     """
-    after_training = AfterTraining(float(os.environ.get(LAUNCHED_AT, time.time())))
+    config, options, program = plan.config, plan.options, plan.program
+    assert program
+    launch_context.script_end = after_training = AfterTraining(plan.launched_at or time.time())
     is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
-    launch_context.choose_final_leader, launch_context.on_next_training = (
-        after_training.choose,
-        after_training.begin_next,
-    )
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
     arguments = options.survive_arguments()

@@ -21,6 +21,8 @@ SLOWDOWN = 2.0
 """The factor by which a group may be slower than a peer on the same microbatch before it counts as hung."""
 MAX_RECORD_S = 1e8
 """The longest plausible duration in a kill record (three years). Larger ones would overflow collectives' timeouts."""
+KILLED_BY_WATCHDOG = "watchdog: "
+"""Begins the last line of a rank that its watchdog kills, by which the launcher recognizes that kill."""
 
 
 @dataclass(frozen=True)

@@ -296,7 +296,7 @@ class _Watchdog:
 
     def _kill(self, message: str) -> None:
         with contextlib.suppress(OSError):
-            os.write(2, os.fsencode(f"outlast: {message}\n"))
+            os.write(2, os.fsencode(f"outlast: {hang_limits.KILLED_BY_WATCHDOG}{message}\n"))
         self._process.send_signal(signal.SIGKILL)
         signal.pause()  # this process dies with its parent
 

@@ -13,6 +13,7 @@ from outlast.gradients.numerics.mismatch_message import difference_suffix, diffe
 from outlast.replication.protocol.member_info import MemberInfo
 
 _OUTVOTED = "diverged from its peers"
+_OTHER_DIGEST = ", perhaps in a frozen parameter that only the leader has changed, as by merging an adapter"
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,8 @@ def _claims(member: MemberInfo) -> Iterator[tuple[tuple[str, int, int, int], str
         yield ("lineage", step, member.term_size, member.share_size), lineage
     if member.state_hash and member.reproducible:
         yield ("state", member.step, member.term_size, member.share_size), member.state_hash
+    if member.digest and member.reproducible:
+        yield ("digest", member.step, member.term_size, member.share_size), member.digest
 
 
 def name_diverged_tensor(me: MemberInfo, members: Sequence[MemberInfo], local: Mapping[str, str]) -> str:
@@ -53,7 +56,8 @@ def name_diverged_tensor(me: MemberInfo, members: Sequence[MemberInfo], local: M
     for hashes in (m.tensor_hashes.split() for m in members if m.step == me.step):
         if len(hashes) == len(local) and hashes != [*local.values()]:
             return differing_tensor(zip(local, local.values(), hashes, strict=True))
-    return ""
+    peers = [m for m in members if m.step == me.step and m.lineage == me.lineage]
+    return _OTHER_DIGEST if len({m.digest for m in peers if m.digest}) > 1 else ""
 
 
 def has_diverged_host(rollbacks: Collection[str]) -> bool:

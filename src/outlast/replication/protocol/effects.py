@@ -49,6 +49,7 @@ class Status:
         done: Whether any group has finished the run's last step.
         checkpoint: The step of the newest checkpoint that this group wrote or loaded.
         is_overtaken: Whether the store was last seen with a checkpoint that is ahead of this group's state.
+        digest: The digest of this group's state, if one was computed at this step.
     """
 
     now: float
@@ -57,6 +58,7 @@ class Status:
     done: bool = False
     checkpoint: int = 0
     is_overtaken: bool = False
+    digest: str = ""
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from outlast.gradients.numerics.rounding import Summary
 from outlast.gradients.shares import Shares
 from outlast.replication.protocol.effects import Participant
 
-PROTOCOL_VERSION = 13  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 14  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -99,6 +99,7 @@ class MemberInfo:
     verified_steps: Mapping[str, int] = field(default_factory=dict)  # machine -> the last step at which it was verified
     rollbacks: Mapping[str, int] = field(default_factory=dict)  # rollback key -> step; see `events.rollback_log`
     state_hash: str = ""  # hash of its complete state at this step; empty unless a checkpoint is due
+    digest: str = ""  # its digest at this step, if it has one. That covers frozen parameters too
     tensor_hashes: str = ""  # short hashes of the tensors that it hashed last; see `state_machine.MAX_DETAILED`
     verified: int = 0  # the last step at which its state was compared with its peers', loaded or copied
     checkpoint: int = 0  # step of the newest checkpoint that it knows of, in any group's run directory
@@ -166,6 +167,7 @@ def parse_member(p: Participant) -> MemberInfo:
             verified_steps={str(k): int(v) for k, v in d.get("sound", {}).items()},
             rollbacks={str(k): int(v) for k, v in d.get("barred", {}).items()},
             state_hash=str(d.get("state_hash", "")),
+            digest=str(d.get("digest", "")),
             tensor_hashes=str(d.get("tensor_hashes", "")),
             verified=int(d.get("verified", 0)),
             checkpoint=int(d.get("checkpoint", 0)),

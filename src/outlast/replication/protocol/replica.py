@@ -18,6 +18,8 @@ from outlast.events import to_ranges
 from outlast.events.rollback_log import cause_of, doubt_key, is_host_key
 from outlast.events.suspect_steps import find_suspects
 from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, difference_suffix
+from outlast.lifecycle.effects import JobState
+from outlast.lifecycle.takeover import may_claim
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.assignment import pace_after_idle_round, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.catch_up import CatchUp
@@ -72,7 +74,7 @@ class Replica:
         self.action: Action = machine.begin()
         """The current action."""
         self._patience_s = patience_s
-        self._linger_until = 0.0
+        self._lingers_since: float | None = None
         self._recent_unit_us = deque[float](maxlen=20)
         self._recent_step_s = deque[float](maxlen=20)
         self._has_committed = self._has_finished = self._quorum_failed = False
@@ -172,10 +174,13 @@ class Replica:
         status: effects.Status = yield effects.PollStatus()
         finishes = isinstance(action, Finish) and not self._has_finished
         self._has_finished |= finishes
-        if not self._linger_until or finishes or isinstance(action, effects.Compute):  # a peer is alive
-            self._linger_until = status.now + self._patience_s
-        timed_out = status.now > self._linger_until  # the peers are gone, possibly without a checkpoint
-        self.is_leader = not status.done and (timed_out or (isinstance(action, Finish) and action.is_leader))
+        if self._lingers_since is None or finishes or isinstance(action, effects.Compute):  # a peer is alive
+            self._lingers_since = status.now
+        state, is_named = (
+            JobState.DONE if status.done else JobState.OPEN,
+            isinstance(action, Finish) and action.is_leader,
+        )
+        self.is_leader = may_claim(state, is_named, status.now - self._lingers_since, self._patience_s)
         if status.done or self.is_leader:
             raise ReplicaExit
         if isinstance(action, Finish):  # a group only sees the end marker of a peer in the same run directory
@@ -340,7 +345,7 @@ class Replica:
             lowered = pace_after_idle_step(p.pace, 1e6 * applied.took_s, p.rules.term_size, p.plan.pace)
             p.pace = pace_after_idle_round(p.pace) if p.work else lowered
         status = yield effects.PollStatus()
-        p.checkpoint = max(p.checkpoint, status.checkpoint)
+        p.checkpoint, p.digest = max(p.checkpoint, status.checkpoint), status.digest
         self._had_peers = self.needs_verification
         if not self.at_end and not self._should_continue(status):
             if p.work and p.work.stopping:  # a group that sees a peer leave would repeat the last sync without it

@@ -126,6 +126,7 @@ class StepStateMachine:
     measured_step_us: int = 0  # as this group has measured
     exchange_us: int = 0
     state_hash: str = ""
+    digest: str = ""
     verified: int = field(init=False)
     checkpoint: int = 0
     stopping: bool = False
@@ -210,6 +211,7 @@ class StepStateMachine:
             "sound": dict(self.verified_steps) if self.is_detailed or self.may_find_fault else {},
             "barred": dict(self.rollbacks),
             "state_hash": self.state_hash,
+            "digest": self.digest,
             "tensor_hashes": " ".join(self.tensor_hashes.values()) if self.is_detailed else "",
             "verified": self.verified,
             "checkpoint": self.checkpoint,
@@ -457,7 +459,7 @@ class StepStateMachine:
     def on_committed(self, lineage: str) -> None:
         """Advance to the next step after a commit."""
         self.step += 1
-        self.state_hash, self.items_hash = "", None
+        self.state_hash, self.digest, self.items_hash = "", "", None
         self.window[self.step] = lineage
         for old in [s for s in self.window if s <= self.step - LINEAGE_WINDOW]:
             del self.window[old]
@@ -484,7 +486,7 @@ class StepStateMachine:
         self.first_update = self.needs_snapshot = False
         self.work = work
         self.step = step
-        self.state_hash, self.items_hash = "", None
+        self.state_hash, self.digest, self.items_hash = "", "", None
         if full_state:
             self.verified = step
         self.window = dict(window)

@@ -1,5 +1,6 @@
-"""Interim checkpoints, which come between those by step: by time, and whenever a script's trainer saves its own."""
+"""Interim checkpoints, which come between those by step: by time, with a trainer's own, and before evaluations."""
 
+import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ MAX_PAUSE_FRACTION = 0.01
 """The largest fraction of the time for which checkpoints by time may pause training."""
 MAX_BUSY_FRACTION = 1 / 3
 """The largest fraction of the time that writing them, or uploading them, may take."""
+MIN_PROTECTED_S = 3.0
+"""The least training time that is worth a checkpoint before an evaluation."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +80,43 @@ def describe_schedule(
     )
 
 
+class EvaluationForecast:
+    """Predicts the next step whose code after the update takes so long that a stop couldn't wait for it.
+
+    The state can't be captured in such code: the weights have changed, but the script hasn't finished the step. A front
+    end announces the evaluations that it knows of. They count as long until one has turned out to be short. Any other
+    long step is expected to recur at the same distance.
+
+    Args:
+        limit_s: The seconds by which a step must exceed the fastest one to count as long.
+
+    Attributes:
+        fastest_s: The duration of the fastest step so far.
+    """
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s, self.fastest_s = limit_s, math.inf
+        self._announced_step, self._is_announced_long = 0, True
+        self._long_step = self._recurring_step = 0
+
+    def announce(self, step: int) -> None:
+        """Note the next step that will evaluate."""
+        self._announced_step = step
+
+    def observe(self, step: int, seconds: float) -> None:
+        """Note how long a step has taken."""
+        self.fastest_s = min(self.fastest_s, seconds)
+        is_long = seconds - self.fastest_s > self._limit_s
+        if step == self._announced_step and seconds > self.fastest_s:
+            self._is_announced_long = is_long
+        elif is_long:
+            self._long_step, self._recurring_step = step, 2 * step - self._long_step
+
+    def is_long(self, step: int) -> bool:
+        """Return whether a coming step is expected to be long."""
+        return step == self._recurring_step or (step == self._announced_step and self._is_announced_long)
+
+
 class InterimSchedule:
     """Times the steps of one process, and tells the leader when to write an interim checkpoint.
 
@@ -88,13 +128,14 @@ class InterimSchedule:
 
     Attributes:
         interval_s: The longest wanted interval between checkpoints. 0: there are no interim ones.
-        requested_step: The step that a trainer has last saved itself.
         started_at: When the last checkpoint was started, on the `time.monotonic` clock.
     """
 
     def __init__(self, run_dir: Path, settings: CheckpointSettings, interval: int, log: Callable[[str], None]) -> None:
         self._run_dir, self._settings, self._interval, self._log = run_dir, settings, interval, log
-        self.interval_s, self.requested_step, self._step_s = settings.interval_s, 0, 0.0
+        self.interval_s, self._requested_step, self._step_s = settings.interval_s, 0, 0.0
+        self._evaluations = EvaluationForecast(settings.stop_grace_s / 4)
+        self._next_evaluation: Callable[[int], int] = lambda _: 0
         self._has_described = self._lacked_space = False
         self.begin(0)
 
@@ -103,20 +144,45 @@ class InterimSchedule:
         self._step = step
         self._began_at = self._stepped_at = self.started_at = time.monotonic()
 
+    def request(self, step: int) -> None:
+        """Ask for a checkpoint of a step, because a trainer saves that step itself."""
+        self._requested_step = step
+
+    def expect_evaluations(self, next_evaluation: Callable[[int], int]) -> None:
+        """Set the function that returns the first step after a given one in which the program evaluates, or 0."""
+        self._next_evaluation = next_evaluation
+
     def advance(self, step: int) -> bool:
         """Note a step boundary. Return whether it is a new one, at which an interim checkpoint may be due."""
         if step == self._step or not self.interval_s:
             return False
         now = time.monotonic()
         self._step, self._stepped_at, self._step_s = step, now, (now - self._stepped_at) / abs(step - self._step)
+        self._evaluations.observe(step, self._step_s)
+        self._evaluations.announce(self._next_evaluation(step))
         return True
 
-    def is_due(self, cost: CheckpointCost, saved_step: int, next_step: int, is_uploading: bool) -> bool:
-        """Return whether to start one now, given the steps of the newest checkpoint and of the next one by step."""
+    def is_due(
+        self, cost: CheckpointCost, saved_step: int, next_step: int, is_uploading: bool, awaits_verification: bool
+    ) -> bool:
+        """Return whether to start an interim checkpoint now.
+
+        Args:
+            cost: What the last checkpoint took.
+            saved_step: The step of the newest checkpoint.
+            next_step: The step of the next checkpoint by step.
+            is_uploading: Whether a checkpoint is being uploaded.
+            awaits_verification: Whether peers must hash their states first, which delays a checkpoint by one step.
+        """
         self._describe_once(cost)
         age_s, steps_left = time.monotonic() - self.started_at, next_step - self._step
         is_late = not is_uploading and is_due_by_time(self.interval_s, cost, age_s, self._step_s, steps_left)
-        return (is_late or saved_step < self.requested_step <= self._step) and self._has_space(cost, saved_step)
+        is_requested = saved_step < self._requested_step <= self._step
+        coming_steps = range(self._step + 1, self._step + (3 if awaits_verification else 2))
+        at_risk_s = (self._step - saved_step) * self._evaluations.fastest_s
+        is_worth_saving = at_risk_s >= MIN_PROTECTED_S and age_s >= cost.min_interval_s
+        precedes_evaluation = is_worth_saving and any(map(self._evaluations.is_long, coming_steps))
+        return (is_late or is_requested or precedes_evaluation) and self._has_space(cost, saved_step)
 
     def _describe_once(self, cost: CheckpointCost) -> None:
         has_store, grace_s = bool(self._settings.store), self._settings.stop_grace_s

@@ -11,7 +11,15 @@ from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog, rollback_log
 from outlast.state.storage import checkpoint_files, rollback
-from outlast.state.storage.run_identity import NUMERICS_KEY, Metadata, numerics_version
+from outlast.state.storage.run_identity import (
+    BATCH_SIZE_ENTRIES,
+    NUMERICS_KEY,
+    Metadata,
+    describe_differences,
+    differences,
+    display_name,
+    numerics_version,
+)
 
 if TYPE_CHECKING:
     from outlast.state.checkpoint.store_sync import StoreSync
@@ -27,6 +35,7 @@ class ResumeRequest:
         uses_flags: Whether the run is configured by outlast's command-line flags rather than by a user's script.
         events: The event log.
         log: Prints a console line.
+        keeps_position: Whether the position in the data is saved by itself, so that a script's batch may change.
     """
 
     config: Settings
@@ -34,6 +43,7 @@ class ResumeRequest:
     uses_flags: bool
     events: EventLog
     log: Callable[[str], None]
+    keeps_position: bool = False
 
     @property
     def _run_dir(self) -> Path:
@@ -58,12 +68,29 @@ class ResumeRequest:
     def _check(self, metadata: Metadata, where: str | Path, elsewhere: str = "") -> dict[str, list[Any]]:
         """Return the settings that differ from a checkpoint's. Raise if `checkpoint.allow_change` lacks any."""
         allowed = self.config.checkpoint.allow_change
+        if not self.uses_flags:
+            self._check_batch(metadata, where, elsewhere or "run directory")
         changed = checkpoint_files.check_changes(
             metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere
         )
         if self.uses_flags:
             check_skip_change(changed, metadata["step"])
         return changed
+
+    def _check_batch(self, metadata: Metadata, where: str | Path, location: str) -> None:
+        """Reject a script whose steps would consume the data at another rate, from a position that assumes the old."""
+        found = differences(metadata["trajectory"], self.fingerprint)
+        if self.keeps_position:
+            fixed, position, settings = BATCH_SIZE_ENTRIES, "counts batches", "batch size"
+        else:
+            fixed, position = (*BATCH_SIZE_ENTRIES, "microbatches"), "follows from the step"
+            settings = "batch size, accumulation and --data-parallel"
+        if changed := {key: values for key, values in found.items() if display_name(key) in fixed}:
+            raise UserError(
+                f"{where} was trained with {describe_differences(changed)}. The position in the data {position}, so "
+                f"another batch would skip or repeat samples: use the same {settings}, or start a new run from its "
+                f"weights in another {location}"
+            )
 
     def prepare(self, store: "StoreSync | None", has_live_peers: Callable[[], bool]) -> None:
         """Prepare the run directory so that its newest checkpoint is the one to resume from.

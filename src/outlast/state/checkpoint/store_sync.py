@@ -4,20 +4,19 @@ A thread uploads whatever is scheduled at once, however long the running step ta
 first, so a store outage never stops training; missing uploads are retried later.
 """
 
-import fcntl
 import math
-import os
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from threading import Condition, Thread
 from typing import Any, Literal
 
 from outlast.config import Settings
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.events import event_files, rollback_log, seconds_since
-from outlast.state.outputs.transfer import before_checkpoint_upload
+from outlast.state.outputs import hooks
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
 from outlast.state.storage.event_sync import upload_events
@@ -28,7 +27,7 @@ from outlast.state.storage.store_outage import POOL_OUTAGE_S
 from outlast.state.storage.store_ownership import ForeignStoreError, StoreClaim
 from outlast.utils.atomic_fs import write_atomic
 from outlast.utils.background import run_briefly, run_with_timeout
-from outlast.utils.rank_env import POOL_HOST
+from outlast.utils.file_lock import file_lock
 
 EVENTS_S = 30.0
 """Interval between checks for new events to upload."""
@@ -38,6 +37,9 @@ ROLLBACK_S = 15.0
 """Seconds to wait for a rollback to be recorded in the remote store. After that, the next start records it."""
 REFRESH_S = 5.0
 """Seconds that a group waits for a listing of the store before it trains on, and for which that listing is reused."""
+UPLOAD_TURN_S = 60.0
+DOWNLOAD_TURN_S = 600.0
+"""Seconds for which a group leaves the transfers to another one of its run directory. After that, both transfer."""
 
 Upload = Literal["checkpoints", "events"]
 Validator = Callable[[Metadata, str], object]
@@ -101,12 +103,16 @@ class StoreSync:
             self._pending |= {what, "events"}
             self._changed.notify()
 
-    def expedite(self) -> None:
+    def expedite(self, what: Upload = "events") -> None:
         """Schedule an upload without delay and reset the retry count, because a caller is about to wait for it."""
         with self._changed:
             self._is_expedited, self._retry_at, self._failures = True, 0.0, 0
-            self._patient_until = time.monotonic() + POOL_OUTAGE_S * (POOL_HOST in os.environ)
-            self.schedule_upload("events")
+            self._patient_until = time.monotonic() + (POOL_OUTAGE_S if launch_context.plan.is_in_pool else 0.0)
+            self.schedule_upload(what)
+
+    def on_capture(self, step: int) -> None:
+        """Note that a step's checkpoint is being taken, so that the files written until now are stored with it."""
+        hooks.note_step(step)
 
     @property
     def retries_exhausted(self) -> bool:
@@ -169,7 +175,7 @@ class StoreSync:
         Events go first, so that a stored checkpoint always has the events that led to it. Checkpoints go newest first.
         """
         try:
-            with _file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".sending.lock"):
+            with file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".sending.lock", UPLOAD_TURN_S):
                 self._acquire(self.store.steps())
                 now = self._is_expedited or "checkpoints" in self._uploading
                 if not upload_events(self.run_dir, self.store.address, 0.0 if now else EVENTS_S / 2):
@@ -211,7 +217,7 @@ class StoreSync:
         directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
         self.in_use.add(step)
         if step > max(stored, default=0):  # otherwise another host has stored later logs
-            before_checkpoint_upload()
+            hooks.before_checkpoint_upload(is_urgent=self._is_expedited)
         try:
             size, self.upload_s = self.store.send(directory, step), seconds_since(started)
             self.stored_steps |= {step}
@@ -292,6 +298,8 @@ class StoreSync:
         try:
             if self._reachable:
                 self._acquire(self.store.steps())
+                if not self.stored_steps:  # so that other runs see its launcher's heartbeats before the first step
+                    upload_events(self.run_dir, self.store.address)
         except ForeignStoreError:
             raise
         except Exception:  # each storage backend has its own exception types
@@ -329,7 +337,7 @@ class StoreSync:
         """
         checkpoint_files.checkpoints_dir(self.run_dir).mkdir(parents=True, exist_ok=True)
         error = ""
-        with _file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".fetching.lock"):
+        with file_lock(checkpoint_files.checkpoints_dir(self.run_dir) / ".fetching.lock", DOWNLOAD_TURN_S):
             for wait_s in (*TRIES_S, None):
                 local, steps = checkpoint_files.newest_step(self.run_dir, None), None
                 try:
@@ -408,16 +416,3 @@ class StoreSync:
     def _report_damaged(self, step: int, problem: str) -> None:
         self._log(f"skipping the damaged checkpoint of step {step}: {problem}")
         self._emit_event("skip", step, path=self.store.checkpoint_url(step), why=problem)
-
-
-@contextmanager
-def _file_lock(file: Path) -> Iterator[None]:
-    """Hold an exclusive lock, so that groups sharing a run directory take turns. A no-op on disks without locks."""
-    with file.open("w") as lock:
-        with suppress(OSError):
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        try:
-            yield
-        finally:
-            with suppress(OSError):  # closing isn't enough if a loader's worker was forked meanwhile
-                fcntl.flock(lock, fcntl.LOCK_UN)

@@ -18,9 +18,83 @@ from outlast.errors import StorageError, UserError
 from outlast.events import seconds_since
 from outlast.parallel import Ranks, first_line
 from outlast.parallel.devices import set_thread_device
+from outlast.state.checkpoint.host_buffer import HostBuffer
 from outlast.state.checkpoint.tensor_files import CheckpointTensors
 from outlast.state.storage import checkpoint_files
-from outlast.utils.atomic_fs import staging_dir
+from outlast.utils.atomic_fs import staging_dir, writer_progress
+
+STALLED_S = 600.0
+"""Seconds for which a checkpoint's files may fail to grow before nothing waits for the write. That includes reading
+them back and syncing them."""
+
+
+class CheckpointWriter:
+    """Writes one checkpoint at a time. Its collectives have their own process group, apart from those of training.
+
+    Args:
+        ranks: The ranks of this group.
+        damaged: The steps whose checkpoints on disk are unusable. One that is written again is removed from it.
+        in_use: The steps of the checkpoints that must not be pruned yet.
+        on_written: Called by the writing thread once a checkpoint is complete.
+
+    Attributes:
+        buffer: The memory for this rank's one copy of its state, which heals use too.
+        running: The write that has been started and not collected, if any.
+        num_bytes: The size of the last checkpoint, or an estimate.
+        pause_s: Seconds for which it paused training.
+        write_s: Seconds that writing it took.
+    """
+
+    def __init__(
+        self, ranks: Ranks, damaged: set[int], in_use: set[int], on_written: Callable[["WriterThread"], None]
+    ) -> None:
+        self._ranks, self._damaged, self._in_use, self._on_written = ranks, damaged, in_use, on_written
+        # Created now: this needs torchrun's store, which may be gone by the first checkpoint.
+        self._writer_ranks = ranks.apart()
+        self.buffer = HostBuffer(ranks.device)
+        self.running: WriterThread | None = None
+        self.num_bytes, self.pause_s, self.write_s = 0, 0.0, 0.0
+
+    def estimate_size(self, state: Mapping[str, Tensor]) -> int:
+        """Return the bytes of a checkpoint of some tensors, and use that as `num_bytes` until one has been written."""
+        self.num_bytes = sum(t.numel() * t.itemsize for t in state.values())
+        return self.num_bytes
+
+    def start(
+        self,
+        config: Settings,
+        step: int,
+        get_state: Callable[[], tuple[Mapping[str, Tensor], Mapping[str, Any]]],
+        is_last: bool,
+    ) -> None:
+        """Write a checkpoint in the background from a copy in host memory, or at once, as `async_mode` says.
+
+        The last state no longer changes, so it needs no copy. It is always written in the background, so that the
+        caller can enforce its deadline.
+        """
+        started, growth_s = time.perf_counter(), self.buffer.growth_s
+        state, metadata = get_state()
+        is_async = config.checkpoint.async_mode == "async"
+        tensors = CheckpointTensors(state, self.buffer if is_async and not is_last else None)
+        self.running = write = WriterThread(
+            config, self._writer_ranks, step, tensors, metadata, self._damaged, self._in_use, self._on_written
+        )
+        write.blocked_s = seconds_since(started)
+        if is_async or is_last:
+            write.start()
+        else:
+            write.run()
+        self.pause_s = time.perf_counter() - started - (self.buffer.growth_s - growth_s)
+
+    def collect(self) -> tuple[int, str]:
+        """Return the step of the write that has ended on all ranks, and the error of any rank or ""."""
+        write, self.running = self.running, None
+        assert write
+        if error := self._ranks.error(write.error):
+            self._writer_ranks = self._ranks.apart()  # a collective that has failed leaves its process group broken
+        else:
+            self.num_bytes, self.write_s = write.num_bytes, write.duration_s
+        return write.step, error
 
 
 class WriterThread(Thread):
@@ -48,6 +122,22 @@ class WriterThread(Thread):
         self.num_bytes = 0
         self.error = ""
         """The error message if the write failed, or ""."""
+        self._progress, self._progressed_at, self._looked_at = 0, time.monotonic(), time.monotonic()
+
+    def has_stalled(self) -> bool:
+        """Return whether repeated calls have seen no growth of the checkpoint's files for `STALLED_S`."""
+        now = time.monotonic()
+        if now - self._looked_at > 1:
+            self._looked_at = now
+            progress = writer_progress(checkpoint_files.checkpoints_dir(self.config.job.run_dir))
+            if progress != self._progress:
+                self._progress, self._progressed_at = progress, now
+        return now - self._progressed_at > STALLED_S
+
+    def wait_while_progressing(self) -> None:
+        """Wait until the write has ended or stalled."""
+        while self.is_alive() and not self.has_stalled():
+            self.join(1)
 
     def run(self) -> None:
         """Write this rank's part of the checkpoint, then delete the older checkpoints that are no longer kept."""
@@ -69,6 +159,7 @@ class WriterThread(Thread):
         self.state.release()
         self.duration_s = seconds_since(started)
         if not self.error:
+            self.damaged.discard(self.step)
             self._on_written(self)
 
     def _prune(self, newest: int, keep: int, retained: Sequence[Sequence[int]] = ()) -> None:

@@ -30,7 +30,7 @@ from outlast.state.storage.checkpoint_files import done_marker
 from outlast.state.storage.run_identity import INITIAL_STATE
 from outlast.utils.atomic_fs import sync
 from outlast.utils.script_seeds import ScriptSeeds
-from outlast.utils.user_program import LAUNCHED_AT, script_text
+from outlast.utils.user_program import script_text
 
 FILE = "random_init.safetensors"
 SAMPLES = 256
@@ -120,7 +120,7 @@ class RandomInit:
     def matches(self, run_dir: Path, stored: Mapping[str, Any]) -> bool:
         """Return whether the run with the fingerprint `stored` began with another draw of these weights."""
         done, recorded, tensors = done_marker(run_dir), read_record(run_dir), self._dense()
-        if self._may_be_seeded and done and done.get("time_s", 0) < float(os.environ.get(LAUNCHED_AT, "inf")):
+        if self._may_be_seeded and done and not launch_context.plan.is_during_launch(done.get("time_s", 0)):
             return False  # no further step would verify the data
         expected = [stored.get(INITIAL_STATE), self._unsaved, self._start]
         if [recorded.get(key, "") for key in ("digest", "unsaved", "start")] != expected:

@@ -11,51 +11,42 @@ Each line is a JSON list of a kind, a key and a value. The keys of the first kin
     leads                 a rank -> whether it was the leader's first when it last committed a step in this launch
     superseded            the time at which this launch found that another host had finished the run without it
     sent                  a name in the store -> the size and modification time of the file that was uploaded
+    stored                a name in the store -> the `index.OutputVersion` that this host has uploaded
+    restored              a name in the store -> the `time_s` of the version that this host has downloaded
+    step                  a time -> the run's step then, and the keys of the rollbacks that were known
 """
 
 import json
-import os
 import socket
 import time
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import astuple, dataclass
+from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
 import xxhash
 
-from outlast.utils.user_program import JOURNAL
+from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import OutputLocation
 
 Records = defaultdict[str, dict[Any, Any]]
 """Kind -> key -> its last value."""
 _noted = dict[object, object]()
 
 
-@dataclass(frozen=True)
-class Journal:
-    """One host's journal for one store.
-
-    Attributes:
-        store: The store's URL or absolute path.
-        run_dir: The directory that holds the journal.
-        cwd: The directory in which the program starts.
-        is_private: Whether nothing else uses that directory, so that every new file in it is the program's.
-    """
-
-    store: str
-    run_dir: str
-    cwd: str
-    is_private: bool = False
+class Journal(OutputLocation):
+    """One host's journal for one store."""
 
     @classmethod
-    def from_env(cls) -> "Journal | None":
-        """Return the journal of this process's launcher, if that copies outputs."""
-        return cls(*json.loads(os.environ[JOURNAL])) if os.environ.get(JOURNAL) else None
+    def at(cls, location: OutputLocation) -> "Journal":
+        """Return the journal of a location."""
+        return cls(*astuple(location))
 
-    def to_env(self) -> dict[str, str]:
-        """Return the environment from which `from_env` reads this journal."""
-        return {JOURNAL: json.dumps(astuple(self))}
+    @classmethod
+    def of_this_rank(cls) -> "Journal | None":
+        """Return the journal of this process's launcher, if that copies outputs."""
+        return cls.at(launch_context.plan.outputs) if launch_context.plan.outputs else None
 
     @property
     def file(self) -> Path:
@@ -83,8 +74,15 @@ class Journal:
         return records
 
 
-def note(kind: str, key: object, value: object = True) -> None:
-    """Add a record to the journal of this process's launcher, if there is one, unless it would only repeat another."""
-    if _noted.get((kind, key)) != value and (journal := Journal.from_env()):
-        _noted[kind, key] = value
-        journal.note(kind, key, value)
+def note(kind: str, key: object, value: object = True) -> bool:
+    """Add a record to this rank's journal, if there is one and the record is new. Return whether it was added."""
+    if _noted.get((kind, key)) == value or not (journal := Journal.of_this_rank()):
+        return False
+    _noted[kind, key] = value
+    journal.note(kind, key, value)
+    return True
+
+
+def leads(records: Records) -> bool:
+    """Return whether no other host is known to have the leader."""
+    return not records["superseded"] and (not records["leads"] or any(records["leads"].values()))

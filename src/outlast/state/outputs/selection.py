@@ -2,6 +2,7 @@
 
 import os
 from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 
 from outlast.state.outputs.journal import Journal, Records
@@ -19,6 +20,11 @@ def name_of(journal: Journal, path: Path) -> str:
     """Return the name that a program's file has among the outputs."""
     inside = (each for each in (path.resolve(), path) if each.is_relative_to(journal.cwd))
     return next((str(each.relative_to(journal.cwd)) for each in inside), f"{OUTSIDE}{path}")
+
+
+def is_run_file(name: str) -> bool:
+    """Return whether an output's name is that of a file in the run directory, rather than one of the program's."""
+    return any(fnmatch(name, pattern.replace("**/", "")) for pattern in _RUN_FILES if not pattern.startswith("logs/"))
 
 
 def path_of(journal: Journal, name: str) -> Path:

@@ -19,18 +19,19 @@ PART = 1 << 20
 """Maximum size in bytes of one uploaded chunk of an event log."""
 
 
-def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0) -> bool:
+def upload_events(run_dir: Path, address: str, min_interval_s: float = 0.0, only: Path | None = None) -> bool:
     """Upload the parts of a run's event logs that its remote store lacks. Errors of the fsspec driver propagate.
 
     Args:
         run_dir: The local run directory.
         address: The URL of the store.
         min_interval_s: Skip the upload if any process uploaded from this directory within this many seconds.
+        only: The one event log to upload, instead of all.
 
     Returns:
         False if the upload was skipped.
     """
-    files, marker, remote = event_files(run_dir), run_dir / "events" / ".sent", RemoteFS(address)
+    files, marker, remote = [only] if only else event_files(run_dir), run_dir / "events" / ".sent", RemoteFS(address)
     if not files or (marker.exists() and abs(time.time() - marker.stat().st_mtime) < min_interval_s):
         return False
     stored = remote.files("events")

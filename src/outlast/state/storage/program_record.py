@@ -16,6 +16,7 @@ from pathlib import Path
 
 import xxhash
 
+from outlast.config.launch_context import launch_context
 from outlast.config.script_options import ScriptOptions
 from outlast.errors import UserError
 from outlast.utils import bounded_json
@@ -63,13 +64,13 @@ class ProgramRecord:
 def record_program(run_dir: Path) -> str | None:
     """Store how this process was started, and return the record's id. Return None if it can't be written."""
     program, directory = running_program()
-    texts = {str(file): _read(file) for file in imported_user_files()[:MAX_FILES] if file.suffix == ".py"}
+    texts = _source_texts()
     names = sorted({name.decode() for text in texts.values() for name in _VARIABLE_READ.findall(text)})
     record = {
         "program": program and program.to_dict(),
         "directory": directory,
-        "options": replace(ScriptOptions.from_env(), batch_multiplier=batch_multiplier()).to_dict(),
-        "sources": {path: _hash(text) for path, text in sorted(texts.items()) if text},
+        "options": replace(launch_context.plan.options, batch_multiplier=batch_multiplier()).to_dict(),
+        "sources": {path: _hash(text) for path, text in texts.items()},
         "variables": {name: _hash_variable(name) for name in names if not _SET_BY_LAUNCHERS.fullmatch(name)},
         "earlier_runs": next(_runs),
     }
@@ -81,6 +82,16 @@ def record_program(run_dir: Path) -> str | None:
             write_atomic(file, text)
         return file.stem
     return None
+
+
+def source_hashes() -> dict[str, str]:
+    """Return the path of each of the user's imported files -> a hash of its contents."""
+    return {path: _hash(text) for path, text in _source_texts().items()}
+
+
+def _source_texts() -> dict[str, bytes]:
+    paths = sorted(str(file) for file in imported_user_files()[:MAX_FILES] if file.suffix == ".py")
+    return {path: text for path in paths if (text := _read(Path(path)))}
 
 
 def read_program(run_dir: Path, record_id: str) -> ProgramRecord | None:

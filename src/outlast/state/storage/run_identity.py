@@ -27,6 +27,8 @@ MIXED_HARDWARE = "fault_tolerance.mixed_hardware"
 HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 """The entries that a run with mixed hardware omits. The same seed draws other numbers on another type of device."""
 BATCH_KEYS = ("data", "the first batch", "the last batch")
+BATCH_SIZE_ENTRIES = ("batch_size", "args.per_device_train_batch_size", "loader.batch_size")
+"""The names of the entries, of a script and of the integrations, that hold the samples per microbatch."""
 REDEFINED = (*BATCH_KEYS, INITIAL_STATE, FROZEN, "parameter groups", "the model", "the module")
 """The hashes that numerics 0.3.0 changed for some scripts."""
 UNSAID: dict[str, Any] = {

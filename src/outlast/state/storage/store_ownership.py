@@ -1,22 +1,47 @@
 """Ownership of a remote checkpoint store: the first run that uses its URL becomes the owner. Imports no torch.
 
-    STORE/run.json    the run's original fingerprint, and the run directory from which it was claimed
+    STORE/run.json    the run's original fingerprint, and the run directory and the time of the claim
 
 A new host has only its fingerprint in common with the run. One that has trained also has the id; see `run_id`.
+A store with no committed step and no live launch belongs to nobody, so a corrected command can take it over.
 """
 
 import json
 import socket
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from outlast.errors import ConfigError
+from outlast.events import SILENCE_S, event_files, parse_events
+from outlast.state.storage.event_sync import source_of
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.run_identity import Metadata, fingerprint_at, first_difference, fork_between
 from outlast.utils import bounded_json
 
 CLAIM = "run.json"
+_MAX_START_BYTES = 16 << 20
+"""More events than this are taken to include a commit."""
+
+
+def is_abandoned(logs: Sequence[Sequence[Mapping[str, Any]]], claimed_at: float, now: float) -> bool:
+    """Return whether a store's events show that its run has committed no step, and that nothing of it is still alive.
+
+    Args:
+        logs: The events of each process.
+        claimed_at: The Unix time at which the run claimed the store.
+        now: The current Unix time.
+    """
+    if any(event["kind"] == "commit" for log in logs for event in log):
+        return False
+    ends = [event["t"] for log in logs for event in log if event["kind"] == "end"]
+    launchers = [log for log in logs if any(event["kind"] == "launch" for event in log)]
+    running = [log for log in launchers if not any(event["kind"] == "end" for event in log)]
+    signs_of_life = [log[-1]["t"] for log in running]
+    if max(ends, default=0) < claimed_at:  # its launcher hasn't been heard of, or it has none
+        signs_of_life.append(claimed_at)
+    return now > max(signs_of_life, default=0) + SILENCE_S
 
 
 class ForeignStoreError(ConfigError):
@@ -37,7 +62,7 @@ class StoreClaim:
     """
 
     def __init__(self, address: str, run_dir: Path) -> None:
-        self._remote = RemoteFS(address)
+        self._remote, self._run_dir = RemoteFS(address), run_dir
         self._location = f"{socket.gethostname()}:{run_dir.resolve()}"
 
     def check(self, current: Metadata, stored: Mapping[int, Metadata]) -> bool:
@@ -58,7 +83,8 @@ class StoreClaim:
         if claim is None:
             return False
         found = first_difference(claim["trajectory"], fingerprint_at(current))
-        if found and (stored or claim["folder"] != self._location):  # else: an aborted start, now corrected
+        is_own = claim["folder"] == self._location  # an aborted start, now corrected
+        if found and (stored or not (is_own or self._is_abandoned(claim["time_s"]))):
             raise ForeignStoreError(self._remote.address, f"claimed from {claim['folder']}; {found}")
         return not found
 
@@ -80,18 +106,35 @@ class StoreClaim:
         """
         if self.check(current, stored):
             return
-        claim = {"format": 1, "folder": self._location, "trajectory": fingerprint_at(current)}
+        claim = {"format": 1, "folder": self._location, "time_s": time.time(), "trajectory": fingerprint_at(current)}
         data = json.dumps(claim, indent=1).encode() + b"\n"
         if not self._remote.create(CLAIM, data) and not self.check(current, stored):
-            self._remote.write(CLAIM, data)  # replace the claim of this directory's aborted start
+            for name in self._events_of_others():  # the audit would take them for this run's
+                self._remote.copy(name, f"abandoned/{name}")
+                self._remote.remove(name)
+            self._remote.write(CLAIM, data)
+
+    def _events_of_others(self) -> dict[str, int]:
+        """Return the names and sizes of the store's event files that don't come from this run directory."""
+        own = {file.stem for file in event_files(self._run_dir)}
+        return {name: size for name, size in self._remote.files("events").items() if source_of(Path(name)) not in own}
+
+    def _is_abandoned(self, claimed_at: float) -> bool:
+        """Return whether the run that has claimed the store has committed no step, and has no live process."""
+        files = self._events_of_others()
+        if sum(files.values()) > _MAX_START_BYTES:
+            return False
+        logs = [[*parse_events(self._remote.read(name).splitlines())] for name in files]
+        return is_abandoned(logs, claimed_at, time.time())
 
     def _read(self) -> dict[str, Any] | None:
         try:
             claim = bounded_json.loads(self._remote.read(CLAIM, bounded_json.MAX_BYTES + 1))
-            return {"folder": str(claim["folder"]), "trajectory": dict(claim["trajectory"])}
+            time_s = float(claim.get("time_s", 0))  # which earlier releases didn't record
+            return {"folder": str(claim["folder"]), "time_s": time_s, "trajectory": dict(claim["trajectory"])}
         except FileNotFoundError:
             return None
-        except (ValueError, KeyError, TypeError):  # may be half written, so the caller retries
+        except (ValueError, KeyError, TypeError, AttributeError):  # may be half written, so the caller retries
             raise OSError(
                 f"{self._remote.address}/{CLAIM}, which records the run that writes to this store, is damaged; "
                 "if this error persists and no other run uses the store, delete that file"

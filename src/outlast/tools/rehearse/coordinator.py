@@ -42,14 +42,14 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         is_alone = engine.config.fault_tolerance.groups == 1
         self._saved_step = request.kill_after + 1 if request.kill_after and is_alone else 0
         # A script's own store and load_step must not take effect.
-        checkpoint = type(engine.config.checkpoint)(async_mode="disabled" if self._saved_step else "async")
-        engine.config = replace(engine.config, checkpoint=checkpoint)
-        engine.stop.grace_s = MIN_STALL_S
+        async_mode = "disabled" if self._saved_step else "async"
+        checkpoint = type(engine.config.checkpoint)(async_mode=async_mode, stop_grace_s=MIN_STALL_S)
+        engine.override_settings(replace(engine.config, checkpoint=checkpoint))
 
     def __enter__(self) -> ReplicatedCoordinator:
         engine, backward = self.engine, torch.autograd.backward
         interval = 0 if self._request.kill_marker.exists() else self._saved_step
-        engine.checkpoints.interval, engine.checkpoints.interim.interval_s = interval or _NEVER, 0.0
+        engine.checkpoints.use_only_interval(interval or _NEVER)
 
         def count_backward(*args: Any, **kwargs: Any) -> None:  # after the all-reduce, every group runs it
             self._late_passes += bool(engine.plan and engine.plan.totals)

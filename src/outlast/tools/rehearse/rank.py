@@ -3,7 +3,6 @@
 import fcntl
 import json
 import os
-import pkgutil
 import sys
 from functools import partial
 from pathlib import Path
@@ -11,8 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast.config.launch_context import launch_context
-from outlast.config.trainer_entry_points import RANK_ENTRY
-from outlast.launch.script_rank import run_script
+from outlast.launch import rank
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.observations import Observer
 from outlast.tools.rehearse.recording import StepRecorder, tie_randomness
@@ -21,28 +19,28 @@ from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.sockets import is_loopback
-from outlast.utils.user_program import PROGRAM, Program
+from outlast.utils.user_program import Program
 
 
-def run_rehearsal(settings: dict[str, Any], incarnation: str) -> int:
+def run_rehearsal(values: dict[str, Any]) -> int:
     """Run one rank of a script or a trainer in the copy-on-write view, and return the exit code."""
     request = RehearsalRequest(**json.loads(os.environ[REQUEST]))
     launch_context.make_coordinator = partial(RehearsalCoordinator, request=request, observer=Observer(request.scratch))
     if request.recorded_samples is not None:
         tie_randomness(request.recorded_samples)
         StepRecorder(request)
-    if program := os.environ.get(PROGRAM):
+    if program := values["program"]:
         with request.mirror_dir.with_suffix(".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            in_view = MirrorTree(request.mirror_dir).view_of_program(Program.from_dict(json.loads(program)))
-        os.environ[PROGRAM] = in_view.to_json()
+            in_view = MirrorTree(request.mirror_dir).view_of_program(Program.from_dict(program))
+        values = values | {"program": in_view.to_dict()}
     if not request.allows_network:
         sys.addaudithook(_deny_other_hosts)
     when_imported("transformers.trainer", _skip_hub_uploads)
     mirror = Mirror(request.mirror_dir, request.run_dir, request.writable)
     mirror.denial = "the program deletes or moves {}, which a rehearsal must keep: give it a new output directory"
     mirror.enter(str(Path.cwd()))
-    return (run_script if program else pkgutil.resolve_name(RANK_ENTRY))(settings, incarnation)
+    return rank.main(values)
 
 
 def _deny_other_hosts(event: str, args: tuple[Any, ...]) -> None:

@@ -71,14 +71,14 @@ class ReplayCoordinator(LocalCoordinator):
             torch.set_num_threads(request.threads)
         # A script's own store and load_step must not take effect. Changed code and data show in the results.
         checkpoint = type(engine.config.checkpoint)(allow_change=(*request.allow_change, CODE, DATA))
-        engine.config = replace(recorded_fault_tolerance(engine.config, request), checkpoint=checkpoint)
+        engine.override_settings(replace(recorded_fault_tolerance(engine.config, request), checkpoint=checkpoint))
 
     def __enter__(self) -> "ReplayCoordinator":
         engine = self.engine
         engine.events.emit(READY, trajectory=engine.fingerprint())
-        engine.pinned_fingerprint, engine.checkpoints.is_read_only = self._request.trajectory, True
+        engine.begin_replay(self._request.trajectory)
         training = replace(engine.config.training, max_skipped_steps=sys.maxsize)  # the run may have ended by it
-        engine.config = replace(engine.config, training=training)
+        engine.override_settings(replace(engine.config, training=training))
         return self
 
     def __iter__(self) -> Iterator[StepPlan]:

@@ -14,6 +14,7 @@ import torch
 
 from outlast.config import Settings
 from outlast.config.launch_context import launch_context
+from outlast.config.rank_plan import RankPlan
 from outlast.config.script_options import ScriptOptions
 from outlast.config.script_settings import load_script_settings
 from outlast.config.trainer_entry_points import REPLAY_RANK
@@ -77,13 +78,15 @@ def _run_script(request: ReplayRequest) -> int:
         ReplayCoordinator, request=request, inspector=ScriptInspector, config_text=""
     )
 
+    plan = RankPlan(config, INCARNATION, program=program, options=ScriptOptions.from_dict(request.script_options))
+
     def prepare() -> AfterTraining:
         if seed := first_seed(Path(request.run_dir)):
             torch.manual_seed(seed)
-        return prepare_script(program, recorded_fault_tolerance(config, request), ScriptOptions.from_env())
+        return prepare_script(replace(plan, config=recorded_fault_tolerance(config, request)))
 
     launch_context.holds_run_lock = True
-    return run_program(on_this_host(config, request), INCARNATION, program, prepare)
+    return run_program(replace(plan, config=on_this_host(config, request)), prepare)
 
 
 if __name__ == "__main__":

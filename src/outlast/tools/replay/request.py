@@ -28,6 +28,7 @@ class ReplayRequest:
         replayed_at: The same for the start of the replay.
         directory: The program's working directory.
         program: A user's script, as from `Program.to_dict`. None for a `Trainer`.
+        script_options: The launcher's options for it, as from `ScriptOptions.to_dict`.
         config_text: A `Trainer`'s config, as TOML.
         overrides: Settings that the user has passed, as arguments.
         tokenizer: A tokenizer for the samples, if the user has named one.
@@ -56,6 +57,7 @@ class ReplayRequest:
     replayed_at: float
     directory: str
     program: dict[str, Any] | None
+    script_options: dict[str, Any]
     config_text: str
     overrides: list[str]
     tokenizer: str

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from outlast.config import DEFAULT_TRAINER
-from outlast.config.script_options import SCRIPT_OPTIONS, ScriptOptions
 from outlast.errors import ConfigError, UserError
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import CONFIG
@@ -19,7 +18,6 @@ from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.pinned_checkpoint import PinnedCheckpoint
 from outlast.tools.replay.record import Segment
 from outlast.tools.replay.request import ReplayRequest
-from outlast.utils.batch_multiplier import BATCH_MULTIPLIER, DATA_PARALLEL
 from outlast.utils.user_program import Program
 
 STARTING_POINTS = ("trainer", "torchtitan")
@@ -84,6 +82,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         replayed_at=time.time(),
         directory=directory if directory and Path(directory).is_dir() else str(Path.cwd()),
         program=program and program.to_dict(),
+        script_options=process.program.options.to_dict() if process.program else {},
         config_text="" if program else _config_text(run_dir, segment, options),
         overrides=[*options.overrides],
         tokenizer=options.tokenizer,
@@ -130,13 +129,6 @@ def _config_text(run_dir: Path, segment: Segment, options: ReplayOptions) -> str
         with suppress(OSError, ValueError):  # a live run may have pruned the checkpoint
             return (directory / CONFIG).read_text(encoding="utf-8")
     raise UserError(f"{run_dir / CONFIG} can't be read, and no checkpoint has the run's settings: restore it")
-
-
-def script_environment(segment: Segment) -> dict[str, str]:
-    """Return the environment variables through which the launcher passed its options to a script."""
-    options = segment.process.program.options if segment.process.program else ScriptOptions()
-    sizes = {BATCH_MULTIPLIER: str(options.batch_multiplier or 1), DATA_PARALLEL: str(options.data_parallel or "")}
-    return {SCRIPT_OPTIONS: json.dumps(options.to_dict()), **sizes}
 
 
 def with_mirror(request: ReplayRequest, run_started_at: float) -> ReplayRequest:

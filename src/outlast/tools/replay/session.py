@@ -17,7 +17,6 @@ from outlast.config import is_folder
 from outlast.errors import ConfigError, UserError
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_start import stored_hash_seed
-from outlast.tools.replay import segment_setup
 from outlast.tools.replay.checker import SegmentChecker, contributors
 from outlast.tools.replay.mirror_tree import MirrorTree
 from outlast.tools.replay.outcome import Outcome
@@ -151,7 +150,7 @@ class Replay:
         is_other_program = bool(options.program) or options.program_args is not None
         checker = SegmentChecker(self.record, segment, request, outcome, is_other_program)
         try:
-            env = segment_setup.script_environment(segment) | stored_hash_seed(Path(request.run_dir))
+            env = stored_hash_seed(Path(request.run_dir))
             env |= MirrorTree(request.mirror_dir).cache_environment(request.directory, request.writable)
             with closing(run_ranks(request, env, stall_s)) as events:
                 for event in events:

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 
 from outlast.config import DEFAULT_TRAINER
 from outlast.config.parser import UnknownArgumentError, asked_trainer
-from outlast.config.trainer_entry_points import RANK_ENTRY
 from outlast.errors import EXIT_OK, ConfigError
 from outlast.launch import forkserver_client
 from outlast.launch.help_text import exit_if_help
 from outlast.launch.inspector import Inspector
 from outlast.launch.lighthouse import choose_address
 from outlast.launch.options import LaunchOptions, build_options, check_gpus, read_command
-from outlast.launch.run_directory import RunDirectory, make_run_dir, point_to_unfinished_run
+from outlast.launch.run_dir_choice import choose_run_dir
+from outlast.launch.run_directory import RunDirectory
 from outlast.launch.supervisor import Supervisor
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.trainer.config import Config
@@ -55,7 +55,9 @@ def read_options(args: Sequence[str]) -> LaunchOptions:
         return build_options(command, TrainerFrontEnd(spec, inspector))
 
 
-def launch_command(args: Sequence[str], preload: Sequence[str] = PRELOAD, entry: str = RANK_ENTRY) -> int:
+def launch_command(
+    args: Sequence[str], preload: Sequence[str] = PRELOAD, entry: str = forkserver_client.RANK_MAIN
+) -> int:
     """Run `outlast launch` for a trainer class, and return the exit code.
 
     Args:
@@ -86,17 +88,15 @@ def launch_command(args: Sequence[str], preload: Sequence[str] = PRELOAD, entry:
     if config.model.name == "hf":
         preload = (*preload, *PRELOAD_HF, *(PRELOAD_LORA if config.adapter.rank else ()))
     address = choose_address(config.fault_tolerance.lighthouse, options.lighthouse)
-    has_checkpoints, reuse_dir = config.checkpoint.enable, bool(options.lighthouse or options.ray)
-    run_dir = make_run_dir(options.run_dir, options.config_file, has_checkpoints, reuse_dir)
-    if not (options.run_dir or reuse_dir or config.checkpoint.store):
-        point_to_unfinished_run(run_dir, json.dumps(args))
+    run_dir = choose_run_dir(options, options.config_file, json.dumps(args), json.dumps(args))
     with contextlib.closing(RunDirectory(run_dir, address.port, options.with_others)) as directory:
         check_stored_config(config, directory.path)
         directory.write_config(config)
         steps = config.training.steps
         done = checkpoint_files.confirmed_end(directory.path, config.checkpoint) or {}
         is_same_code = done.get("origin", {}).get("code", front_end.code_hash) == front_end.code_hash
-        if done.get("step") == steps and is_same_code:  # otherwise the groups compare what the code computes
+        # Otherwise the groups compare what the code computes, or the launcher copies the outputs that a store lacks.
+        if done.get("step") == steps and is_same_code and not config.checkpoint.store:
             print(single_line(f"outlast launch: {directory.path} is already finished (step {steps}): nothing to do"))
             for suspect in rollback.stored_suspects(directory.path):
                 print(f"outlast launch: warning: {suspect.describe(directory.path)}")

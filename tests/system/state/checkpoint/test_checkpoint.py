@@ -64,7 +64,8 @@ def test_another_group_writes_the_final_checkpoint_only_if_the_writer_dies(tmp_p
     writer = threading.Thread(target=other)
     writer.start()
     begun.wait()
-    trainer.keeper.finish(3, not dies, lambda: False, trainer.generation)
+    trainer._outlast_engine.coordinator.is_leader = not dies
+    trainer._outlast_engine.finish(mark_done=False)
     assert not writer.is_alive() or checkpoint_files.checkpoint_steps(tmp_path) == [3]
     writer.join()
     assert [e["step"] for e in events_of(trainer.config, "checkpoint")] == [3] * dies

@@ -7,6 +7,7 @@ import random
 import resource
 import signal
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from torch import Tensor
 
 from outlast.errors import DataError, UnsavedError, UserError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.lifecycle import takeover
 from outlast.parallel import Ranks
 from outlast.state.checkpoint import manager, state_dict
 from outlast.state.checkpoint.writer import write_checkpoint_files
@@ -365,9 +367,10 @@ def test_staging_directory_of_a_live_writer_is_kept(tmp_path: Path):
 
 
 def test_non_leader_that_leaves_mid_run_writes_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(manager, "HEAD_START_S", 0.1)
+    monkeypatch.setattr(takeover, "LAST_CHECKPOINT", replace(takeover.LAST_CHECKPOINT, head_start_s=0.0))
     trainer = tiny_trainer(tiny_config(tmp_path))
-    trainer.keeper.finish(3, False, lambda: False, trainer.generation)
+    trainer.step, trainer._outlast_engine.coordinator.is_leader = 3, False
+    trainer.finish()
     assert checkpoint_files.checkpoint_steps(tmp_path) == []
 
 

@@ -1,0 +1,123 @@
+"""Performs the effects of `ending.store_last_step` on a run's checkpoints. All ranks of a group do so together."""
+
+import random
+import time
+from collections.abc import Callable
+from dataclasses import astuple
+from functools import cache
+from typing import Any
+
+from outlast.events import last_commit
+from outlast.lifecycle import effects
+from outlast.lifecycle.effects import JobState, JobStatus, UploadStatus
+from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
+from outlast.state.storage import checkpoint_files
+from outlast.utils.atomic_fs import has_unfinished_write, writer_progress
+
+STALLED_S = 120.0
+"""Seconds without progress after which another group's checkpoint writer is considered dead."""
+
+
+class LastCheckpoint:
+    """Observes, writes and uploads the checkpoint of the step with which a group leaves.
+
+    Args:
+        checkpoints: The run's checkpoints.
+        step: The number of committed steps.
+        is_leader: Whether this group writes the checkpoints of its run directory.
+        get_state: Returns the state to save.
+        is_out_of_time: Returns whether the grace period of a stop is over on this rank.
+        relies_on_peers: Returns on rank 0 whether this group may exit without storing the step.
+        mark_done: Writes the end marker, and returns whether this group was the first.
+    """
+
+    def __init__(
+        self,
+        checkpoints: CheckpointManager,
+        step: int,
+        is_leader: bool,
+        get_state: Callable[[], StateSnapshot],
+        is_out_of_time: Callable[[], bool],
+        relies_on_peers: Callable[[], bool],
+        mark_done: Callable[[], bool],
+    ) -> None:
+        self._checkpoints, self._ranks, self._step = checkpoints, checkpoints.ranks, step
+        self._get_state, self._is_out_of_time, self._mark_done = get_state, is_out_of_time, mark_done
+        self._relies_on_peers = cache(relies_on_peers)
+        self._writers = _OtherWriters(checkpoints, step, is_leader)
+        self._has_claimed = False
+
+    def perform(self, effect: effects.Effect) -> Any:
+        """Perform an effect, and return its result."""
+        checkpoints, ranks = self._checkpoints, self._ranks
+        match effect:
+            case effects.ReadClock():
+                clocks, are_late = zip(*ranks.all([time.monotonic(), self._is_out_of_time()]), strict=True)
+                return effects.Clock(clocks[0], any(are_late))
+            case effects.Sleep(seconds, is_random):
+                time.sleep(seconds * random.SystemRandom().random() if is_random else seconds)
+            case effects.Log(text):
+                checkpoints.log(text)
+            case effects.Inspect():
+                state = JobState[ranks.first(self._writers.observe().name if ranks.rank == 0 else "")]
+                return JobStatus(JobState.CLAIMED if self._has_claimed and state is not JobState.DONE else state)
+            case effects.Claim():
+                self._has_claimed = True  # no lock is needed, because two groups would write the same checkpoint
+                checkpoints.set_leader(self._step, True)
+            case effects.AskPeers():
+                return ranks.first(self._relies_on_peers())
+            case effects.AwaitWrite():
+                return checkpoints.saved_step if checkpoints.await_write(self._is_out_of_time) else None
+            case effects.StartWrite():
+                self._has_claimed = False
+                checkpoints.start_write(self._step, self._get_state, is_last=True)
+            case effects.StartUpload(has_checkpoint):
+                if checkpoints.store:
+                    checkpoints.store.expedite("checkpoints" if has_checkpoint else "events")
+            case effects.PollUpload():
+                return UploadStatus(*ranks.first(astuple(self._upload_status())))
+            case effects.ReportOutage():
+                checkpoints.peers().on_store_outage()
+            case effects.MarkDone():
+                return self._mark_done()
+            case _:
+                raise AssertionError(effect)
+        return None
+
+    def _upload_status(self) -> UploadStatus:
+        if not (store := self._checkpoints.store):  # only rank 0 uploads
+            return UploadStatus(is_pending=False)
+        return UploadStatus(
+            is_pending=store.poll(),
+            is_sending=bool(store.in_use),
+            error=store.error,
+            has_given_up=store.retries_exhausted,
+            is_foreign=store.is_foreign,
+            stored_steps=tuple(store.stored_steps),
+        )
+
+
+class _OtherWriters:
+    """Watches a run directory for other groups that write a step's checkpoint, or that train beyond the step."""
+
+    def __init__(self, checkpoints: CheckpointManager, step: int, is_leader: bool) -> None:
+        self._loader, self._run_dir, self._step = checkpoints.loader, checkpoints.run_dir, step
+        self._is_leader, self._has_begun = is_leader, False
+        self._committed: int | None = None
+        self._progress, self._progressed_at = 0, time.monotonic()
+
+    def observe(self) -> JobState:
+        """Return the state of the step's checkpoint."""
+        committed = last_commit(self._run_dir)
+        if self._committed is None:  # an earlier incarnation may have got further than this one
+            self._committed = max(self._step, committed)
+        if (progress := writer_progress(checkpoint_files.checkpoints_dir(self._run_dir))) != self._progress:
+            self._progress, self._progressed_at = progress, time.monotonic()
+        self._has_begun |= has_unfinished_write(checkpoint_files.checkpoint_path(self._run_dir, self._step))
+        steps = checkpoint_files.checkpoint_steps(self._run_dir)
+        if committed > self._committed or any(s >= self._step and self._loader.is_on_disk(s) for s in steps):
+            return JobState.DONE
+        is_writing = progress > 0 and time.monotonic() - self._progressed_at < STALLED_S
+        if is_writing and (self._has_begun or self._is_leader):
+            return JobState.HELD
+        return JobState.ABANDONED if self._has_begun else JobState.OPEN

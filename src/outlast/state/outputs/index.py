@@ -1,0 +1,173 @@
+"""The point of the run to which each stored output belongs, and the outputs that a checkpoint is still waiting for.
+
+    STORE/output-index/HOST.json       written by one host only; readers merge all
+    STORE/output-index/withdrawn-KEY   empty; says that the outputs which a rollback discards are gone
+    STORE/rolled-back/TAG/outputs/     those outputs, if `checkpoint.load_step` was the cause
+
+Logs aren't indexed, because they continue through a rollback.
+"""
+
+import json
+import os
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import astuple, dataclass, field
+from pathlib import Path
+
+import xxhash
+
+from outlast.events.rollback_log import Rollback
+from outlast.state.outputs.journal import Journal, Records
+from outlast.state.outputs.selection import FINISHED
+from outlast.state.storage.remote_fs import RemoteFS
+from outlast.state.storage.rollback import archive_of
+from outlast.utils import bounded_json
+from outlast.utils.formatting import join_some
+from outlast.utils.startup_notices import MISSING_OUTPUTS
+
+INDEX = "output-index"
+_MAX_INDEX_BYTES = 256 << 20
+
+
+@dataclass(frozen=True)
+class OutputVersion:
+    """One version of an output.
+
+    Attributes:
+        time_s: The Unix time at which this version was uploaded or listed, which orders the versions.
+        step: A step that had been committed when the file was written, and at least that of the newest checkpoint then.
+        rollbacks: The keys of the rollbacks that were known then.
+        num_bytes: The file's size.
+        mtime_ns: Its modification time on the host that wrote it.
+    """
+
+    time_s: float
+    step: int = 0
+    rollbacks: Collection[str] = ()
+    num_bytes: int = 0
+    mtime_ns: int = 0
+
+    @classmethod
+    def of(cls, path: Path, records: Records) -> "OutputVersion":
+        """Return the version of a local file. Raises `OSError` if there is none."""
+        status = os.lstat(path)
+        noted_ns = max((each for each in records["step"] if each < status.st_ctime_ns), default=None)
+        step, rollbacks = records["step"].get(noted_ns, (0, ()))
+        return cls(time.time(), step, rollbacks, status.st_size, status.st_mtime_ns)
+
+    def discarded_by(self, rollbacks: Iterable[Rollback]) -> Rollback | None:
+        """Return a rollback to a point before this version was written, or None."""
+        return next((each for each in rollbacks if self.step >= each.step and each.machine not in self.rollbacks), None)
+
+
+@dataclass
+class OutputIndex:
+    """What all hosts have recorded of a run's outputs.
+
+    Attributes:
+        uploads: Name -> the last version that each host has uploaded, oldest first.
+        awaited: Name -> the newest version that was written before a checkpoint, but not uploaded before it.
+        deleted_at: Name -> the last time at which a host has listed it as deleted by the program.
+    """
+
+    uploads: dict[str, list[OutputVersion]] = field(default_factory=lambda: defaultdict(list))
+    awaited: dict[str, OutputVersion] = field(default_factory=dict)
+    deleted_at: dict[str, float] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, store: str) -> "OutputIndex":
+        """Read and merge the hosts' files. The driver's errors propagate."""
+        remote, index = RemoteFS(store), cls()
+        for name in (each for each in remote.files(INDEX) if each.endswith(".json")):
+            with suppress(FileNotFoundError, ValueError, KeyError, TypeError, AttributeError):
+                index._add(bounded_json.loads(remote.read(name, _MAX_INDEX_BYTES), max_bytes=_MAX_INDEX_BYTES))
+        for versions in index.uploads.values():
+            versions.sort(key=lambda version: version.time_s)
+        return index
+
+    def _add(self, host: Mapping[str, Mapping[str, list]]) -> None:
+        for name, fields in host["stored"].items():
+            self.uploads[name].append(OutputVersion(*fields))
+        for name, fields in host["awaited"].items():
+            version = OutputVersion(*fields)
+            if name not in self.awaited or self.awaited[name].time_s < version.time_s:
+                self.awaited[name] = version
+        for name, fields in host["deleted"].items():
+            self.deleted_at[name] = max(self.deleted_at.get(name, 0.0), OutputVersion(*fields).time_s)
+
+    def stored(self, name: str) -> OutputVersion | None:
+        """Return the version that the store has under a name, unless an earlier release has uploaded it."""
+        return self.uploads[name][-1] if self.uploads.get(name) else None
+
+    def missing(self, rollbacks: Collection[Rollback], before_step: float) -> list[str]:
+        """Return the outputs that were written before a step, and whose newest version has never reached the store."""
+        found = list[str]()
+        for name, version in sorted(self.awaited.items()):
+            stored = self.stored(name)
+            settled_at = max(stored.time_s if stored else 0.0, self.deleted_at.get(name, 0.0))
+            if version.step < before_step and version.time_s > settled_at and not version.discarded_by(rollbacks):
+                found.append(name)
+        return found
+
+    def discarded(self, names: Iterable[str], rollbacks: Collection[Rollback]) -> dict[str, Rollback]:
+        """Return those of a store's outputs that a rollback has discarded, each with that rollback."""
+        found = dict[str, Rollback]()
+        for name in names:
+            version, step = self.stored(name), name.removeprefix(FINISHED)
+            if not version and name.startswith(FINISHED) and step.isdecimal():  # from an earlier release
+                version = OutputVersion(0.0, int(step) - 1)
+            if version and (rollback := version.discarded_by(rollbacks)):
+                found[name] = rollback
+        return found
+
+
+def describe_lost(names: list[str]) -> str:
+    """Return the warning about outputs that have never reached the store."""
+    return (
+        f"{MISSING_OUTPUTS} {join_some(names)}: a host wrote that before a checkpoint, but didn't finish uploading it"
+    )
+
+
+def write_index(
+    journal: Journal, records: Records, awaited: Mapping[str, OutputVersion], deleted: Iterable[str]
+) -> None:
+    """Replace this host's file in the index. The driver's errors propagate."""
+    contents = {
+        "stored": records["stored"],
+        "awaited": {name: astuple(version) for name, version in awaited.items()},
+        "deleted": {name: [time.time()] for name in deleted},
+    }
+    if any(contents.values()):
+        host = f"{journal.file.stem}-{min(records['launch'], default=0)}"  # a new disk may have the same paths
+        RemoteFS(journal.store).publish(f"{INDEX}/{host}.json", json.dumps(contents).encode())
+
+
+def pending_rollbacks(store: str, rollbacks: Collection[Rollback]) -> list[Rollback]:
+    """Return the rollbacks whose outputs are still in a store. The driver's errors propagate."""
+    done = RemoteFS(store).files(INDEX) if rollbacks else {}
+    return [rollback for rollback in rollbacks if _marker(rollback) not in done]
+
+
+def withdraw(store: str, rollbacks: Collection[Rollback]) -> list[str]:
+    """Remove the outputs that rollbacks discard from a store, and return their names. The driver's errors propagate.
+
+    A host calls this before it uploads anything, so that no later version is removed.
+    """
+    if not (pending := pending_rollbacks(store, rollbacks)):
+        return []
+    remote = RemoteFS(store)
+    discarded = OutputIndex.read(store).discarded(RemoteFS(f"{store}/outputs").files(), pending)
+    for name, rollback in discarded.items():
+        with suppress(FileNotFoundError):  # another host is doing the same
+            if (archive := archive_of(rollback.machine)) and not name.startswith(FINISHED):
+                remote.copy(f"outputs/{name}", archive / "outputs" / name)
+            remote.remove(f"outputs/{name}")
+    for rollback in pending:
+        remote.write(_marker(rollback), b"")
+    return sorted(name for name in discarded if not name.startswith(FINISHED))
+
+
+def _marker(rollback: Rollback) -> str:
+    return f"{INDEX}/withdrawn-{xxhash.xxh3_64_hexdigest(ascii(rollback.machine).encode())}"

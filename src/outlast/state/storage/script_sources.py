@@ -1,0 +1,64 @@
+"""Comparison of a script's code with the code that has finished its run. Imports no torch.
+
+STORE/sources.json    or in the run directory, without a store: each source file's name -> a hash of its contents
+"""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+from outlast.config import is_folder
+from outlast.state.storage.program_record import source_hashes
+from outlast.utils import bounded_json
+from outlast.utils.atomic_fs import write_atomic
+from outlast.utils.background import run_briefly
+from outlast.utils.log import logger
+from outlast.utils.startup_notices import ALREADY_FINISHED, EDITED_SINCE_FINISHED
+from outlast.utils.user_program import running_program
+
+NAME = "sources.json"
+TIMEOUT_S = 5.0
+
+
+def report_sources(address: str, step: int, is_finished: bool) -> None:
+    """Store the hashes of the code that is about to train, or say that a run is finished and what has changed since.
+
+    Args:
+        address: The store, or else the run directory.
+        step: The step at which this process has resumed.
+        is_finished: Whether that is the run's last.
+    """
+    directory, hashes = Path(running_program()[1]), dict[str, str]()
+    for path, value in source_hashes().items():  # the same script may have another directory on the next host
+        hashes[str(Path(path).relative_to(directory)) if Path(path).is_relative_to(directory) else path] = value
+    if not is_finished:
+        run_briefly(lambda: _write(address, json.dumps(hashes, indent=1) + "\n"), TIMEOUT_S)
+        return
+    stored = run_briefly(lambda: _read(address), TIMEOUT_S) or {}
+    comparable = sorted(hashes.keys() & stored.keys())
+    if edited := [name for name in comparable if hashes[name] != stored[name]]:
+        logger.warning(
+            f"{EDITED_SINCE_FINISHED} {', '.join(edited)} has changed since the run in {address} finished at step "
+            f"{step}, so this job trains nothing and has the earlier code's weights; to train again, give it another "
+            "store or run directory"
+        )
+    else:
+        sources = "the script is unchanged" if comparable else "it isn't known whether the script has changed"
+        logger.info(f"{ALREADY_FINISHED} at step {step}, so this job trains nothing; {sources}")
+
+
+def _write(address: str, text: str) -> None:
+    if is_folder(address) and Path(address).is_dir():
+        write_atomic(Path(address, NAME), text)
+        return
+    from outlast.state.storage.remote_fs import RemoteFS  # only a run with a store loads its code
+
+    RemoteFS(address).publish(NAME, text.encode())
+
+
+def _read(address: str) -> Mapping[str, str]:
+    if is_folder(address) and Path(address).is_dir():
+        return dict(bounded_json.load(Path(address, NAME)))
+    from outlast.state.storage.remote_fs import RemoteFS
+
+    return dict(bounded_json.loads(RemoteFS(address).read(NAME, bounded_json.MAX_BYTES)))
