@@ -1,4 +1,4 @@
-"""Overrides of private methods of `transformers.Trainer`. Tested with transformers 4.57 and 5.25."""
+"""Overrides of private methods of `transformers.Trainer`. Tested with transformers 4.57 and 5.27."""
 
 import logging
 import shutil

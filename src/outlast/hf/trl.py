@@ -1,4 +1,4 @@
-"""Support for TRL's trainers, through their private attributes. TRL isn't imported. Tested with TRL 1.16 and 1.20."""
+"""Support for TRL's trainers, through their private attributes. TRL isn't imported. Tested with TRL 1.21."""
 
 import math
 from collections import defaultdict
@@ -41,7 +41,7 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
     names = [*(ENTROPY_NAMES if _adapts_entropy(t) else ())]
     names += ["_metrics", counter_name(t)] if generates_completions(t) else []
     if missing := [name for name in names if not hasattr(t, name)]:
-        raise ConfigError(f"TRL's {type(t).__name__} has no {missing[0]}: expected a tested version, 1.16 or 1.20")
+        raise ConfigError(f"TRL's {type(t).__name__} has no {missing[0]}: expected the tested version, 1.21")
     is_online = generates_completions(t) or (_trl_attribute(t, "generation_config") and getattr(t, "lmbda", 1) > 0)
     uses_vllm = getattr(t, "use_vllm", False)
     unsupported = {

@@ -115,7 +115,7 @@ COMMON = (
     r"outlast launch: to follow the run from any host: outlast watch store",
     r"outlast launch: g1: killed by SIGKILL; restarting",
     r"healed from g0:\w+ to step 3",
-    r"outlast launch: SIGTERM: (the groups exit after their|training stops after the) current step, within 30 s",
+    r"outlast launch: SIGTERM: the groups exit after their current step, within 30 s",
     r"stopping after this step",
     r"outlast launch: g\d: stopped as asked",
     r"outlast launch: copied \d+ files to \S+",
