@@ -153,7 +153,8 @@ class Site:
             self.s3.run(
                 sys.executable, "-c", f"import s3fs; s3fs.S3FileSystem().get('{STORE}/outputs/final.pt', '{file}')"
             )
-        args = ["-m", "outlast.script", "train.py", *flags, "--", str(self.slow)]
+        launch = ["outlast.cli", "launch", "train.py", "--groups=1", "--run-dir=alone", "--page=off", *flags]
+        args = ["-m", *(launch if flags else ["outlast.script", "train.py"]), "--", str(self.slow)]
         assert Forked(args, self.directory / "alone.out", None, os.environ, self.directory).wait(TIMEOUT_S) == 0
         found, expected = (torch.load(each) for each in (file, self.directory / "final.pt"))
         torch.testing.assert_close(found, expected, rtol=0, atol=0)

@@ -143,8 +143,7 @@ class Runner:
         if not (self._server and self._server.is_running()):
             self._server = Server(os.environ | self.environment())
         variables = os.environ | self.environment(gpus) | dict(env or {})
-        if module:  # it may import what a test can
-            variables["PYTHONPATH"] += os.pathsep.join(map(str, ["", ROOT]))
+        variables["PYTHONPATH"] += os.pathsep.join(map(str, ["", ROOT]))  # the program may import what a test can
         cwd.mkdir(parents=True, exist_ok=True)
         kernels_before = self._monitor.backward_kernels()
         with tempfile.NamedTemporaryFile() as out:
