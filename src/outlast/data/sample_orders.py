@@ -193,10 +193,14 @@ class SampleOrders:
 
     def _iterate(self, epoch: int, seed: int) -> EpochOrder:
         with isolated_rng(), ExitStack() as cleanup:
-            seed_all(seed)
             for sampler in _with_inner(self._sampler):
                 if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
                     cleanup.callback(generator.set_state, generator.get_state())
+                    if hasattr(sampler, "set_epoch"):  # it may seed the generator only the first time, as TRL's does
+                        sampler.set_epoch(epoch)
+            seed_all(seed)
+            for sampler in _with_inner(self._sampler):
+                if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
                     generator.manual_seed(seed)
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(epoch)
