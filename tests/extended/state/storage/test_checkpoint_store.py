@@ -96,7 +96,8 @@ def test_temporary_store_outage_loses_nothing(
         if trainer.step == 3:
             eventually(lambda: trainer.keeper.maybe_save(3, True, trainer.generation) or failures(), "an upload failed")
     with pytest.raises(
-        UnsavedError, match=r"the checkpoint of step 6 is in .*run, but not in .*store.* restart the run"
+        UnsavedError,
+        match=r"the checkpoint of step 6 is in .*run, but not in .*store.* repeat the command on this disk",
     ):
         trainer.finish()
     assert digests_of(config) == reference_digests, "the outage didn't stop training"
