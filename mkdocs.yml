@@ -27,6 +27,7 @@ nav:
       - data.md
       - streaming.md
       - launch.md
+      - ddp.md
       - checkpoints.md
       - outputs.md
       - watching.md

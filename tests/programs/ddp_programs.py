@@ -1,8 +1,8 @@
 """Programs for transformers and Lightning that don't use outlast: `python ddp_programs.py MODE CASE…`.
 
 A case is a framework, `hf` or `lightning`, and words that change the program, joined by hyphens. None draws random
-numbers in training. The main process writes each case's outcome to CASE.pt. MODE is `ddp` for a job of two ranks whose
-data is reordered so that each rank has consecutive batches, and `plain` otherwise.
+numbers in training. The main process writes each case's outcome to CASE.pt. MODE is `ddp` for a job of two ranks, and
+`plain` otherwise. Lightning's data is reordered for DDP, so that each rank has consecutive batches.
 """
 # The libraries' type annotations are narrower than what they accept.
 # pyright: reportArgumentType=false, reportCallIssue=false, reportIncompatibleMethodOverride=false
@@ -23,12 +23,12 @@ ACCUMULATE, BATCH, ROWS = 3, 2, 36
 """On two ranks, an epoch has three steps. With the word `short`, a fourth has one batch for each rank."""
 
 
-def in_shares(rows: list[Any], turn: int) -> list[Any]:
-    """Reorder rows so that two ranks, which take `turn` rows in turns, have consecutive halves of each step."""
+def in_shares(rows: list[Any]) -> list[Any]:
+    """Reorder rows so that two ranks, which take them in turns, have consecutive halves of each step."""
     ordered = []
     for start in range(0, len(rows), size := 2 * ACCUMULATE * BATCH):
         half = len(step := rows[start : start + size]) // 2
-        ordered += [row for i in range(0, half, turn) for at in (i, half + i) for row in step[at : at + turn]]
+        ordered += [step[at] for i in range(half) for at in (i, half + i)]
     return ordered
 
 
@@ -83,7 +83,6 @@ def train_hf(words: set[str], is_ddp: bool, directory: Path, wrap: Callable[[Any
     torch.manual_seed(0)
     model, ids = hf_model(words), torch.randint(1, 16, (ROWS + 4 * ("short" in words), 6))
     rows: Any = [{"input_ids": x, "labels": x.where(torch.arange(6) > i * i % 5, -100)} for i, x in enumerate(ids)]
-    rows = in_shares(rows, BATCH) if is_ddp else rows
     custom = {"mean": MeanLoss, "counts": OwnCount, "step": OwnStep}
     kind, config, options = next((custom[w] for w in custom if w in words), hf.Trainer), hf.TrainingArguments, {}
     if words & {"sft", "dpo"}:
@@ -184,16 +183,18 @@ def train_lightning(words: set[str], is_ddp: bool, directory: Path, wrap: Callab
         gradient_clip_val=None if words & {"manual", "sgd"} else 0.1,
         precision=next((precisions[word] for word in precisions if word in words), None),
         plugins=[MixedPrecision("16-mixed", "cpu", scaler())] if "fp16" in words else [],
+        use_distributed_sampler=False,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    rows = in_shares(rows, 1) if is_ddp and "devices" not in words else rows
-    sampler = torch.utils.data.DistributedSampler(rows, 2, trainer.global_rank, shuffle=False)
-    wrap(trainer).fit(
-        module, torch.utils.data.DataLoader(rows, BATCH, sampler=sampler if trainer.world_size > 1 else None)
-    )
+    rows = in_shares(rows) if is_ddp and "devices" not in words else rows
+    if trainer.world_size > 1:
+        sampler = torch.utils.data.DistributedSampler(rows, 2, trainer.global_rank, shuffle=False)
+    else:
+        sampler = range(len(rows))
+    wrap(trainer).fit(module, torch.utils.data.DataLoader(rows, BATCH, sampler=sampler))
     return {"weights": module.state_dict(), "norms": module.norms, "losses": []} if trainer.is_global_zero else {}
 
 

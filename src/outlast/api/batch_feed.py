@@ -1,11 +1,12 @@
 """The batches of `outlast.run(data=…)`: which ones each step trains on, and where the epochs end."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from torch.utils.data import DataLoader
 
 from outlast.data.batch_source import BatchSource
@@ -87,6 +88,19 @@ class BatchFeed:
         return (
             f"{type(scheduler).__name__} is sized for {length} steps, but {multiplier_flag()} shortens "
             f"the epochs, and not len(loader): size it for {epochs * epoch_steps} steps, {epoch_steps} per epoch"
+        )
+
+    def describe_unfinished_lambda(self, scheduler: LRScheduler, steps: int) -> str | None:
+        """Like `describe_unfinished`, for a `LambdaLR`. It declares no length, so that is inferred from its values."""
+        multiplier, batches = batch_multiplier(), self.source.length or 0
+        if not (isinstance(scheduler, LambdaLR) and multiplier > 1 and self.epoch_steps):
+            return None
+        length = steps // self.epoch_steps * -(-batches // (self.microbatches // multiplier))
+        if length <= steps + 2 or not any(_decays_until(factor, steps, length) for factor in scheduler.lr_lambdas):
+            return None
+        return (
+            f"{type(scheduler).__name__} decays until step {length}, but {multiplier_flag()} ends the run at step "
+            f"{steps}: divide len(loader) by outlast.get_data_parallel_size()"
         )
 
     def state_dict(self) -> dict[str, int]:
@@ -187,6 +201,18 @@ class BatchFeed:
     def apply(self, records: Sequence[Mapping[str, Any]]) -> None:
         if self._is_selected:  # not in a later phase, nor in a step that the script has left
             self._records, self._is_selected = records, False
+
+
+def _decays_until(factor: Callable[[int], float], start: int, end: int) -> bool:
+    """Return whether a function of the step falls steadily from `start` on, and stops falling at about `end`."""
+    margin = max(1, (end - start) // 10)
+    points = sorted({start, start + 1, (start + end) // 2, end - margin, end})
+    try:
+        values = [factor(step) for step in points]
+        is_falling = all(later < earlier for earlier, later in pairwise(values))
+        return is_falling and (values[-1] <= 0 or factor(end + 2 * margin) >= factor(end + margin))
+    except Exception:  # the function may be undefined after the run's end
+        return False
 
 
 def _schedule_length(scheduler: Any) -> int:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import torch
 
 from outlast.api.built_in_objects import BuiltInObjects
+from outlast.api.collectives import computing_microbatch
 from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
@@ -26,6 +27,7 @@ from outlast.parallel.determinism import nondeterministic_operation
 from outlast.state.forward_buffers import BufferRecorder
 from outlast.state.tracking.ownership import summarize
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.startup_notices import GRADIENT_USED
 
 FIRST_MICROBATCH_WAIT_S = 1.0
 """How long peers wait for a group that is checking its first microbatch."""
@@ -205,6 +207,11 @@ class MicrobatchRunner:
         loop.gradients.check_untrained(number)
         if not self._front_end.marks_microbatches and not slot and self._scalings[self.phase].reports_losses:
             self._warn_of_hooks(microbatch)
+        if loop.accumulator.has_used_gradient:
+            loop.log_once(
+                f"{GRADIENT_USED}, so there it holds only that microbatch's gradient from now on, and not the sum so "
+                "far. Use p.grad after the loop over the microbatches to get the step's gradient"
+            )
         if any(grad.requires_grad for grad in loop.gradients.assigned()):
             loop.log_once(
                 "warning: backward ran with create_graph=True, but p.grad has no graph after the microbatch loop: "
@@ -263,6 +270,8 @@ class MicrobatchRunner:
         with ExitStack() as stack:
             if not is_marked:  # an integration's callbacks may run while a microbatch is open, so it encloses less
                 stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
+            if not (is_marked or layout):  # a mesh's collectives belong to its model
+                stack.enter_context(computing_microbatch(loop.engine.ranks.size))
             if self.phase not in self._observed_phases:
                 self._observed_phases.add(self.phase)
                 weights = (p.dtype for module in loop.objects.modules() for p in module.parameters())

@@ -79,7 +79,10 @@ class StepDriver:
         step._loop, step.microbatches, step._iterate = self._loop, microbatches, self._iterate
         step._map, step._calls = self.map, Counter()
         while self._feed and self._unchecked_schedulers:
-            if message := self._feed.describe_unfinished(self._unchecked_schedulers.pop(), self._engine.total_steps):
+            scheduler, steps = self._unchecked_schedulers.pop(), self._engine.total_steps
+            if message := self._feed.describe_unfinished_lambda(scheduler, steps):
+                self._engine.log(f"warning: {message}, in a new run")
+            if message := self._feed.describe_unfinished(scheduler, steps):
                 if step == 1 and not self._engine.is_replay:
                     raise UserError(message)
                 self._engine.log(f"warning: {message}, in a new run")

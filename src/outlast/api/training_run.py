@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from outlast.api.built_in_objects import BuiltInObjects
+from outlast.api.collectives import warn_at_start
 from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
 from outlast.api.gradient_sync import without_accumulation
@@ -284,6 +285,8 @@ class Run:
         engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.total_steps)
         if self._ranks.rank == 0 and not engine.is_replay:
             self._report_sources()
+        if not self._ranks.layout:  # with a mesh, `--data-parallel` counts groups
+            warn_at_start(objects.modules(), self._ranks.size)
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:

@@ -40,6 +40,11 @@ class Coordinator:
     """This group's index among the groups that committed the current step, and the number of those groups."""
 
     @property
+    def leadership(self) -> tuple[str, tuple[str, ...]]:
+        """The name of the leading member, and the names of all that share the current step. Empty without peers."""
+        return "", ()
+
+    @property
     def writes_checkpoints(self) -> bool:
         """Whether this group is the leader, or writes the last checkpoint because the leader has another directory."""
         return self.is_leader

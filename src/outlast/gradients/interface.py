@@ -122,6 +122,8 @@ class Accumulator(ABC):
     """With float accumulation, the fixed division of a step, if there is one. The engine sets it."""
     adds_separately = False
     """With float accumulation, whether `p.grad` holds only the current microbatch's gradient, and not its share's."""
+    has_used_gradient = False
+    """Whether that is because this process's script has read or assigned a `p.grad` in a microbatch."""
     epsilon = torch.finfo(torch.float32).eps
     """The machine epsilon of the lowest precision that a forward pass has used in `observing_precision`."""
     grad: Tensor

@@ -118,7 +118,7 @@ class ShareAccumulator(Accumulator):
             self._lend()
             self._versions = [*map(version_of, self._grads)]
         accumulates = (self.shares.size if self.shares else self.units) > 1 and not self.adds_separately
-        with self.folder.watching(self._on_first_gradient, self._separate if accumulates and is_watched else None):
+        with self.folder.watching(self._on_first_gradient, self._on_use if accumulates and is_watched else None):
             yield
 
     def _on_first_gradient(self) -> None:
@@ -128,6 +128,10 @@ class ShareAccumulator(Accumulator):
     def _lend(self) -> None:
         for p, grad in zip(self.params, self._grads, strict=True):
             p.grad = grad
+
+    def _on_use(self) -> None:
+        self.has_used_gradient = True
+        self._separate()
 
     def _separate(self) -> None:
         """Keep shares out of `p.grad` from now on. If this step has had one there, all groups recompute it."""

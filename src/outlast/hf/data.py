@@ -10,6 +10,7 @@ from transformers import __version__
 from transformers.trainer_utils import has_length
 
 from outlast.api.integrations.epochs import EpochLayout
+from outlast.api.integrations.subclasses import is_from
 from outlast.api.step import Step
 from outlast.data.open_source import open_source
 from outlast.data.prepared_loader import PreparedLoader
@@ -49,6 +50,7 @@ class StepLoader:
         loader: The trainer's loader.
         num_microbatches: The number of batches in a full step.
         seed: The seed of the sample orders and of random augmentation.
+        num_ranks: The number of DDP ranks that take the loader's batches in turns.
         options: Passed to `open_source`.
     """
 
@@ -63,8 +65,10 @@ class StepLoader:
     leftover: Leftover | None = None
     """The batches that the next step trains on in addition to its own."""
 
-    def __init__(self, loader: "DataLoader[Any]", num_microbatches: int, seed: int, **options: Any) -> None:
-        self.loader, self.num_microbatches = loader, num_microbatches
+    def __init__(
+        self, loader: "DataLoader[Any]", num_microbatches: int, seed: int, num_ranks: int = 1, **options: Any
+    ) -> None:
+        self.loader, self.num_microbatches, self.num_ranks = loader, num_microbatches, num_ranks
         self.dataset: Any = getattr(loader, "dataset", loader)
         if getattr(loader, "persistent_workers", False):  # they start now and keep their copy of the dataset
             self._forward_epoch(0)
@@ -82,7 +86,9 @@ class StepLoader:
 
     def __len__(self) -> int:
         """Return the declared number of batches in an epoch. Like the loader, raise `TypeError` if there is none."""
-        return (self.source.is_indexed and self.source.length) or len(self.loader)
+        length, plain = (self.source.is_indexed and self.source.length) or len(self.loader), self._prepared.plain
+        drops_last = getattr(getattr(plain, "batch_sampler", plain), "drop_last", False)
+        return length - length % self.num_ranks if drops_last else length
 
     def reseeded_sampler(self) -> str:
         """Return the class name of a sampler whose order differs from the plain trainer's, or an empty string.
@@ -93,7 +99,8 @@ class StepLoader:
         sampler = getattr(self.loader, "sampler", None) if sampler is None else sampler
         while (inner := getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))) is not None:
             sampler = inner
-        return type(sampler).__name__ if hasattr(sampler, "generator") and not hasattr(sampler, "set_epoch") else ""
+        follows_epoch = hasattr(sampler, "set_epoch") and not is_from(sampler, "trl")
+        return type(sampler).__name__ if hasattr(sampler, "generator") and not follows_epoch else ""
 
     # Steps -------------------------------------------------------------------------------------------
 
@@ -142,6 +149,11 @@ class StepLoader:
         """Return the epoch that a step belongs to, and the indices of the step's batches within that epoch."""
         epoch, indices = self._epochs.locate(step)
         return epoch, self._short_steps.get((epoch, indices), indices)
+
+    def batch_of(self, slot: int) -> int:
+        """Return the position within its step of a microbatch's batch. Each rank's microbatches are consecutive."""
+        rank, turn = divmod(slot, self.num_microbatches // self.num_ranks)
+        return turn * self.num_ranks + rank
 
     def skip_rest_of_epoch(self, step: int) -> None:
         """Skip the epoch's remaining batches, so that the step after `step` begins the next epoch."""
@@ -193,9 +205,10 @@ class StepLoader:
         return self._prepared.to_device(self.source.read(epoch, index, record))
 
     def consume(self, step: int, records: Sequence[Mapping[str, Any]]) -> None:
-        """Mark a synchronous step's batches as used, given the records of their reads."""
+        """Mark a synchronous step's batches as used, given the records of its microbatches' reads."""
         epoch, indices = self.locate(step)
-        self.source.commit(epoch, indices.stop, records[: len(indices)])
+        slots = sorted(range(len(records)), key=self.batch_of)
+        self.source.commit(epoch, indices.stop, [records[slot] for slot in slots[: len(indices)]])
         self.leftover, self._leftover_batches, self._is_consumed = None, (None, []), True
 
     def leftover_batches(self) -> list[Any]:

@@ -7,24 +7,32 @@ import torch.distributed as dist
 from torch import nn
 
 from outlast.api.integrations.subclasses import is_from
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.parallel import Ranks
+from outlast.utils.log import logger
 from outlast.utils.rank_env import RankEnv
+from outlast.utils.startup_notices import FEWER_RANKS
 
 _LIBRARY = "sentence_transformers"
 
 
 def check_supported(trainer: Any) -> None:
-    """Raise a `ConfigError` if a loss takes negatives from the batches of the group's other ranks."""
-    if not is_from(trainer, _LIBRARY) or trainer.args.world_size == 1:
+    """Reject a loss that takes negatives from the group's other ranks, and warn if it would from DDP's."""
+    if not is_from(trainer, _LIBRARY):
         return
     losses = trainer.loss.values() if isinstance(trainer.loss, Mapping) else [trainer.loss]
     modules = [module for loss in losses if isinstance(loss, nn.Module) for module in loss.modules()]
-    if any(getattr(module, "gather_across_devices", False) for module in modules):
+    if not any(getattr(module, "gather_across_devices", False) for module in modules):
+        return
+    remedy = "remove it, and use a cached loss with a larger batch size"
+    if trainer.args.world_size > 1:
         raise ConfigError(
             f"survive({type(trainer).__name__}): gather_across_devices=True makes a loss depend on other ranks' "
-            "batches: expected independent microbatches; remove it, and use a cached loss with a larger batch size"
+            f"batches: expected independent microbatches; {remedy}"
         )
+    if (launch_context.ddp_ranks or 1) > 1:
+        logger.warning(f"{FEWER_RANKS} gather_across_devices=True gathers no negatives from other ranks: {remedy}")
 
 
 class EvaluatorMetrics:

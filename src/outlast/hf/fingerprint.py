@@ -31,7 +31,7 @@ SAMPLES = 1024
 """The number of evenly spaced samples that are hashed, if the dataset can be read without running user code."""
 
 
-def fingerprint_entries(trainer: Any, steps: StepLoader) -> FingerprintEntries:
+def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, Any]) -> FingerprintEntries:
     """Return the trainer's settings and the hashes of its model and data, which a resumed run must match."""
     args, model = trainer.args, trainer.model
     inherited = {field.name for field in dataclasses.fields(TrainingArguments)}
@@ -47,6 +47,7 @@ def fingerprint_entries(trainer: Any, steps: StepLoader) -> FingerprintEntries:
         "compute_loss_func": trainer.compute_loss_func,
         "len(train_dataset)": len(steps.dataset) if has_length(steps.dataset) else None,
         **{name: value for name, value in trainer._run_options.items() if name == "prompts_per_item"},
+        **others,
     }
     steps.require(0, range(min(steps.length, steps.num_microbatches)))
     source = steps.source

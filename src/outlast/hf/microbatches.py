@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from accelerate.utils import DistributedType
 from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
@@ -65,6 +66,8 @@ class MicrobatchRunner:
     """The microbatch that is being computed."""
     is_padding = False
     """Whether the last dummy batch had no real batch behind it, because the epoch's last step has fewer batches."""
+    _padding = 1.0
+    """The factor by which DDP would lengthen the current step, to give each rank equally many batches."""
     _is_filler = False
     """Whether the running pass only keeps this rank of a sharded model in step with the others."""
     _has_leftover = False
@@ -206,14 +209,17 @@ class MicrobatchRunner:
         batch, record, items = self._read(step, 0 if is_empty else slot)  # all ranks must run a sharded model together
         if items is not None and self._multiplier_warning:
             self.run.notify(self._multiplier_warning)
-        self._scale, self._microbatch_items = self._world_size / size, None
+        # DDP repeats samples until all ranks have a batch. Here the step's own batches weigh more instead.
+        self._padding = (size + -size % self._steps.num_ranks) / size
+        self._scale, self._microbatch_items = self._world_size / (size * self._padding), None
         # The trainer has scaled each loss so that the gradients add up: all microbatches get the same weight.
         weight = NOMINAL_TARGETS if items is None or self._counts_by_share else max(1, round(float(items) / size))
         self._weight = 0 if is_empty else weight
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
         microbatch.report_batch(batch)
-        with self.run.computing(microbatch), self._computing(microbatch, size):
+        connect = self._connected if self._world_size > 1 and not size % self._world_size else None
+        with self.run.computing(microbatch, connect), self._computing(microbatch, size):
             trained = self._train_on_leftover(model, slot)
             trained.append((batch, self._training_step(model, batch, items, size, slot)))
         loss = sum(loss for _, loss in trained)
@@ -221,7 +227,7 @@ class MicrobatchRunner:
             microbatch.values.clear()
         else:
             flos = float(sum(self._original.floating_point_ops(b) for b, _ in trained))
-            microbatch.values.update(loss=loss / self._world_size, flos=flos)
+            microbatch.values.update(loss=loss * self._padding / self._world_size, flos=flos)
             microbatch.values["tokens"] = sum(self._count_tokens(b) for b, _ in trained)
             microbatch.values.update({"read": record} if record else {})
             microbatch.report_own_mean(lambda: self._own_mean(batch, items, size))
@@ -235,9 +241,9 @@ class MicrobatchRunner:
         return own, 1.0 if self._ignores_count or not own else float(items) / size / own
 
     def _position(self, microbatch: Microbatch) -> tuple[int, int]:
-        """Return the step whose data a microbatch has, and the microbatch's index in that step."""
+        """Return the step whose data a microbatch has, and the index of its batch in that step."""
         steps_before, slot = divmod(microbatch.number, self._steps.num_microbatches)
-        return steps_before + 1, slot
+        return steps_before + 1, self._steps.batch_of(slot)
 
     def _training_step(self, model: Any, batch: Any, items: Any, size: int, slot: int) -> float:
         """Run the trainer's `training_step` on one of `size` accumulated batches, and return the loss."""
@@ -249,6 +255,8 @@ class MicrobatchRunner:
             items = items.as_subclass(mean_loss.TracedCount)
         if items is not None and self._counts_by_share:
             items = items / self._world_size
+        if items is not None and self._padding != 1:
+            items = items * self._padding
         before_backward = replaced(self, "_is_before_backward", True)
         with (
             self.generations.serving(slot, batch, self._has_custom_step) if self.generations else nullcontext(),
@@ -270,12 +278,31 @@ class MicrobatchRunner:
         """Context manager in which the trainer scales a loss as one rank does, in a step of `size` batches in all."""
         t, count = self._trainer, self._world_size
         with ExitStack() as stack:
-            own = size / count if size % count else size // count  # DDP would repeat samples to fill a short step
+            padded = round(size * self._padding)
+            own = padded / count if padded % count else padded // count
             stack.enter_context(assigned(t, "current_gradient_accumulation_steps", own))
             stack.enter_context(assigned(t.args, "gradient_accumulation_steps", self._steps.num_microbatches // count))
             # A loss that is divided by all ranks' items is multiplied by their number. Other code gathers from one.
             for state in () if items is None or self._counts_by_share else accelerate_states(t):
                 stack.enter_context(assigned(state, "num_processes", count))
+            for state in accelerate_states(t) if self._has_all_ranks else ():
+                stack.enter_context(assigned(state, "num_processes", count))
+                stack.enter_context(assigned(state, "process_index", self.run.ranks.rank))
+            yield
+
+    @property
+    def _has_all_ranks(self) -> bool:
+        """Whether this group has as many ranks as DDP would have."""
+        return self.run.ranks.size == self._steps.num_ranks > 1
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        """Context manager in which accelerate's collectives reach the ranks of this group."""
+        kind = DistributedType.MULTI_CPU if self._trainer.args.device.type == "cpu" else DistributedType.MULTI_GPU
+        with ExitStack() as stack:
+            for state in accelerate_states(self._trainer):
+                stack.enter_context(assigned(state, "distributed_type", kind))
+                stack.enter_context(assigned(state, "num_processes", self.run.ranks.size))
             yield
 
     def _expect(self) -> None:
@@ -329,9 +356,11 @@ class MicrobatchRunner:
             record = dict[str, Any]()
             return self._steps.read(epoch, index, record), record
 
-        own, shares = indices[slot], self._world_size if self._counts_by_share else 1
-        size = len(indices) if len(indices) % shares else len(indices) // shares
-        shares, indices = len(indices) // size, indices[slot - slot % size :][:size]
+        own, shares = indices[slot], 1
+        if self._counts_by_share and len(indices) % self._world_size == 0:
+            shares, size = self._world_size, len(indices) // self._world_size
+            is_in_turns = self._steps.num_ranks > 1
+            indices = indices[slot % shares :: shares] if is_in_turns else indices[slot - slot % size :][:size]
         if self._counted and self._counted[0] == (step, indices):
             return *(self._batches.pop(own, None) or read(own)), self._counted[1]
         if launch_context.is_semi_sync:
@@ -355,7 +384,7 @@ class MicrobatchRunner:
         t = self._trainer
         with (
             replaced(self, "microbatch", microbatch),
-            assigned(t.accelerator, "sync_gradients", self._position(microbatch)[1] == size - 1),
+            assigned(t.accelerator, "sync_gradients", self._position(microbatch)[1] >= size - self._steps.num_ranks),
             t._as_main_process(),
             self._metrics.collecting(microbatch.values) if self._metrics else nullcontext(),
         ):

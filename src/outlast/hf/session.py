@@ -4,6 +4,7 @@ import copy
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
+from dataclasses import astuple
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import torch
 import transformers.trainer
 from torch.utils.data import DataLoader
 
+from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.interface import IntegrationRun, is_extra
 from outlast.api.integrations.resume_check import Experiment, skip_finished_runs
 from outlast.api.rank_agreement import broadcast_weights
@@ -20,10 +22,11 @@ from outlast.config.launch_context import launch_context, training_location
 from outlast.data.custom_iteration import overrides
 from outlast.data.open_source import stored_metadata, was_read_by_index
 from outlast.data.prepared_loader import PreparedLoader
-from outlast.errors import ConfigError, UserError
+from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.hf import fingerprint, fused_backward, gradient_access, trl
 from outlast.hf.attributes import TrainerAttributes
 from outlast.hf.data import StepLoader
+from outlast.hf.ddp_loader import split_batches
 from outlast.hf.epochs import EpochHooks
 from outlast.hf.leader_setup import LeaderSetup
 from outlast.hf.microbatches import MicrobatchRunner
@@ -74,6 +77,14 @@ class Session:
         trainer.args.seed = self.ranks.first(trainer.args.seed)
         store = trainer._run_options.get("store") or launch_context.config.checkpoint.store
         self._store = training_location(store, launch_context.training)
+        # A generation batch is that of all ranks, so its trainer reads and scales as one process that has them all.
+        self.sampling = (
+            DdpSampling()
+            if trl.generates_completions(trainer)
+            else DdpSampling(*self.ranks.first(astuple(DdpSampling.of_run(starting_point.run_dir, self._store))))
+        )
+        with exit_on_user_error():
+            split_batches(trainer, self.sampling.num_ranks, stack)
         trl.keep_base_weights(trainer, stack)
         trl.close_abandoned_updates(trainer, stack)
 
@@ -102,7 +113,12 @@ class Session:
         is_custom = isinstance(plain := PreparedLoader(loader).plain, DataLoader) and overrides(plain)
         was_indexed = self.ranks.first(is_custom and was_read_by_index(self._starting_point.run_dir, self._store))
         self.steps = StepLoader(
-            loader, args.gradient_accumulation_steps, args.seed, ranks=ranks, was_indexed=was_indexed
+            loader,
+            args.gradient_accumulation_steps,
+            args.seed,
+            self.sampling.num_ranks,
+            ranks=ranks,
+            was_indexed=was_indexed,
         )
         self._stack.callback(self.steps.source.close)
         if launch_context.is_semi_sync and not self.steps.source.is_indexed:
@@ -143,14 +159,16 @@ class Session:
         run.watch_data(steps.source, [steps.loader])
         run.expect_evaluations(self._next_evaluation)
         run.report_batch_size(t.args.per_device_train_batch_size)
+        self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
+        self._original_backward = self._replace(t.accelerator, "backward", self._backward)
+        steps.begin(self._with_leader(iter(self.run)), self._offer, self.microbatches.train_mode)
+        if self.sampling.is_outdated:  # only now is the leader known
+            run.notify(self.sampling.notice)
         if sampler := steps.reseeded_sampler():
             run.notify(
                 f"notice: {sampler} is seeded for each epoch, so that any group can read any batch: the sample order "
                 "differs from that of a Trainer without survive()"
             )
-        self._clip_grad_norm = self._replace(t.accelerator, "clip_grad_norm_", self._clip)
-        self._original_backward = self._replace(t.accelerator, "backward", self._backward)
-        steps.begin(self._with_leader(iter(self.run)), self._offer, self.microbatches.train_mode)
 
     def _next_evaluation(self, step: int) -> int:
         """Return the first step after `step` in which the trainer evaluates, if it is one of the next two, or 0."""
@@ -167,7 +185,7 @@ class Session:
     def _stateful_objects(self) -> list[Any]:
         """Return the objects that are checkpointed besides the model. Their order is part of the checkpoint format."""
         t = self._trainer
-        teacher, entries = trl.moving_teacher(t), fingerprint.fingerprint_entries(t, self.steps)
+        teacher, entries = trl.moving_teacher(t), fingerprint.fingerprint_entries(t, self.steps, self.sampling.settings)
         reshard(t.model)
         metrics = trl.TrlMetrics(t) if trl.has_metrics(t) else None
         self._attributes = TrainerAttributes(t, self.steps.dataset)

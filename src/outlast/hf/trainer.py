@@ -23,6 +23,7 @@ from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.run_options import with_current_names
 from outlast.errors import ConfigError, UserError, exit_for_error, exit_on_user_error
 from outlast.hf import embedding_trainers, fused_backward, trl
+from outlast.hf.ddp_loader import grouping_by_length
 from outlast.hf.internals import TrainerOverrides, check_private_api, last_checkpoint
 from outlast.hf.microbatches import Placeholder
 from outlast.hf.session import Session
@@ -141,8 +142,11 @@ class FaultTolerantMixin(TrainerOverrides):
 
     def get_train_dataloader(self) -> Any:
         """Return the trainer's DataLoader, wrapped to yield steps if the training loop is the caller."""
-        loader = super().get_train_dataloader()
-        return self._session.wrap(loader) if self._session and self._session.wants_loader else loader
+        if not (self._session and self._session.wants_loader):
+            return super().get_train_dataloader()
+        with grouping_by_length(self, self._session.sampling.num_ranks):
+            loader = super().get_train_dataloader()
+        return self._session.wrap(loader)
 
     def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Return dummy batches for the next step; the real batches are loaded when they are computed."""

@@ -4,11 +4,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.data.batch_contents import tensors_in
 from outlast.data.batch_source import BatchSource
 from outlast.data.open_source import as_loader
 from outlast.errors import ConfigError
 from outlast.lightning.loader_sources import open_loaders
+from outlast.lightning.multiplied_batches import device_multiplier
 
 
 class TrainingData:
@@ -17,6 +19,7 @@ class TrainingData:
     Args:
         loop: Lightning's fit loop, after `setup_data`.
         seed: The seed of the sample order and of random augmentation.
+        sampling: Whether the batches are those of DDP's ranks.
 
     Attributes:
         loaders: The training loaders. A sequence of batches is wrapped in a DataLoader.
@@ -26,15 +29,16 @@ class TrainingData:
         UserError: The groups can't read the same batches.
     """
 
-    def __init__(self, loop: Any, seed: int) -> None:
-        self._loop, self._trainer, self._seed = loop, loop.trainer, seed
+    def __init__(self, loop: Any, seed: int, sampling: DdpSampling) -> None:
+        self._loop, self._trainer, self._seed, self.sampling = loop, loop.trainer, seed, sampling
         self.loaders = [as_loader(loader) for loader in loop._combined_loader.flattened]
         self.loader = self.loaders[0]
         self._open()
         self.source.refresh()
 
     def _open(self) -> None:
-        self.source: BatchSource = open_loaders(self._loop, self.loaders, self._seed)
+        num_turns = device_multiplier(self._trainer) if self.sampling.num_ranks > 1 else 1
+        self.source: BatchSource = open_loaders(self._loop, self.loaders, self._seed, num_turns)
         self._lengths = self._loader_lengths()
 
     def _loader_lengths(self) -> list[int]:

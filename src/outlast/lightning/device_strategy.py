@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from outlast.api.collectives import COLLECTIVES
 from outlast.api.rank_agreement import broadcast_weights
 from outlast.errors import ConfigError, UserError, exit_on_user_error
 from outlast.lightning.internals import Mixin
@@ -28,11 +29,6 @@ from outlast.parallel import Ranks
 from outlast.state.value_encoding import UnsupportedValue, decode, encode
 from outlast.utils.patching import replaced
 from outlast.utils.rank_env import RankEnv
-
-_COLLECTIVES = (
-    *("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object", "all_to_all", "all_to_all_single"),
-    *("barrier", "broadcast", "broadcast_object_list", "gather", "reduce", "reduce_scatter", "reduce_scatter_tensor"),
-)
 
 
 class DeviceStrategy(ABC, Mixin):
@@ -163,7 +159,7 @@ class DeviceStrategy(ABC, Mixin):
         """Compute one device's batch, which must not communicate with the other devices."""
         with ExitStack() as stack:
             stack.enter_context(self.as_device(self.device_index or 0))
-            for name in _COLLECTIVES if self.world_size > 1 else ():
+            for name in (*COLLECTIVES, "barrier") if self.world_size > 1 else ():
                 guarded = _rejecting(f"torch.distributed.{name}", getattr(dist, name))
                 stack.enter_context(replaced(dist, name, guarded))
             return super().training_step(*args, **kwargs)

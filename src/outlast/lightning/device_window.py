@@ -11,7 +11,6 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, cast
 
-import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor
 
@@ -20,6 +19,7 @@ from outlast.errors import UserError
 from outlast.lightning.accumulation_window import Gradients, Span, WindowContext, add_gradients
 from outlast.lightning.attributes import describe
 from outlast.lightning.batch_effects import Recording
+from outlast.lightning.ddp_ranks import is_synced, reduce_logged
 from outlast.lightning.hooks import reseed
 from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.replicated_window import ReplicatedWindow
@@ -168,7 +168,7 @@ class DeviceWindow(ReplicatedWindow):
                 match event := decode(encoded):
                     case ("metric", _, "forward" | "update", _, _):
                         events.append(event)
-                    case ("log", hook, name, Tensor() as value, _, _, options) if _is_synced(options):
+                    case ("log", hook, name, Tensor() as value, _, _, options) if is_synced(options):
                         events.append(("log", hook, name, value, options["batch_size"]))
                     case (tuple(path), "set" | "fill", value) if _holds_data(value):
                         notice = f"training_step assigns {describe(path)}; afterwards all devices see device 0's value"
@@ -196,7 +196,7 @@ class DeviceWindow(ReplicatedWindow):
         log = results.log
 
         def log_reduced(hook: str, name: str, value: Any, **options: Any) -> None:
-            if isinstance(value, Tensor) and _is_synced(options):
+            if isinstance(value, Tensor) and is_synced(options):
                 calls[hook, name] += 1
                 if found := logged.get((hook, name, calls[hook, name])):
                     own = (value.detach(), options["batch_size"] or found[0][1])
@@ -207,24 +207,6 @@ class DeviceWindow(ReplicatedWindow):
 
         with replaced(results, "log", log_reduced):
             yield
-
-
-def reduce_logged(
-    logged: Sequence[tuple[Tensor, int | None]], reduce_fx: Any, on_epoch: bool
-) -> tuple[Tensor, int | None]:
-    """Combine the values and batch sizes that the devices pass to one `self.log(sync_dist=True)` call."""
-    values = torch.stack([value.to(logged[0][0].device) for value, _ in logged])
-    values = values if values.dtype is torch.float64 else values.float()
-    sizes = [size for _, size in logged if size]
-    total = sum(sizes) if len(sizes) == len(logged) else None
-    name = (reduce_fx if isinstance(reduce_fx, str) else reduce_fx.__name__).lower()
-    if name not in ("mean", "avg"):
-        return getattr(torch, name)(values), total
-    return ((values * values.new_tensor(sizes)).sum() / total if total and on_epoch else values.mean()), total
-
-
-def _is_synced(options: Mapping[str, Any]) -> bool:
-    return options["sync_dist"] and not options["rank_zero_only"]
 
 
 def _holds_data(value: Any) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, cast
 from lightning_utilities.core import rank_zero
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from outlast.api.training_run import Run
+from outlast.api.integrations.interface import IntegrationRun
 from outlast.config.launch_context import launch_context
 from outlast.lightning.hooks import inherits
 from outlast.lightning.internals import import_for, package_of
@@ -36,8 +36,9 @@ class LeaderRole:
     """Makes only the leader group write Lightning's logs and checkpoints, and handles a change of leader.
 
     Its checkpointed state is the loggers' versions, which determine where they write. Every group makes the same calls
-    to the loggers, and non-leaders buffer theirs until the step is over. So a new leader logs that step's metrics,
-    some perhaps twice. They are lost only if the failed leader returns and leads again before another group has.
+    to the loggers, and non-leaders buffer theirs until the step is over. So a group that replaces a lost leader
+    logs that step's metrics, some perhaps twice. They are lost only if the failed leader returns and leads again before
+    another group has.
 
     Args:
         trainer: Lightning's trainer, whose strategy has the `StrategyMixin`.
@@ -58,6 +59,8 @@ class LeaderRole:
         self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
         self._is_leader_group = not launch_context.is_launched
         self._until_elected = ExitStack()
+        self._leader_name = ""
+        """The process that has led the previous step."""
 
     @contextmanager
     def during_fit(self) -> Iterator[None]:
@@ -125,10 +128,16 @@ class LeaderRole:
 
         return log_metrics
 
-    def update(self, run: Run) -> None:
+    def update(self, run: IntegrationRun) -> None:
         """Start or stop writing logs and checkpoints, according to whether this group is now the run's leader."""
         self._until_elected.close()
         was_leader = self._is_leader
+        previous_leader, (self._leader_name, members) = self._leader_name, run.leadership
+        if previous_leader in members:  # it has logged the previous step itself
+            self._buffered.clear()
+        if was_leader and not run.is_leader:
+            for logger in self._trainer.loggers:
+                logger.save()
         if run.is_leader != was_leader:
             self._set_leader(run.is_leader)
         if run.is_leader and not was_leader:

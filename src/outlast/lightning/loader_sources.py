@@ -19,17 +19,19 @@ from outlast.data.open_source import open_source, was_read_by_index
 from outlast.errors import ConfigError
 from outlast.gradients.numerics.rng import seed_all
 from outlast.lightning.combined_source import MODES, PASS_STRIDE, CombinedSource
+from outlast.lightning.ddp_ranks import deal_to_turns, with_distributed_sampler
 from outlast.lightning.hooks import inherits
 from outlast.utils.patching import replaced
 
 
-def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
+def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 1) -> BatchSource:
     """Return a source of the batches that `training_step` receives.
 
     Args:
         loop: Lightning's fit loop, after `setup_data`.
         loaders: The flattened training loaders.
         seed: The seed of the sample order and of random augmentation.
+        num_turns: The number of DDP ranks for which each device works in turns; see `ddp_ranks`.
 
     Raises:
         UserError: The groups can't read the same batches.
@@ -47,8 +49,12 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int) -> BatchSource:
 
     def open_loader(i: int, device: int | None) -> BatchSource:
         loader, own_seed = loaders[i], seed + (i << 32)
-        if device is not None or (cycles and _needs_epoch(loader)):
-            loader = _with_sampler(loader, _EpochSampler(_sampler(loader), own_seed, device))
+        if num_turns > 1 and loader is combined.flattened[i]:  # Lightning leaves a sequence of batches alone
+            loader = with_distributed_sampler(loop.trainer, loader, seed)
+        is_dealt = num_turns > 1 and isinstance(getattr(loader, "sampler", None), DistributedSampler)
+        if device is not None or is_dealt or (cycles and _needs_epoch(loader)):
+            sampler = _EpochSampler(_sampler(loader), own_seed, device, num_turns if is_dealt else 1)
+            loader = _with_sampler(loader, sampler)
         if device is not None:  # or each process would start the workers of all devices, and not only of those it reads
             vars(loader)["persistent_workers"] = False
         return open_source(loader, own_seed + ((device or 0) << 48), was_indexed=was_indexed or device is not None)
@@ -135,10 +141,12 @@ class _EpochSampler:
         sampler: The loader's sampler.
         seed: The seed of its random draws, which is the same for all devices so that their shares don't overlap.
         device: The `rank` of a distributed sampler.
+        num_turns: The number of consecutive batches among which the samples are dealt out.
     """
 
-    def __init__(self, sampler: Any, seed: int, device: int | None) -> None:
+    def __init__(self, sampler: Any, seed: int, device: int | None, num_turns: int = 1) -> None:
         self._samplers, self._seed, self._device, self._epoch = _with_inner(sampler), seed, device, 0
+        self._num_turns = num_turns
 
     def set_epoch(self, epoch: int) -> None:
         self._epoch = epoch
@@ -156,7 +164,7 @@ class _EpochSampler:
                     stack.enter_context(replaced(sampler, "rank", self._device))
                 if hasattr(sampler, "set_epoch"):
                     sampler.set_epoch(self._epoch % PASS_STRIDE)
-            return [*islice(self._samplers[0], limit)]
+            return deal_to_turns([*islice(self._samplers[0], limit)], self._num_turns)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.order(2 * len(self) + 1))  # bounded, in case the sampler never ends

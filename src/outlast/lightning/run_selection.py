@@ -46,6 +46,7 @@ def fingerprint_entries(trainer: Any, data: TrainingData) -> FingerprintEntries:
         "loader": {name: getattr(loader, name, None) for name in _LOADER_SETTINGS},
         "batches in an epoch": data.length if data.source.is_indexed else str(trainer.num_training_batches),
         "scheduler intervals": [f"{c.frequency} {c.interval}" for c in trainer.lr_scheduler_configs],
+        **data.sampling.settings,
     }
     first_batch = data.first_batch() if data.source.available(0, 0, 1) else None
     return FingerprintEntries({"the module": module, "the first batch": first_batch}, settings)

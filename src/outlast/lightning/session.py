@@ -11,12 +11,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.integrations.interface import IntegrationRun, is_extra
+from outlast.api.integrations.starting_point import run_dir_in
 from outlast.api.step import Step
-from outlast.config.launch_context import launch_context
+from outlast.config.launch_context import launch_context, training_location
 from outlast.errors import ConfigError
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
@@ -25,13 +28,14 @@ from outlast.lightning.batch_effects import BatchEffects
 from outlast.lightning.batch_reader import BatchReader
 from outlast.lightning.batch_sharing import BatchSharingPolicy
 from outlast.lightning.data import TrainingData, batch_signature
+from outlast.lightning.ddp_ranks import describe_differences, reducing_turns
 from outlast.lightning.device_window import DeviceWindow
 from outlast.lightning.hooks import Phase, find_gradient_access, has_hook, inherits, reseed
 from outlast.lightning.leader import LeaderRole
 from outlast.lightning.limits import count_steps, other_limits
 from outlast.lightning.logged_metrics import LoggedMetrics
 from outlast.lightning.manual_optimization import NOTICE, ManualSteps
-from outlast.lightning.multiplied_batches import loss_factor
+from outlast.lightning.multiplied_batches import device_multiplier, loss_factor
 from outlast.lightning.replicated_window import ReplicatedWindow
 from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries
 from outlast.lightning.shared_clock import SharedClock
@@ -39,6 +43,7 @@ from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress,
 from outlast.lightning.weight_changes import StagedWeights, Weights
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
+from outlast.utils.startup_notices import FEWER_RANKS
 
 
 class Session:
@@ -57,7 +62,11 @@ class Session:
     def __init__(self, loop: Any, leader_role: LeaderRole, options: Mapping[str, Any], cleanup: ExitStack) -> None:
         self._loop, self._leader_role, options = loop, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
-        self.data = data = TrainingData(loop, options.get("seed", 0))
+        store = training_location(
+            options.get("store") or launch_context.config.checkpoint.store, launch_context.training
+        )
+        sampling = DdpSampling.of_run(launch_context.run_dir or run_dir_in(Path(trainer.default_root_dir)), store)
+        self.data = data = TrainingData(loop, options.get("seed", 0), sampling)
         cleanup.callback(data.close)
         self._first_step, self._num_microbatches = trainer.global_step, trainer.accumulate_grad_batches
         self.reader, self.clock = BatchReader(loop, data), SharedClock(trainer)
@@ -122,6 +131,12 @@ class Session:
         self.step: Step | None = None
         """The open step, or None once the run has ended."""
         self._next_step()
+        if sampling.is_outdated:
+            self._run.notify(sampling.notice)
+        if sampling.num_ranks > trainer.world_size:
+            cleanup.enter_context(reducing_turns(trainer, device_multiplier(trainer)))
+            for text in describe_differences(trainer, data.loaders):
+                self._run.notify(f"{FEWER_RANKS} {text}")
         plugin = trainer.precision_plugin
         cleanup.enter_context(replaced(plugin, "_after_closure", partial(self._before_update, plugin._after_closure)))
         if self._is_replicated or self.is_loaded:

@@ -23,7 +23,7 @@ from outlast.lightning.fit_loop import FitLoop
 from outlast.lightning.internals import check_private_api, package_of
 from outlast.lightning.leader import LeaderRole, StrategyMixin
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
-from outlast.lightning.multiplied_batches import multiplied_accumulation
+from outlast.lightning.multiplied_batches import multiplied_accumulation, multiply_evaluation_limits
 from outlast.lightning.progress_bar import make_metrics_printer
 from outlast.lightning.run_selection import select_checkpoint
 from outlast.utils.signals import NOTICE_SIGNALS, program_handlers
@@ -69,6 +69,7 @@ def _install(trainer: Any) -> None:
     check_private_api(root)
     _check_supported(trainer)
     use_group_ranks(trainer)
+    multiply_evaluation_limits(trainer)
     fit = trainer.fit_loop
     mix_in(fit, FitLoop)
     mix_in(fit.epoch_loop, EpochLoop)

@@ -132,6 +132,10 @@ class ReplicatedCoordinator(Coordinator):
         return self.replica is not None and (self.replica.is_leader or self.replica.leads_run_dir)
 
     @property
+    def leadership(self) -> tuple[str, tuple[str, ...]]:
+        return (plan.leader, plan.active) if (plan := self._attempt) else ("", ())
+
+    @property
     def final_leader(self) -> int | None:
         action = self.replica and self.replica.action
         return int(action.active[0][1:].partition(":")[0]) if isinstance(action, Finish) and action.active else None

@@ -29,6 +29,20 @@ def batch_multiplier() -> int:
     return data_parallel() or _read_count(BATCH_MULTIPLIER) or 1
 
 
+def get_data_parallel_size() -> int:
+    """Return the N of `outlast launch --data-parallel N`, which takes the place of DDP's world size.
+
+    A script can call this at any time, for example to scale its learning rate or to size its schedule. It returns the
+    value of `--batch-multiplier` if the run has that instead, and 1 if it has neither.
+
+    Example:
+        ```python
+        steps_per_epoch = math.ceil(len(loader) / outlast.get_data_parallel_size())
+        ```
+    """
+    return batch_multiplier()
+
+
 def multiplier_flag() -> str:
     """Return the option that multiplies this run's batch as the user gave it, such as `--data-parallel 4`."""
     return f"{'--data-parallel' if data_parallel() else '--batch-multiplier'} {batch_multiplier()}"

@@ -24,6 +24,9 @@ OTHER_ARGUMENTS = "warning: the script's arguments differ from the run's in"
 ALREADY_FINISHED = "notice: the run is already finished"
 EDITED_SINCE_FINISHED = "warning: the code in"
 MISSING_OUTPUTS = "warning: the store lacks the newest version of"
+FEWER_RANKS = "warning: unlike under DDP,"
+EARLIER_SAMPLING = "notice: as when this run began, --data-parallel"
+GRADIENT_USED = "notice: the script uses p.grad in a microbatch"
 SEE_STATE = "; see `outlast docs state`"
 """The end of each line about tracked values."""
 
@@ -34,4 +37,5 @@ def is_startup_notice(line: str) -> bool:
     warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON, OTHER_ARGUMENTS, UNSEEN_GPU
     rounding = NO_SHARES, OTHER_SHARES, LARGE_SUMS, OTHER_KERNELS, NO_BENCHMARK
     resumes = ALREADY_FINISHED, EDITED_SINCE_FINISHED, MISSING_OUTPUTS
-    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *rounding, *resumes))
+    ddp = FEWER_RANKS, EARLIER_SAMPLING, GRADIENT_USED
+    return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *rounding, *resumes, *ddp))

@@ -13,6 +13,7 @@ from lightning.pytorch.utilities import CombinedLoader
 from lightning_programs import Interrupts, Plain, Rows, outcome
 from torch.utils.data import DataLoader, IterableDataset, Sampler, Subset
 
+from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.errors import ConfigError
 from outlast.lightning import survive
 from outlast.lightning.combined_source import MODES
@@ -62,7 +63,7 @@ def loader(data: Any, **options: Any) -> "DataLoader[Any]":
 
 def source_of(loaders: Any, mode: Any) -> Any:
     loop = Mock(_combined_loader=CombinedLoader(loaders, mode), trainer=Mock(world_size=1, default_root_dir="."))
-    return TrainingData(loop, seed=0).source
+    return TrainingData(loop, 0, DdpSampling()).source
 
 
 LOADERS = {

@@ -61,6 +61,7 @@ LAZY_PUBLIC_IMPORTS = {
         "api.epochs",
         "data.indexed_loader",
         "data.streams.fixed_shards",
+        "utils.batch_multiplier",
     )
 }
 """The imports behind `outlast.run`, `outlast.batches` and `outlast.shards`."""

@@ -1,12 +1,13 @@
 """The interface through which a framework's trainer uses a run. docs/frameworks.md has a complete example."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Self, cast
 
 from torch import nn
 
+from outlast.api.collectives import Connect, computing_microbatch
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.run import RUN_CLASS, run
@@ -111,6 +112,11 @@ class IntegrationRun(Run):
         """Whether a step's last backward pass leaves its entire gradient in `p.grad`, as in a single process."""
         return (shares.size if (shares := self._loop.accumulator.shares) else 1) == self._loop.microbatches
 
+    @property
+    def leadership(self) -> tuple[str, tuple[str, ...]]:
+        """The name of the leading group's process, and the names of all groups that share the current step."""
+        return self._engine.coordinator.leadership
+
     def log_once(self, line: str) -> None:
         """Log a line on this group's rank 0, unless it has been logged."""
         self._loop.log_once(line)
@@ -157,9 +163,18 @@ class IntegrationRun(Run):
 
     # Microbatches ----------------------------------------------------------------------------------
 
-    def computing(self, microbatch: Microbatch) -> AbstractContextManager[None]:
-        """Return the context manager for a microbatch's forward and backward pass, without the callbacks around it."""
-        return self._loop.side_effects.computing(microbatch.is_repeat)
+    @contextmanager
+    def computing(self, microbatch: Microbatch, connect: Connect | None = None) -> Iterator[None]:
+        """Context manager for a microbatch's forward and backward pass, without the callbacks around it.
+
+        Args:
+            microbatch: The microbatch.
+            connect: If the group's ranks compute their microbatches together, returns a context manager in which the
+                framework's collectives reach them.
+        """
+        watching = nullcontext() if self._ranks.layout else computing_microbatch(self._ranks.size, connect)
+        with self._loop.side_effects.computing(microbatch.is_repeat), watching:
+            yield
 
     @property
     def may_fold(self) -> bool:

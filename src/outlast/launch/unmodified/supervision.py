@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from outlast.api.collectives import watch_collectives
 from outlast.api.integrations.callback_setup import RECORDS, initialize_once
 from outlast.api.wandb_runs import share_runs
 from outlast.config.launch_context import launch_context
@@ -34,6 +35,8 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
     is_first_rank, is_replicated = RankEnv.from_env().rank == 0, config.fault_tolerance.enable
     if options.default_seed is not None:
         use_default_seed(options.default_seed, announces=is_first_rank)
+    if (options.data_parallel or 1) > 1 and not config.fault_tolerance.semi_sync_method:
+        watch_collectives()
     arguments = options.survive_arguments()
     if arguments is None:
         return after_training

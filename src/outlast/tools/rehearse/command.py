@@ -6,7 +6,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -72,17 +72,29 @@ def rehearse_command(args: Sequence[str]) -> int:
         request = RehearsalRequest(str(scratch), writable, is_built_in or given.allow_network, given.steps, batches)
         options += [f"--run-dir={request.run_dir}", f"--job.run_dir={request.run_dir}"]
         arguments = ["--", *program_args] if program_args else []
-        report, samples = _rehearse(request, [*words, *options, *arguments], given.verbose)
-        if given.original:
-            options += [f"--{name}=1" for name in _SIZES if last_value(options, name.replace("-", "_"))]
-            scripts = {"original": [given.original, "--no-survive"], "port": words}
-            commands = {name: [*script, *options, "--groups=1", *arguments] for name, script in scripts.items()}
-            report["original"] = asdict(verdict := _compare(request, commands, samples, given.verbose))
-            if report["verdict"] == "identical" != verdict.verdict:
-                report |= report["original"] | {"reason": f"{_ORIGINAL[verdict.verdict]} {given.original}"}
+        plain, report = list[dict[str, Any]](), dict[str, Any]()
+        try:
+            report, samples = _rehearse(request, [*words, *options, *arguments], plain, given.verbose)
+            if given.original:
+                request = replace(request, last_step=MIN_STEPS, epoch_batches=0, recorded_samples=2 * samples)
+                scripts = _Scripts(given.original, words, options, arguments, given.verbose)
+                report["original"] = asdict(verdict := _compare(request, scripts))
+                if report["verdict"] == "identical" != verdict.verdict:
+                    report |= report["original"] | {"reason": f"{_ORIGINAL[verdict.verdict]} {given.original}"}
+        except KeyboardInterrupt:
+            interrupted = Verdict("inconclusive", 0, reason="The rehearsal was interrupted")
+            if report:
+                _print(report | {"original": asdict(interrupted)}, given.json)
+            elif select(plain, STATE):
+                _print(to_json(interrupted, plain, [], read_events(request.scratch)), given.json)
+            raise
         ignore_stop_signals()
-    print(json.dumps(report, indent=2) if given.json else format_report(report))
+    _print(report, given.json)
     return _EXIT_CODES[report["verdict"]]
+
+
+def _print(report: dict[str, Any], as_json: bool) -> None:
+    print(json.dumps(report, indent=2) if as_json else format_report(report), flush=True)
 
 
 def _run(request: RehearsalRequest, args: list[str], events: list[dict[str, Any]], label: str, verbose: bool) -> str:
@@ -95,13 +107,18 @@ def _run(request: RehearsalRequest, args: list[str], events: list[dict[str, Any]
     return failure.replace(str(request.mirror_dir), "").replace(str(request.run_dir), "RUN")
 
 
-def _rehearse(request: RehearsalRequest, args: list[str], verbose: bool) -> tuple[dict[str, Any], int]:
+def _rehearse(
+    request: RehearsalRequest, args: list[str], plain: list[dict[str, Any]], verbose: bool
+) -> tuple[dict[str, Any], int]:
     """Launch the run without faults, then the one with faults and its resume. Return the report and a step's samples.
+
+    `plain` receives the events of the first run as they appear.
 
     Raises:
         UserError: The program doesn't start, or ends too early.
     """
-    plain, disturbed = list[dict[str, Any]](), list[dict[str, Any]]()
+    plain.clear()
+    disturbed = list[dict[str, Any]]()
     failure = _run(request, args, plain, f"training {request.last_step} steps without faults", verbose)
     if not select(plain, "start"):
         failure = failure.replace("outlast launch", "outlast rehearse")
@@ -111,7 +128,7 @@ def _rehearse(request: RehearsalRequest, args: list[str], verbose: bool) -> tupl
     steps, observed = last.get("step", 0), read_events(request.scratch)
     if last.get("epoch_batches") and (failure or steps < MIN_STEPS):
         _log(f"with shortened epochs, {failure or f'the program ends after step {steps}'}")
-        return _rehearse(replace(request, epoch_batches=0), args, verbose)
+        return _rehearse(replace(request, epoch_batches=0), args, plain, verbose)
     if not failure and steps < MIN_STEPS:
         raise UserError(f"the program ends after step {steps}: a rehearsal needs at least {MIN_STEPS}, so train longer")
     request = replace(request, last_step=steps, epoch_batches=last.get("epoch_batches") or 0)
@@ -124,15 +141,44 @@ def _rehearse(request: RehearsalRequest, args: list[str], verbose: bool) -> tupl
     return to_json(judge(plain, disturbed, failure), plain, disturbed, observed), last.get("samples", 0)
 
 
-def _compare(request: RehearsalRequest, commands: dict[str, list[str]], samples: int, verbose: bool) -> Verdict:
-    """Compare the original's first optimizer steps with the port's, in epochs of two steps with `samples` each."""
-    request = replace(request, last_step=MIN_STEPS, epoch_batches=0, recorded_samples=2 * samples)
-    records, failure = dict[str, list[Any]](), ""
-    for name, args in commands.items():
-        failure = _run(request, args, [], f"recording the {name}'s first optimizer steps", verbose) or failure
-        records[name] = read_records(request)
-    verdict = compare_steps(records["original"], records["port"], failure)
-    return replace(verdict, reason=verdict.reason + " (only a DataLoader's epochs can be shortened)" * (not samples))
+@dataclass(frozen=True)
+class _Scripts:
+    """The original script, the words that name the port, and what both are launched with."""
+
+    original: str
+    port: list[str]
+    options: list[str]
+    arguments: list[str]
+    verbose: bool
+
+    def record(self, request: RehearsalRequest, name: str, *sizes: str) -> tuple[list[Any], str]:
+        """Return the first optimizer steps of the "original" or the "port", and why it has failed, or ""."""
+        script = [self.original, "--no-survive"] if name == "original" else self.port
+        args = [*script, *self.options, *sizes, "--groups=1", *self.arguments]
+        failure = _run(request, args, [], f"recording the {name}'s first optimizer steps", self.verbose)
+        return read_records(request), failure
+
+
+def _compare(request: RehearsalRequest, scripts: _Scripts) -> Verdict:
+    """Compare the original's first optimizer steps with the port's: under DDP if possible, or else in one process."""
+    num_ranks, caveats = int(last_value(scripts.options, "data_parallel") or 1), list[str]()
+    original, failure, sizes = [], "", list[str]()
+    if num_ranks > 1:
+        on_ranks = replace(request, recorded_ranks=num_ranks)
+        original, failure = scripts.record(on_ranks, "original", f"--ranks-per-group={num_ranks}")
+        if original and original[0]["ddp_ranks"] == num_ranks:
+            request = on_ranks
+        else:
+            why = "it doesn't use DistributedDataParallel there" if original else failure
+            caveats.append(f"--data-parallel {num_ranks} wasn't compared with the original on {num_ranks} ranks: {why}")
+    if request.recorded_ranks == 1:
+        sizes = [f"--{name}=1" for name in _SIZES if last_value(scripts.options, name.replace("-", "_"))]
+        original, failure = scripts.record(request, "original", *sizes)
+    port, port_failure = scripts.record(request, "port", *sizes)
+    verdict = compare_steps(original, port, port_failure or failure)
+    if not request.recorded_samples:
+        caveats.append("Only a DataLoader's epochs can be shortened")
+    return replace(verdict, reason=". ".join([verdict.reason, *caveats]))
 
 
 def _log(text: str) -> None:

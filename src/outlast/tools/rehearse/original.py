@@ -40,7 +40,13 @@ def compare_steps(original: Sequence[Record], port: Sequence[Record], failure: s
     if not port or len(original) != len(port):
         counts = f"The port made {len(port)} steps of a torch.optim optimizer, and the original {len(original)}"
         return Verdict("inconclusive", len(port), reason=f"{counts}: {failure or _SEVERAL}")
-    reason = f"{len(port)} optimizer steps match, with each script in one process"
+    num_ranks = original[0]["ddp_ranks"]
+    how = (
+        f"the original under DDP on {num_ranks} ranks, without dropout"
+        if num_ranks > 1
+        else "each script in one process"
+    )
+    reason = f"{len(port)} optimizer steps match, with {how}"
     return Verdict("identical", len(port), reason=f"{reason}. Other state, such as an EMA, isn't compared")
 
 

@@ -13,7 +13,7 @@ from outlast.config.launch_context import launch_context
 from outlast.launch import rank
 from outlast.tools.rehearse.coordinator import RehearsalCoordinator
 from outlast.tools.rehearse.observations import Observer
-from outlast.tools.rehearse.recording import StepRecorder, tie_randomness
+from outlast.tools.rehearse.recording import StepRecorder, disable_dropout, tie_randomness
 from outlast.tools.rehearse.request import REQUEST, RehearsalRequest
 from outlast.tools.replay.mirror import Mirror
 from outlast.tools.replay.mirror_tree import MirrorTree
@@ -28,6 +28,8 @@ def run_rehearsal(values: dict[str, Any]) -> int:
     launch_context.make_coordinator = partial(RehearsalCoordinator, request=request, observer=Observer(request.scratch))
     if request.recorded_samples is not None:
         tie_randomness(request.recorded_samples)
+        if request.recorded_ranks > 1:
+            disable_dropout()
         StepRecorder(request)
     if program := values["program"]:
         with request.mirror_dir.with_suffix(".lock").open("w") as lock:

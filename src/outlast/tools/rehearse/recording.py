@@ -10,9 +10,12 @@ from importlib import import_module
 from typing import Any
 
 import torch
+import torch.distributed as dist
 import xxhash
 from safetensors.torch import save_file
 from torch import Tensor, nn
+from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -28,6 +31,7 @@ from outlast.gradients.numerics.rng import RngState, generator_states, global_ge
 from outlast.parallel.shards import local
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.import_hooks import when_imported
+from outlast.utils.rank_env import RankEnv
 
 _SAMPLED_ELEMENTS = 4096
 
@@ -48,7 +52,12 @@ def tie_randomness(epoch_samples: int) -> None:
             return function(*args)
 
     def limit(sampler: BatchSampler) -> int:
-        return max(1, epoch_samples // sampler.batch_size) if epoch_samples else 2**62
+        samples = epoch_samples // getattr(sampler.sampler, "num_replicas", 1)
+        return max(1, samples // sampler.batch_size) if epoch_samples else 2**62
+
+    def shard(sampler: Any) -> Iterator[int]:
+        order = RandomSampler(sampler.dataset) if sampler.shuffle else range(len(sampler.dataset))
+        return itertools.islice(order, sampler.rank, None, sampler.num_replicas)
 
     def batches(sampler: BatchSampler) -> Iterator[list[int]]:
         if isinstance(generator := getattr(sampler.sampler, "generator", None), torch.Generator):
@@ -63,7 +72,7 @@ def tie_randomness(epoch_samples: int) -> None:
     for owner, name, function in (
         (BatchSampler, "__iter__", batches),
         (BatchSampler, "__len__", lambda sampler: min(length(sampler), limit(sampler))),
-        (DistributedSampler, "__iter__", lambda s: iter(RandomSampler(s.dataset) if s.shuffle else range(len(s)))),
+        (DistributedSampler, "__iter__", shard),
         (DataLoader, "__iter__", lambda loader: seeded(0, start, loader)),
         (fetcher_class, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
         (SampleOrders, "_builtin_order", SampleOrders._sampled_order),
@@ -73,12 +82,25 @@ def tie_randomness(epoch_samples: int) -> None:
     when_imported("outlast.lightning.hooks", lambda module: setattr(module, "seed_all", lambda _: None))
 
 
+def disable_dropout() -> None:
+    """Turn dropout off, because DDP's ranks and one group that computes all their batches can't draw the same masks."""
+    attention = functional.scaled_dot_product_attention
+
+    def attend(query: Tensor, key: Tensor, value: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        if len(args) > 1:
+            return attention(query, key, value, args[0], 0.0, *args[2:], **kwargs)
+        return attention(query, key, value, *args, **kwargs | {"dropout_p": 0.0})
+
+    vars(functional).update(dropout=lambda values, *_, **__: values, scaled_dot_product_attention=attend)
+
+
 class StepRecorder:
     """Writes a sample of the gradients and weights at each optimizer step, and ends the process after the last."""
 
     def __init__(self, request: RehearsalRequest) -> None:
         self._request, self._count, self._names = request, 0, dict[int, str]()
         self._first_layer: nn.Module | None = None
+        self._ddp_ranks = 1
         self._inputs, self._norms, self._before = set[int](), dict[str, float](), dict[str, Tensor]()
         for module, name in (nn.utils, "clip_grad_norm_"), (nn.utils, "get_total_norm"), (step, "norm_by_rows"):
             setattr(module, name, partial(self._note_norm, getattr(module, name)))
@@ -94,6 +116,9 @@ class StepRecorder:
 
     def _before_forward(self, module: nn.Module, args: tuple[Any, ...]) -> None:
         """Hash each sample that the step's first layer gets, whatever batch it is in and however often."""
+        if isinstance(module, DistributedDataParallel):
+            self._ddp_ranks = module.process_group.size()
+            return
         if self._first_layer is None:
             self._names = {id(p): name for name, p in module.named_parameters()} | self._names
         if torch.is_grad_enabled() and args and isinstance(args[0], Tensor) and self._first_layer in (None, module):
@@ -114,6 +139,10 @@ class StepRecorder:
         settings = {"the scheduler's last_epoch": max(positions)} if positions else {}
         for i, group in enumerate(optimizer.param_groups):
             settings |= {f"param_groups[{i}]['{key}']": v for key, v in group.items() if type(v) in (int, float)}
+        if self._ddp_ranks > 1:
+            inputs: list[Any] = [None] * dist.get_world_size()
+            dist.all_gather_object(inputs, self._inputs)
+            self._inputs = set[int]().union(*inputs)
         ties = {
             "their initial weights": self._count or hash_batch(self._before),
             "the step's samples": hash_batch(self._inputs),
@@ -123,8 +152,12 @@ class StepRecorder:
         epsilon = max((torch.finfo(p.dtype).eps for p in parameters), default=0.0)
         values = {"settings": settings, "norms": self._norms, "ties": ties, "names": names, "epsilon": epsilon}
         self._count, self._first_layer, self._inputs, self._norms = self._count + 1, None, set(), {}
-        save_file(tensors, self._request.record_file(self._count), {"values": json.dumps(values)})
+        if RankEnv.from_env().rank == 0:
+            text = json.dumps(values | {"ddp_ranks": self._ddp_ranks})
+            save_file(tensors, self._request.record_file(self._count), {"values": text})
         if self._count == self._request.last_step:
+            if dist.is_initialized():
+                dist.barrier()  # the first exit ends all ranks
             os._exit(EXIT_STOPPED)
 
 

@@ -26,6 +26,7 @@ class RehearsalRequest:
         kill_after: The step after which a group is killed, or 0. A lone group makes two more, and saves the first.
         stop_after: The step after which all groups are stopped, or 0.
         recorded_samples: If set, optimizer steps are recorded for `--original`, in epochs of so many samples (0: all).
+        recorded_ranks: The number of DDP ranks on which the original is to be compared.
     """
 
     scratch: str
@@ -36,6 +37,7 @@ class RehearsalRequest:
     kill_after: int = 0
     stop_after: int = 0
     recorded_samples: int | None = None
+    recorded_ranks: int = 1
 
     def record_file(self, step: int) -> Path:
         """Return the file with the record of an optimizer step."""

@@ -1,0 +1,216 @@
+"""Warnings about code that would see all ranks under DDP, but sees fewer under `--data-parallel`.
+
+Groups compute their microbatches at different times, so a collective in a microbatch reaches at most the ranks of one
+group. The world size is theirs too. Neither has a hook, so the functions and properties are wrapped before the script
+imports them.
+"""
+
+import functools
+import inspect
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any
+
+import torch
+from torch import nn
+
+from outlast.config.launch_context import launch_context
+from outlast.utils.import_hooks import when_imported
+from outlast.utils.log import logger
+from outlast.utils.startup_notices import FEWER_RANKS
+from outlast.utils.user_sources import is_user_module
+
+COLLECTIVES = (
+    *("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object", "all_to_all", "all_to_all_single"),
+    *("broadcast", "broadcast_object_list", "gather", "gather_object", "reduce", "reduce_scatter"),
+    "reduce_scatter_tensor",
+)
+"""The functions of `torch.distributed` whose result depends on the other ranks."""
+_LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
+_GATHERS = {
+    "torch.distributed": COLLECTIVES,
+    "torch.distributed.nn.functional": COLLECTIVES,
+    "torch.distributed.nn": COLLECTIVES,
+    "accelerate.accelerator": ("Accelerator.gather", "Accelerator.gather_for_metrics", "Accelerator.reduce"),
+    "accelerate.utils": ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list"),
+    **{f"{root}.core.module": ("LightningModule.all_gather",) for root in _LIGHTNING},
+    **{
+        f"{root}.strategies.single_device": ("SingleDeviceStrategy.all_gather", "SingleDeviceStrategy.reduce")
+        for root in _LIGHTNING
+    },
+}
+_WORLD_SIZES = {
+    "torch.distributed": ("get_world_size",),
+    "accelerate.accelerator": ("Accelerator.num_processes",),
+    "transformers.training_args": ("TrainingArguments.world_size",),
+    **{f"{root}.trainer.trainer": ("Trainer.world_size", "Trainer.num_devices") for root in _LIGHTNING},
+}
+_HANDLED_PACKAGES = frozenset(
+    ("outlast", "torch", "torchtitan", "torchmetrics", "accelerate", "lightning", "pytorch_lightning")
+)
+"""Their own collectives shard a model, forward a call that has been checked, or are replaced by an integration."""
+_TRL_TRAINERS = ("sft", "dpo", "reward", "grpo", "rloo", "distillation")
+_LOGGING_CALLERS = frozenset(
+    (f"trl.trainer.{name}_trainer", function)
+    for name in _TRL_TRAINERS
+    for function in ("compute_loss", "_compute_loss")
+)
+"""The functions that gather only for metrics, which `outlast.hf.trl` averages over the step."""
+
+Connect = Callable[[], AbstractContextManager[Any]]
+
+
+@dataclass(frozen=True)
+class _Microbatch:
+    """The arguments of `computing_microbatch`."""
+
+    num_ranks: int
+    connect: Connect | None
+
+
+_thread = threading.local()
+"""Its attribute `microbatch` is set while the thread computes one."""
+_early_reads = dict[str, None]()
+"""The warnings about the world size that wait for the run to begin."""
+_warned = set[str]()
+
+
+@functools.cache
+def watch_collectives() -> None:
+    """Wrap the collectives and the world sizes of the libraries that the script imports."""
+    for table, wrap in ((_GATHERS, _checked_collective), (_WORLD_SIZES, _checked_world_size)):
+        for module, names in table.items():
+            when_imported(module, functools.partial(_wrap_all, names, wrap))
+    _wrap_all(["is_initialized"], _checked_guard, torch.distributed)
+
+
+@contextmanager
+def computing_microbatch(num_ranks: int, connect: Connect | None = nullcontext) -> Iterator[None]:
+    """Context manager in which a collective gets a warning, unless it reaches as many ranks as DDP would have.
+
+    Args:
+        num_ranks: The number of this group's ranks.
+        connect: Returns a context manager in which a library's collectives reach those ranks. None if they can't.
+    """
+    earlier, _thread.microbatch = _current_microbatch(), _Microbatch(num_ranks, connect)
+    try:
+        yield
+    finally:
+        _thread.microbatch = earlier
+
+
+def warn_at_start(modules: Iterable[nn.Module], num_ranks: int) -> None:
+    """Name the places where the script has read a smaller world size, and the layers that need all ranks."""
+    for line in _early_reads:
+        _warn(line)
+    is_synchronized = any(isinstance(layer, nn.SyncBatchNorm) for module in modules for layer in module.modules())
+    if is_synchronized and num_ranks < _ddp_ranks():
+        _warn(f"SyncBatchNorm normalizes each microbatch by itself, and not {_describe_ranks()}: {_remedy(True)}")
+
+
+def _wrap_all(names: Iterable[str], wrap: Callable[[str, Any], Any], module: ModuleType) -> None:
+    for path in names:
+        class_name, _, name = path.rpartition(".")
+        owner = getattr(module, class_name, None) if class_name else module
+        if isinstance(member := getattr(owner, name, None), property):
+            setattr(owner, name, member.getter(wrap(name, member.fget)))
+        elif member is not None:
+            setattr(owner, name, wrap(name, member))
+
+
+def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(collective)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or not (microbatch := _current_microbatch()):
+            return collective(*args, **kwargs)
+        caller = _caller()
+        module = str(caller.f_globals.get("__name__"))
+        if module.partition(".")[0] in _HANDLED_PACKAGES or (module, caller.f_code.co_name) in _LOGGING_CALLERS:
+            return collective(*args, **kwargs)
+        if microbatch.connect and microbatch.num_ranks == _ddp_ranks():
+            with microbatch.connect():
+                return collective(*args, **kwargs)
+        _warn(
+            f"{_place(caller)} calls {name} in a microbatch, but that collective doesn't reach {_describe_ranks()}: "
+            f"{_remedy(microbatch.connect is not None)}"
+        )
+        return collective(*args, **kwargs)
+
+    return call
+
+
+def _checked_guard(_: str, is_initialized: Callable[[], bool]) -> Callable[[], bool]:
+    @functools.wraps(is_initialized)
+    def call() -> bool:
+        result = is_initialized()
+        if result or torch.compiler.is_compiling() or not (microbatch := _current_microbatch()):
+            return result
+        if is_user_module((caller := _caller()).f_globals.get("__name__")):
+            _warn(
+                f"{_place(caller)} finds torch.distributed uninitialized in a microbatch, so it skips any collective "
+                f"that would reach {_describe_ranks()}: {_remedy(microbatch.connect is not None)}"
+            )
+        return result
+
+    return call
+
+
+def _checked_world_size(name: str, get_size: Callable[..., int]) -> Callable[..., int]:
+    @functools.wraps(get_size)
+    def call(*args: Any, **kwargs: Any) -> int:
+        size = get_size(*args, **kwargs)
+        # An update commonly divides an all-reduced value by the world size, which is right for any number of ranks.
+        if torch.compiler.is_compiling() or (launch_context.has_begun and not _current_microbatch()):
+            return size
+        if size < _ddp_ranks() and is_user_module((caller := _caller()).f_globals.get("__name__")):
+            line = (
+                f"{_place(caller)} reads {name}, which is {size} and doesn't count {_describe_ranks()}: to scale a "
+                "learning rate, a batch size or a schedule, use outlast.get_data_parallel_size()"
+            )
+            if launch_context.has_begun:
+                _warn(line)
+            else:
+                _early_reads[line] = None
+        return size
+
+    return call
+
+
+def _current_microbatch() -> _Microbatch | None:
+    return getattr(_thread, "microbatch", None)
+
+
+def _caller() -> FrameType:
+    """Return the frame that has called the wrapper which calls this."""
+    frame = inspect.currentframe()
+    assert frame and frame.f_back and frame.f_back.f_back
+    return frame.f_back.f_back
+
+
+def _place(frame: FrameType) -> str:
+    return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+
+
+def _ddp_ranks() -> int:
+    return launch_context.ddp_ranks or 1
+
+
+def _describe_ranks() -> str:
+    return f"the {_ddp_ranks()} ranks that DDP would have"
+
+
+def _remedy(can_connect: bool) -> str:
+    in_one_group = (
+        f"pass --ranks-per-group {_ddp_ranks()}, so that one group has all of them, or " if can_connect else ""
+    )
+    return f"{in_one_group}use --data-parallel 1 with the combined batch size"
+
+
+def _warn(text: str) -> None:
+    if text not in _warned:
+        _warned.add(text)
+        logger.warning(f"{FEWER_RANKS} {text}")

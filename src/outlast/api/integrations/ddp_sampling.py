@@ -1,0 +1,47 @@
+"""Whether a framework's trainer gives each of `--data-parallel`'s ranks the samples that DDP would give it.
+
+A run of release 0.3.0 took consecutive batches of the script's own loader instead, and keeps doing so to its end.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from outlast.config.launch_context import launch_context
+from outlast.data.open_source import stored_metadata
+from outlast.state.storage.run_identity import display_name
+from outlast.utils.startup_notices import EARLIER_SAMPLING
+
+_ENTRY = "sampling"
+
+
+@dataclass(frozen=True)
+class DdpSampling:
+    """How a run divides its samples.
+
+    Attributes:
+        num_ranks: The number of DDP ranks whose samples the run reads. 1 if it reads the script's loader as it is.
+        is_outdated: Whether that is only because an earlier release has begun the run.
+    """
+
+    num_ranks: int = 1
+    is_outdated: bool = False
+
+    @classmethod
+    def of_run(cls, run_dir: str | Path, store: str) -> "DdpSampling":
+        """Return the sampling of the run in a directory or a store, or else that of a new run."""
+        if (num_ranks := launch_context.ddp_ranks or 1) == 1:
+            return cls()
+        stored = stored_metadata(run_dir, store)
+        if stored and _ENTRY not in map(display_name, stored["trajectory"]):
+            return cls(is_outdated=True)
+        return cls(num_ranks)
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The entry of the run's fingerprint by which `of_run` recognizes it."""
+        return {_ENTRY: "as under DDP"} if self.num_ranks > 1 else {}
+
+    @property
+    def notice(self) -> str:
+        """The line to log for an outdated run."""
+        return f"{EARLIER_SAMPLING} takes consecutive batches of the script's loader, and not those of DDP's ranks"

@@ -1,0 +1,58 @@
+"""What needs all of DDP's ranks is named once, and works if the advice is followed."""
+
+import json
+from pathlib import Path
+
+import torch
+from job_server import JobServer
+from paths import PROGRAMS_DIR
+
+from outlast.errors import EXIT_OK
+from tests.system.parity.test_ddp_parity import server as server
+
+SCRIPT = PROGRAMS_DIR / "gathering.py"
+
+
+def place_of(comment: str) -> str:
+    lines = SCRIPT.read_text().splitlines()
+    return f"{SCRIPT.name}:{next(number for number, line in enumerate(lines, 1) if line.endswith(comment))}"
+
+
+def launch(server: JobServer, directory: Path, program: str, *flags: str) -> list[str]:
+    """Launch a program with `--data-parallel 2`, and return the lines of its output."""
+    directory.mkdir()
+    words = ["-m", "outlast.cli", "launch", SCRIPT, "--run-dir=run", "--page=off", "--data-parallel=2", *flags]
+    code, text = server.run(directory, [*words, "--", program])
+    assert code == EXIT_OK, text[-5000:]
+    return text.splitlines()
+
+
+def test_a_ported_loop_is_told_of_each_difference_once(server: JobServer, tmp_path: Path) -> None:
+    lines = launch(server, tmp_path / "groups", "loop")
+    rate, count = (line for line in lines if "unlike under DDP" in line)
+    assert f"{place_of('scales the rate')} reads get_world_size" in rate
+    assert f"{place_of('counts the samples')} calls all_reduce" in count and "--ranks-per-group 2" in count
+    assert sum("uses p.grad in a microbatch" in line for line in lines) == 1
+    assert any("LambdaLR decays until step 6, but --data-parallel 2 ends the run at step 3" in line for line in lines)
+    assert any(line.endswith("size: 2") for line in lines)
+
+
+def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: JobServer, tmp_path: Path) -> None:
+    (warning,) = (line for line in launch(server, tmp_path / "groups", "trainer") if "warning:" in line)
+    assert f"{place_of('counts the tokens')} calls gather" in warning and "--ranks-per-group 2" in warning
+
+    faults = ("--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 3")
+    lines = launch(server, tmp_path / "ranks", "trainer", "--ranks-per-group=2", *faults)
+    assert not [line for line in lines if "warning:" in line]
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+    code, text = server.run(tmp_path, [*torchrun, SCRIPT, "trainer"])
+    assert code == EXIT_OK, text[-5000:]
+    torch.testing.assert_close(torch.load(tmp_path / "ranks/weights.pt"), torch.load(tmp_path / "weights.pt"))
+
+
+def test_a_rehearsal_compares_with_the_original_on_real_ranks(server: JobServer, tmp_path: Path) -> None:
+    flags = ["--original", SCRIPT, "--data-parallel=2", "--steps=6", "--whole-epochs", "--json"]
+    code, text = server.run(tmp_path, ["-m", "outlast.cli", "rehearse", SCRIPT, *flags, "--", "trainer"])
+    report = json.loads(text[text.index("{\n") :])
+    assert code != EXIT_OK and report["original"]["verdict"] == "different", text[-5000:]
+    assert "wasn't compared" not in report["original"]["reason"]
