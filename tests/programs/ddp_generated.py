@@ -105,13 +105,16 @@ def train_hf(kind: str, draw: random.Random, directory: Path, wrap: Wrap) -> dic
     wrap(trainer).train()
     if not trainer.is_world_process_zero():
         return {"samples": dict(samples)}
-    is_timing = lambda key: key.endswith(("runtime", "per_second"))  # noqa: E731
+    ignored_logs = ("runtime", "per_second")
+    if isinstance(model, hf.BertForSequenceClassification) and arguments.average_tokens_across_devices:
+        ignored_logs += ("eval_loss",)  # DDP multiplies it by the number of ranks
     return {
         "samples": dict(samples),
         "gradients": gradients,
         "weights": model.state_dict(),
         "logs": [
-            {key: float(v) for key, v in line.items() if not is_timing(key)} for line in trainer.state.log_history
+            {key: float(v) for key, v in line.items() if not key.endswith(ignored_logs)}
+            for line in trainer.state.log_history
         ],
         "best": Path(trainer.state.best_model_checkpoint or "").name,
         "files": saved_files(directory),

@@ -94,7 +94,7 @@ def serve(path: str, assign: Any = setattr, seeded: bool = False, workers: Worke
             _weights.put(values.clone())
 
     for module in (vllm_client, vllm_generation):
-        assign(module, "is_vllm_available", lambda: True)
+        assign(module, "is_vllm_available", lambda *_, **__: True)
     assign(vllm_client.VLLMClient, "init_communicator", lambda *_, **__: None)
     assign(vllm_client, "_HAS_STATEFUL_TRAINER_ENGINE", True)
     vllm_client.__dict__["packed_nccl_broadcast_producer"] = send

@@ -35,8 +35,17 @@ _GATHERS = {
     "torch.distributed": COLLECTIVES,
     "torch.distributed.nn.functional": COLLECTIVES,
     "torch.distributed.nn": COLLECTIVES,
-    "accelerate.accelerator": ("Accelerator.gather", "Accelerator.gather_for_metrics", "Accelerator.reduce"),
-    "accelerate.utils": ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list"),
+    "accelerate.accelerator": [
+        f"Accelerator.{name}" for name in ("gather", "gather_for_metrics", "reduce", "pad_across_processes")
+    ],
+    "accelerate.utils": (
+        "gather",
+        "gather_object",
+        "reduce",
+        "broadcast",
+        "broadcast_object_list",
+        "pad_across_processes",
+    ),
     **{f"{root}.core.module": ("LightningModule.all_gather",) for root in _LIGHTNING},
     **{
         f"{root}.strategies.single_device": ("SingleDeviceStrategy.all_gather", "SingleDeviceStrategy.reduce")
@@ -50,16 +59,26 @@ _WORLD_SIZES = {
     **{f"{root}.trainer.trainer": ("Trainer.world_size", "Trainer.num_devices") for root in _LIGHTNING},
 }
 _HANDLED_PACKAGES = frozenset(
-    ("outlast", "torch", "torchtitan", "torchmetrics", "accelerate", "lightning", "pytorch_lightning")
+    (
+        "outlast",
+        "torch",
+        "torchtitan",
+        "torchmetrics",
+        "accelerate",
+        "lightning",
+        "lightning_fabric",
+        "lightning_utilities",
+        "pytorch_lightning",
+    )
 )
 """Their own collectives shard a model, forward a call that has been checked, or are replaced by an integration."""
-_TRL_TRAINERS = ("sft", "dpo", "reward", "grpo", "rloo", "distillation")
-_LOGGING_CALLERS = frozenset(
-    (f"trl.trainer.{name}_trainer", function)
-    for name in _TRL_TRAINERS
-    for function in ("compute_loss", "_compute_loss")
-)
-"""The functions that gather only for metrics, which `outlast.hf.trl` averages over the step."""
+_TRAINER_PACKAGES = frozenset(("transformers", "trl", "peft", "sentence_transformers"))
+"""The integrations account for the world size that these read."""
+_TRL_TRAINERS = {
+    f"{name}_trainer" for name in ("sft", "dpo", "reward", "kto", "orpo", "cpo", "grpo", "rloo", "distillation")
+}
+_TRL_LOSSES = {"compute_loss", "_compute_loss", "get_batch_loss_metrics"}
+"""These methods gather only for metrics, which `outlast.hf.trl` averages over the step. That names KTO's exception."""
 
 Connect = Callable[[], AbstractContextManager[Any]]
 
@@ -128,8 +147,7 @@ def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[.
         if torch.compiler.is_compiling() or not (microbatch := _current_microbatch()):
             return collective(*args, **kwargs)
         caller = _caller()
-        module = str(caller.f_globals.get("__name__"))
-        if module.partition(".")[0] in _HANDLED_PACKAGES or (module, caller.f_code.co_name) in _LOGGING_CALLERS:
+        if _package(caller) in _HANDLED_PACKAGES or _gathers_for_metrics(caller):
             return collective(*args, **kwargs)
         if microbatch.connect and microbatch.num_ranks == _ddp_ranks():
             with microbatch.connect():
@@ -149,7 +167,7 @@ def _checked_guard(_: str, is_initialized: Callable[[], bool]) -> Callable[[], b
         result = is_initialized()
         if result or torch.compiler.is_compiling() or not (microbatch := _current_microbatch()):
             return result
-        if is_user_module((caller := _caller()).f_globals.get("__name__")):
+        if _may_skip_collective(caller := _caller()):
             _warn(
                 f"{_place(caller)} finds torch.distributed uninitialized in a microbatch, so it skips any collective "
                 f"that would reach {_describe_ranks()}: {_remedy(microbatch.connect is not None)}"
@@ -166,7 +184,9 @@ def _checked_world_size(name: str, get_size: Callable[..., int]) -> Callable[...
         # An update commonly divides an all-reduced value by the world size, which is right for any number of ranks.
         if torch.compiler.is_compiling() or (launch_context.has_begun and not _current_microbatch()):
             return size
-        if size < _ddp_ranks() and is_user_module((caller := _caller()).f_globals.get("__name__")):
+        caller = _caller()
+        is_users = is_user_module(caller.f_globals.get("__name__"))
+        if size < _ddp_ranks() and (_may_skip_collective(caller) if _current_microbatch() else is_users):
             line = (
                 f"{_place(caller)} reads {name}, which is {size} and doesn't count {_describe_ranks()}: to scale a "
                 "learning rate, a batch size or a schedule, use outlast.get_data_parallel_size()"
@@ -189,6 +209,21 @@ def _caller() -> FrameType:
     frame = inspect.currentframe()
     assert frame and frame.f_back and frame.f_back.f_back
     return frame.f_back.f_back
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _gathers_for_metrics(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__")).rpartition(".")[2]
+    is_in_loss = not _TRL_LOSSES.isdisjoint(frame.f_code.co_qualname.split("."))
+    return _package(frame) == "trl" and module in _TRL_TRAINERS and is_in_loss
+
+
+def _may_skip_collective(frame: FrameType) -> bool:
+    """Return whether a microbatch's code that asks for the ranks may compute something else if it finds only one."""
+    return _package(frame) not in _HANDLED_PACKAGES | _TRAINER_PACKAGES
 
 
 def _place(frame: FrameType) -> str:

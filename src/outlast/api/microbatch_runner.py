@@ -10,7 +10,7 @@ from typing import Any, Literal
 import torch
 
 from outlast.api.built_in_objects import BuiltInObjects
-from outlast.api.collectives import computing_microbatch
+from outlast.api.collectives import Connect, computing_microbatch
 from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
@@ -85,6 +85,13 @@ class MicrobatchRunner:
         if (layout := self._engine.ranks.layout) and layout.size("pp") > 1:  # the schedule defers within a microbatch
             return checking_pipeline_scale(lambda: self._scalings[self.phase].was_read)
         return always_reducing()
+
+    def watching_collectives(self, connect: Connect | None) -> AbstractContextManager[None]:
+        """Return `collectives.computing_microbatch` for this group. A mesh's collectives belong to its model."""
+        if self._engine.ranks.layout:
+            return nullcontext()
+        shares = self._loop.accumulator.shares  # without them, the ranks' microbatches depend on the assignment
+        return computing_microbatch(self._engine.ranks.size, connect if shares else None)
 
     def check_first(self, slot: int, number: int) -> Generator[Microbatch, None, dict[str, int] | None]:
         """If this is the process's first microbatch of its phase, compute it twice and compare the results.
@@ -270,8 +277,7 @@ class MicrobatchRunner:
         with ExitStack() as stack:
             if not is_marked:  # an integration's callbacks may run while a microbatch is open, so it encloses less
                 stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
-            if not (is_marked or layout):  # a mesh's collectives belong to its model
-                stack.enter_context(computing_microbatch(loop.engine.ranks.size))
+                stack.enter_context(self.watching_collectives(nullcontext))
             if self.phase not in self._observed_phases:
                 self._observed_phases.add(self.phase)
                 weights = (p.dtype for module in loop.objects.modules() for p in module.parameters())

@@ -9,9 +9,10 @@ with outlast.run("runs/mine", model, optimizer, scheduler, steps=1000, microbatc
         scheduler.step()
 """
 
+import math
 import sys
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from contextvars import ContextVar
 from dataclasses import replace
@@ -180,11 +181,13 @@ def run(
             feed = BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
         if feed and epochs:
             store_url = training_location(store or config.checkpoint.store, launch_context.training)
-            has_other_batch = not is_semi_sync and _has_other_batch(
-                run_dir, store_url, microbatches, allow_change, ranks
-            )
-            total = OPEN_ENDED_STEPS + epochs if has_other_batch else feed.total_steps(epochs)
-            steps = min(total, steps or total)
+            stored = stored_metadata(run_dir, store_url, is_newest=True) if ranks.rank == 0 else None
+            total = min(feed.total_steps(epochs), steps or math.inf)
+            rolls_back_to = config.checkpoint.load_step if load_step is None else load_step
+            has_other_batch = stored and _has_other_batch(stored, microbatches, total, allow_change, rolls_back_to)
+            if ranks.first(bool(has_other_batch)) and not is_semi_sync:
+                total = min(OPEN_ENDED_STEPS + epochs, steps or math.inf)
+            steps = int(total)
         training: dict[str, Any] = {"deterministic": is_deterministic, "require_deterministic": is_required}
         if exact is not None:
             training["accumulation"] = "exact" if exact else "float"
@@ -232,12 +235,26 @@ def run(
         return run_class(loop, built_in, check, check_data, epochs, settings)
 
 
-def _has_other_batch(run_dir: str, store: str, microbatches: int, allow_change: Sequence[str], ranks: Ranks) -> bool:
-    """Return whether a run's steps don't all have this many microbatches. Its epochs then end it, not a step count."""
-    stored = stored_metadata(run_dir, store, is_newest=True) if ranks.rank == 0 else None
-    has_changed = stored is not None and any(key == "units" for _, key, *_ in stored.get("changes", ()))
-    changes_now = stored is not None and stored["trajectory"].get("units") != microbatches
-    return ranks.first(has_changed or (changes_now and is_allowed("units", allow_change)))
+def _has_other_batch(
+    stored: Mapping[str, Any], microbatches: int, steps: float, allow_change: Sequence[str], load_step: int
+) -> bool:
+    """Return whether a run's steps don't all have this many microbatches. Its epochs then end it, not a step count.
+
+    Args:
+        stored: The metadata of the run's newest checkpoint.
+        microbatches: The microbatches per step from now on.
+        steps: The number of steps that the run would have if it had always had that many.
+        allow_change: The names of the settings that may change.
+        load_step: The step to which the run is rolled back, or -1.
+    """
+    fingerprint = stored["trajectory"]
+    if fingerprint.get("units") != microbatches and is_allowed("units", allow_change):
+        return True
+    if fingerprint.get("steps") == steps:  # an earlier release has kept a step count after a change
+        return False
+    if load_step < 0 and fingerprint.get("steps", 0) >= OPEN_ENDED_STEPS:
+        return True
+    return any(key == "units" and not 0 <= load_step <= step for step, key, *_ in stored.get("changes", ()))
 
 
 def _process_config(run_dir: str, settings: ExitStack) -> tuple[Settings, str]:

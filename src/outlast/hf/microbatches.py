@@ -218,7 +218,7 @@ class MicrobatchRunner:
         if self._is_correctable and self._steps.num_microbatches > 1 and isinstance(items, Tensor):
             self._microbatch_items = 0 if is_empty else int(self._items_of([batch]))
         microbatch.report_batch(batch)
-        connect = self._connected if self._world_size > 1 and not size % self._world_size else None
+        connect = self._connected if self._steps.num_ranks > 1 and not size % self._steps.num_ranks else None
         with self.run.computing(microbatch, connect), self._computing(microbatch, size):
             trained = self._train_on_leftover(model, slot)
             trained.append((batch, self._training_step(model, batch, items, size, slot)))

@@ -10,9 +10,12 @@ import torch
 
 from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.subclasses import is_from, user_attributes
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.utils.batch_multiplier import batch_multiplier
+from outlast.utils.log import logger
 from outlast.utils.patching import replaced
+from outlast.utils.startup_notices import FEWER_RANKS
 
 OPTIONS = ("reproducible", "prompts_per_item")
 """The options of `survive` that aren't arguments of `outlast.run`."""
@@ -64,6 +67,11 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
         ),
     }
     reject_unsupported(t, unsupported)
+    if getattr(t, "calculate_KL", False) and (launch_context.ddp_ranks or 1) > 1:
+        logger.warning(
+            f"{FEWER_RANKS} {type(t).__name__} estimates its KL term from one rank's batch instead of all: use "
+            "--data-parallel 1 with the combined batch size"
+        )
 
 
 def _trl_attribute(trainer: Any, *names: str) -> str:

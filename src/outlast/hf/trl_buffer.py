@@ -13,6 +13,7 @@ from outlast.data.prepared_loader import PreparedLoader
 from outlast.errors import UserError
 from outlast.hf import trl
 from outlast.hf.data import StepLoader
+from outlast.hf.trl_images import decode_images, encode_images
 from outlast.hf.trl_items import TABLES, GenerationItems
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
@@ -169,10 +170,10 @@ class GenerationBuffer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the buffered inputs, if the next step trains on them, and the count of a stream's batches."""
-        inputs = None if self._is_spent else self._trainer._buffered_inputs
+        inputs = None if self._is_spent else encode_images(self._trainer._buffered_inputs)
         return {"inputs": inputs, "streamed": [self._streamed.start, self._streamed.stop]}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Restore the buffered inputs and the count of a stream's batches."""
         self._streamed = range(*values["streamed"])
-        self._trainer._buffered_inputs, self._is_spent = values["inputs"], values["inputs"] is None
+        self._trainer._buffered_inputs, self._is_spent = decode_images(values["inputs"]), values["inputs"] is None

@@ -12,6 +12,7 @@ The stages are generators without I/O, so the simulator (`sim/ending.py`) drives
 They keep these invariants:
 
 - A launch exits with 0 only if the groups agree on the last step, and its checkpoint and the outputs are stored.
+  Only a file that a lost host never uploaded may be missing, which a warning says.
 - A launch exits with 143 only if the store has the last step, or a group that keeps training does. Without a store,
   the run directory takes its place.
 - The store is marked as finished last of all.
@@ -283,7 +284,7 @@ class EndedLaunch:
         failed_in_script: The groups whose script has failed after its training loop.
         last_error: The error with which a group has failed last, or "".
         was_cut_short: Whether the group that leads the code after the training loop hasn't come to its end.
-        step: The last step that the groups held when they exited. 0 if the run writes no checkpoints.
+        step: The last step that the groups held when they exited, or that the disk has. 0 without checkpoints.
         saved_step: The step of the newest checkpoint that is known to be in the store, or without one, on disk.
         died: The groups that held committed steps, and ended without storing them or leaving them to others.
         has_store: Whether the run has a store.

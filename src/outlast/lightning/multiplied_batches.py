@@ -11,7 +11,6 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader
 
-from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.utils.batch_multiplier import batch_multiplier, data_parallel, multiplier_flag
 from outlast.utils.patching import replaced
@@ -47,7 +46,7 @@ def multiplied_accumulation(trainer: Any, module: Any) -> Iterator[None]:
 
 def multiply_evaluation_limits(trainer: Any) -> None:
     """Make an evaluation that is limited to some batches cover as many as DDP's ranks would together."""
-    for name in ("limit_val_batches", "limit_test_batches") if launch_context.ddp_ranks else ():
+    for name in ("limit_val_batches", "limit_test_batches"):
         if isinstance(limit := getattr(trainer, name), int):
             setattr(trainer, name, limit * max(1, device_multiplier(trainer)))
 

@@ -11,15 +11,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from outlast.api.integrations.ddp_sampling import DdpSampling
 from outlast.api.integrations.epochs import EpochLayout
 from outlast.api.integrations.interface import IntegrationRun, is_extra
-from outlast.api.integrations.starting_point import run_dir_in
 from outlast.api.step import Step
-from outlast.config.launch_context import launch_context, training_location
+from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
 from outlast.lightning.accumulation_window import LocalWindow, Span, StateReplaced, Window, WindowContext
 from outlast.lightning.attributes import UserAttributes
@@ -37,7 +34,7 @@ from outlast.lightning.logged_metrics import LoggedMetrics
 from outlast.lightning.manual_optimization import NOTICE, ManualSteps
 from outlast.lightning.multiplied_batches import device_multiplier, loss_factor
 from outlast.lightning.replicated_window import ReplicatedWindow
-from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries
+from outlast.lightning.run_selection import choose_run_dir, fingerprint_entries, sampling_of
 from outlast.lightning.shared_clock import SharedClock
 from outlast.lightning.state import CallbackStates, KeptGradients, LoopProgress, callback_models
 from outlast.lightning.weight_changes import StagedWeights, Weights
@@ -62,10 +59,7 @@ class Session:
     def __init__(self, loop: Any, leader_role: LeaderRole, options: Mapping[str, Any], cleanup: ExitStack) -> None:
         self._loop, self._leader_role, options = loop, leader_role, dict(options)
         self._trainer = trainer = loop.trainer
-        store = training_location(
-            options.get("store") or launch_context.config.checkpoint.store, launch_context.training
-        )
-        sampling = DdpSampling.of_run(launch_context.run_dir or run_dir_in(Path(trainer.default_root_dir)), store)
+        sampling = sampling_of(trainer, options)
         self.data = data = TrainingData(loop, options.get("seed", 0), sampling)
         cleanup.callback(data.close)
         self._first_step, self._num_microbatches = trainer.global_step, trainer.accumulate_grad_batches

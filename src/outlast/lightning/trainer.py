@@ -25,7 +25,7 @@ from outlast.lightning.leader import LeaderRole, StrategyMixin
 from outlast.lightning.loop_mixins import EpochLoop, LoggerConnector, Optimization
 from outlast.lightning.multiplied_batches import multiplied_accumulation, multiply_evaluation_limits
 from outlast.lightning.progress_bar import make_metrics_printer
-from outlast.lightning.run_selection import select_checkpoint
+from outlast.lightning.run_selection import sampling_of, select_checkpoint
 from outlast.utils.signals import NOTICE_SIGNALS, program_handlers
 
 T = TypeVar("T")
@@ -48,6 +48,8 @@ def survive(trainer: T, *, sequential: bool | None = None, **options: Any) -> T:
     with exit_on_user_error():
         if not isinstance(cast(Any, trainer).strategy, StrategyMixin):
             _install(trainer)
+            if sampling_of(trainer, options).num_ranks > 1:
+                multiply_evaluation_limits(trainer)
         strategy = cast(Any, trainer).strategy
         seed = strategy.seed if isinstance(strategy, DeviceStrategy) else int(os.environ.get("PL_GLOBAL_SEED", 0))
         options = with_current_names(options)
@@ -69,7 +71,6 @@ def _install(trainer: Any) -> None:
     check_private_api(root)
     _check_supported(trainer)
     use_group_ranks(trainer)
-    multiply_evaluation_limits(trainer)
     fit = trainer.fit_loop
     mix_in(fit, FitLoop)
     mix_in(fit.epoch_loop, EpochLoop)

@@ -35,7 +35,7 @@ def download_command(args: Sequence[str]) -> int:
     with explain_read_errors(store.address):
         steps, stored = store.valid_steps(), {name.removeprefix("outputs/") for name in remote.files("outputs")}
         index, rollbacks = OutputIndex.read(store.address), store.rollbacks()
-        stored -= index.discarded(stored, pending_rollbacks(store.address, rollbacks)).keys()
+        stored -= index.discarded(stored, pending_rollbacks(store.address, rollbacks), steps).keys()
     if not (steps or stored):
         raise UserError(f"{store.address} has no outputs and no checkpoint: expected a run's checkpoint.store")
     if wants_weights and run_briefly(CheckpointStore(later := training_location(store.address, 2)).valid_steps):

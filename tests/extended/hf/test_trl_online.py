@@ -11,6 +11,7 @@ from cases import in_full
 from forked import outlast as command
 from hf_programs import terminate
 from paths import PROGRAMS_DIR
+from PIL import Image
 from runs import same_bits
 from trl_programs import BUFFERED, build, judge, variety, vision
 
@@ -18,6 +19,8 @@ from outlast.audit import audit
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
 from outlast.hf import survive
+from outlast.hf.trl_images import decode_images, encode_images
+from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from tests.system.hf.test_trl_online import assert_matches_plain, trained, weights
 from tests.system.hf.test_trl_online import equal_sampling as equal_sampling
@@ -79,6 +82,14 @@ def test_an_override_sees_the_entire_generation_batch(model: Path, tmp_path: Pat
 
     found, plain = (build(model, tmp_path / out, cls=Ranking, **BUFFERED) for out in ("found", "plain"))
     assert_matches_plain(survive(found), plain)
+
+
+@pytest.mark.parametrize("mode", ["RGB", "P", "1", "CMYK"])
+def test_buffered_images_survive_a_checkpoint(mode: str) -> None:
+    image, tensors = Image.radial_gradient("L").convert("RGB").convert(mode), {}
+    stored = flatten(encode_images([{"images": [[image], None]}]), "inputs", tensors)
+    (found,), nothing = decode_images(unflatten(stored, tensors))[0]["images"]
+    assert nothing is None and found.convert("RGB").tobytes() == image.convert("RGB").tobytes()
 
 
 @pytest.mark.usefixtures("equal_sampling")

@@ -91,7 +91,8 @@ def test_a_rollback_discards_the_outputs_after_its_step_unless_they_were_written
         "rewritten": [OutputVersion(1, 8), OutputVersion(2, 8, ["key"])],
     }
     names = [*index.uploads, "unknown", "_finished/12"]
-    assert [*index.discarded(names, [rollback])] == ["late", "_finished/12"]
+    assert [*index.discarded(names, [rollback], valid_steps=[8])] == ["late", "_finished/12"]
+    assert [*index.discarded(names, [rollback], valid_steps=[12])] == ["late"], "an earlier release has finished since"
 
 
 def test_an_output_is_missing_until_its_newest_version_is_uploaded_or_deleted() -> None:

@@ -7,7 +7,7 @@ from typing import Any, Self, cast
 
 from torch import nn
 
-from outlast.api.collectives import Connect, computing_microbatch
+from outlast.api.collectives import Connect
 from outlast.api.integrations.folding import OPTION, FoldingPolicy
 from outlast.api.microbatch_hook import MicrobatchHook
 from outlast.api.run import RUN_CLASS, run
@@ -172,8 +172,7 @@ class IntegrationRun(Run):
             connect: If the group's ranks compute their microbatches together, returns a context manager in which the
                 framework's collectives reach them.
         """
-        watching = nullcontext() if self._ranks.layout else computing_microbatch(self._ranks.size, connect)
-        with self._loop.side_effects.computing(microbatch.is_repeat), watching:
+        with self._loop.side_effects.computing(microbatch.is_repeat), self._runner.watching_collectives(connect):
             yield
 
     @property

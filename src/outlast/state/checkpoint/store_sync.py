@@ -216,9 +216,9 @@ class StoreSync:
             return False
         directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
         self.in_use.add(step)
-        if step > max(stored, default=0):  # otherwise another host has stored later logs
-            hooks.before_checkpoint_upload(is_urgent=self._is_expedited)
         try:
+            if step > max(stored, default=0):  # otherwise another host has stored later logs
+                hooks.before_checkpoint_upload(is_urgent=self._is_expedited)
             size, self.upload_s = self.store.send(directory, step), seconds_since(started)
             self.stored_steps |= {step}
             self._emit_event("store", step, path=self.store.checkpoint_url(step), bytes=size, seconds=self.upload_s)

@@ -22,8 +22,11 @@ CHECKPOINT_WAIT_S = 10.0
 """How long a checkpoint's upload waits for the files that were written before it."""
 URGENT_WAIT_S = 3.0
 """The same for the last checkpoint, which may have little time."""
+FOLLOWER_NOTE_S = 10.0
+"""The interval at which a host that writes no checkpoints notes the step, so that a rollback can discard its files."""
 
 _process_started_ns: int | None = None
+_step_noted_at = time.monotonic()
 
 
 def on_process_start() -> None:
@@ -84,8 +87,13 @@ def lost_outputs(journal: Journal, index: OutputIndex, step: float) -> list[str]
 
 def on_commit(rank_name: str, is_leader: bool, step: int) -> None:
     """Tell the launcher whether this host's outputs take precedence over those of other hosts."""
+    global _step_noted_at
     if note("leads", rank_name, is_leader) and is_leader:
         note_step(step)
+    elif not is_leader and time.monotonic() > _step_noted_at + FOLLOWER_NOTE_S:
+        _step_noted_at = time.monotonic()
+        if (journal := Journal.of_this_rank()) and not leads(journal.read()):
+            note_step(step)
 
 
 def on_taking_the_end(rank_name: str, step: int, has_other_hosts: bool) -> None:

@@ -21,6 +21,7 @@ import xxhash
 from outlast.events.rollback_log import Rollback
 from outlast.state.outputs.journal import Journal, Records
 from outlast.state.outputs.selection import FINISHED
+from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.remote_fs import RemoteFS
 from outlast.state.storage.rollback import archive_of
 from outlast.utils import bounded_json
@@ -111,12 +112,17 @@ class OutputIndex:
                 found.append(name)
         return found
 
-    def discarded(self, names: Iterable[str], rollbacks: Collection[Rollback]) -> dict[str, Rollback]:
-        """Return those of a store's outputs that a rollback has discarded, each with that rollback."""
+    def discarded(
+        self, names: Iterable[str], rollbacks: Collection[Rollback], valid_steps: Collection[int]
+    ) -> dict[str, Rollback]:
+        """Return those of a store's outputs that a rollback has discarded, each with that rollback.
+
+        An earlier release's end marker isn't indexed. It holds for as long as its step is among `valid_steps`.
+        """
         found = dict[str, Rollback]()
         for name in names:
             version, step = self.stored(name), name.removeprefix(FINISHED)
-            if not version and name.startswith(FINISHED) and step.isdecimal():  # from an earlier release
+            if not version and name.startswith(FINISHED) and step.isdecimal() and int(step) not in valid_steps:
                 version = OutputVersion(0.0, int(step) - 1)
             if version and (rollback := version.discarded_by(rollbacks)):
                 found[name] = rollback
@@ -158,7 +164,8 @@ def withdraw(store: str, rollbacks: Collection[Rollback]) -> list[str]:
     if not (pending := pending_rollbacks(store, rollbacks)):
         return []
     remote = RemoteFS(store)
-    discarded = OutputIndex.read(store).discarded(RemoteFS(f"{store}/outputs").files(), pending)
+    names, valid_steps = RemoteFS(f"{store}/outputs").files(), CheckpointStore(store).valid_steps()
+    discarded = OutputIndex.read(store).discarded(names, pending, valid_steps)
     for name, rollback in discarded.items():
         with suppress(FileNotFoundError):  # another host is doing the same
             if (archive := archive_of(rollback.machine)) and not name.startswith(FINISHED):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from outlast.state.outputs.index import OutputIndex
 from outlast.state.outputs.journal import Journal, Records
-from outlast.state.outputs.selection import APPENDED, FINISHED, LOGS, PARTIAL, is_run_file, path_of
+from outlast.state.outputs.selection import APPENDED, FINISHED, LOGS, PARTIAL, is_run_file, name_of, path_of
 from outlast.state.outputs.transfer import MAX_LOG_BYTES, logs_lock, version_of
 from outlast.state.storage.checkpoint_files import checkpoints_dir
 from outlast.state.storage.remote_fs import RemoteFS
@@ -33,11 +33,14 @@ def restore_files(journal: Journal, index: OutputIndex, step: int, is_cancelled:
     """
     remote, records = RemoteFS(f"{journal.store}/outputs", is_cancelled), journal.read()
     stored, (_, places) = remote.files(), _known_paths(journal, records)
+    deleted = {name_of(journal, Path(path)) for path in records["deleted"] if not Path(path).exists()}
 
     def is_wanted(name: str) -> bool:
         version, path = index.stored(name), path_of(journal, name)
         is_log = APPENDED + name in stored
         if is_log or not _is_restorable_file(name) or places.isdisjoint(path.resolve().parents):
+            return False
+        if name in deleted or index.deleted_at.get(name, 0.0) > (version.time_s if version else 0.0):
             return False
         if version is None:  # an earlier release has uploaded it
             return not path.exists()

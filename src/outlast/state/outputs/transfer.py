@@ -114,6 +114,9 @@ def _copy_files(journal: Journal, remote: RemoteFS, is_last: bool, is_finished: 
         version, sent = version_of(path), records["sent"].get(name) if name in stored else None
         if not version or version == sent or _is_log(path, is_log):
             continue
+        if name in records["restored"] and version == records["sent"].get(name):  # the leader has removed it since
+            del outputs[name]
+            continue
         is_lesser = not leads(records) and stored.get(name, 0) > version[0] and not (sent and sent[0] == stored[name])
         is_settled = abs(time.time() - version[1] / 1e9) > SETTLED_S or _precedes_checkpoint(path, records)
         if is_lesser or (records["superseded"] and name in stored):
