@@ -42,10 +42,10 @@ def train_trainer() -> None:
 
     sizes = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes, num_attention_heads=2))
-    ids = torch.randint(16, (48, 6))
+    ids = torch.randint(16, (24, 6))
     rows = [{"input_ids": x, "labels": x.where(torch.arange(6) > i % 5, -100)} for i, x in enumerate(ids)]
     options = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "optim": "sgd", "learning_rate": 0.1}
-    arguments = transformers.TrainingArguments("out", num_train_epochs=1, use_cpu=True, disable_tqdm=True, **options)
+    arguments = transformers.TrainingArguments("out", num_train_epochs=3, use_cpu=True, disable_tqdm=True, **options)
     (trainer := TokenMean(model, arguments, train_dataset=rows)).train()
     if trainer.is_world_process_zero():
         torch.save(model.state_dict(), "weights.pt")

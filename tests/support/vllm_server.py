@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM
 
-_INFO = {"vllm_config": {"weight_transfer_config": {}, "model_config": {"logprobs_mode": "processed_logprobs"}}}
-_ANSWERS = {"/v1/models": {"data": [{"id": "model"}]}, "/server_info": _INFO}
+_CONFIG = {"weight_transfer_config": {}, "lora_config": None, "model_config": {"logprobs_mode": "processed_logprobs"}}
+_ANSWERS = {"/v1/models": {"data": [{"id": "model"}]}, "/server_info": {"vllm_config": _CONFIG}}
 _weights = queue.Queue[torch.Tensor]()
 
 

@@ -58,6 +58,9 @@ def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> N
         "vllm_tensor_parallel_size makes ranks generate together, but each has its own prompts: set it to 1": (
             uses_vllm and args.vllm_mode == "colocate" and args.vllm_tensor_parallel_size > 1
         ),
+        "it sends adapters to vLLM through files, which the groups would overwrite for each other: start the server "
+        "without --enable-lora": launch_context.num_groups > 1
+        and getattr(getattr(t, "vllm_generation", None), "lora_sync", False),
         "continuous batching casts the weights to 16 bits, in only the groups that generate: turn it off, or give all "
         "parameters that dtype": getattr(t, "use_transformers_continuous_batching", False)
         and (args.bf16 or args.fp16)
