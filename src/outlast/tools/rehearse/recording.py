@@ -91,7 +91,8 @@ def disable_dropout() -> None:
             return attention(query, key, value, args[0], 0.0, *args[2:], **kwargs)
         return attention(query, key, value, *args, **kwargs | {"dropout_p": 0.0})
 
-    vars(functional).update(dropout=lambda values, *_, **__: values, scaled_dot_product_attention=attend)
+    for name, function in (("dropout", lambda values, *_, **__: values), ("scaled_dot_product_attention", attend)):
+        setattr(functional, name, function)
 
 
 class StepRecorder:
@@ -117,7 +118,7 @@ class StepRecorder:
     def _before_forward(self, module: nn.Module, args: tuple[Any, ...]) -> None:
         """Hash each sample that the step's first layer gets, whatever batch it is in and however often."""
         if isinstance(module, DistributedDataParallel):
-            self._ddp_ranks = module.process_group.size()
+            self._ddp_ranks = dist.get_world_size(module.process_group)
             return
         if self._first_layer is None:
             self._names = {id(p): name for name, p in module.named_parameters()} | self._names
