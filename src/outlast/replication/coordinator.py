@@ -113,7 +113,7 @@ class ReplicatedCoordinator(Coordinator):
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
-        self.heartbeat.stop()
+        Heartbeat.current.stop()  # also if the run was rejected before `__enter__`
         if self.replica is None:
             return
         self.collectives.disconnect()

@@ -135,7 +135,7 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
     leading = LeaderRole(Mock(loggers=[]))
     with pytest.warns(UserWarning) as caught, leading.during_fit():
         rank_zero_warn("before")
-        leading.update(Mock(is_leader=False, is_leader_group=False))
+        leading.update(Mock(leadership=("", ()), is_leader=False, is_leader_group=False))
         rank_zero_warn("after")
     assert [str(warning.message) for warning in caught] == ["before"]
 
@@ -149,7 +149,7 @@ def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, mon
     with trainer.fit_loop.leader_role.during_fit():
         callback.setup(trainer, Plain(), "fit")
         assert not (tmp_path / "config.yaml").exists()
-        trainer.fit_loop.leader_role.update(Mock(is_leader=True))
+        trainer.fit_loop.leader_role.update(Mock(leadership=("", ()), is_leader=True))
     assert (tmp_path / "config.yaml").read_text() == "seed: 1"
 
 

@@ -83,5 +83,5 @@ def plant(monkeypatch: pytest.MonkeyPatch, module: ModuleType, old: str, new: st
 def test_the_simulator_catches_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch, *BUGS[bug])
     with pytest.raises(EndingViolation):
-        for scenario in SCENARIOS:
+        for scenario in sorted(SCENARIOS, key=lambda each: (each.is_finished, each.hosts)):  # the quickest first
             simulate_endings(scenario)
