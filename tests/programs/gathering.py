@@ -1,4 +1,4 @@
-"""Programs that use their ranks as under DDP: `python gathering.py loop|trainer`. The trainer saves its weights."""
+"""Programs that use their ranks as under DDP: `python gathering.py loop|accelerate|trainer`. The trainer saves its weights."""
 # pyright: reportArgumentType=false, reportIncompatibleMethodOverride=false, reportPrivateImportUsage=false
 
 import sys
@@ -30,6 +30,24 @@ def train_loop() -> None:
     print("size:", outlast.get_data_parallel_size())
 
 
+def train_accelerate() -> None:
+    from accelerate import Accelerator
+
+    import outlast
+
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
+    model, optimizer, scheduler = Accelerator(cpu=True).prepare(model, optimizer, scheduler)
+    with outlast.run("run", model, optimizer, scheduler, data=[*torch.randn(4, 2)], epochs=1) as run:
+        for step in run:
+            for batch in step:
+                model(batch).square().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+
+
 def train_trainer() -> None:
     import transformers
 
@@ -55,4 +73,4 @@ if __name__ == "__main__":
     for harness in ("forked", "__mp_main__"):  # they import outlast, so the launcher wouldn't call `survive`
         sys.modules.pop(harness, None)
     torch.manual_seed(0)
-    {"loop": train_loop, "trainer": train_trainer}[sys.argv[1]]()
+    {"loop": train_loop, "accelerate": train_accelerate, "trainer": train_trainer}[sys.argv[1]]()

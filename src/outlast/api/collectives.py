@@ -58,6 +58,7 @@ _WORLD_SIZES = {
     "transformers.training_args": ("TrainingArguments.world_size",),
     **{f"{root}.trainer.trainer": ("Trainer.world_size", "Trainer.num_devices") for root in _LIGHTNING},
 }
+_PREPARES = {"accelerate.accelerator": ("Accelerator.prepare_scheduler", "Accelerator.prepare_data_loader")}
 _HANDLED_PACKAGES = frozenset(
     (
         "outlast",
@@ -95,13 +96,19 @@ _thread = threading.local()
 """Its attribute `microbatch` is set while the thread computes one."""
 _early_reads = dict[str, None]()
 """The warnings about the world size that wait for the run to begin."""
+_loop_differences = dict[str, None]()
+"""The warnings about accelerate's settings, which apply only if a custom loop begins."""
 _warned = set[str]()
 
 
 @functools.cache
 def watch_collectives() -> None:
     """Wrap the collectives and the world sizes of the libraries that the script imports."""
-    for table, wrap in ((_GATHERS, _checked_collective), (_WORLD_SIZES, _checked_world_size)):
+    for table, wrap in (
+        (_GATHERS, _checked_collective),
+        (_WORLD_SIZES, _checked_world_size),
+        (_PREPARES, _checked_prepare),
+    ):
         for module, names in table.items():
             when_imported(module, functools.partial(_wrap_all, names, wrap))
     _wrap_all(["is_initialized"], _checked_guard, torch.distributed)
@@ -122,9 +129,9 @@ def computing_microbatch(num_ranks: int, connect: Connect | None = nullcontext) 
         _thread.microbatch = earlier
 
 
-def warn_at_start(modules: Iterable[nn.Module], num_ranks: int) -> None:
-    """Name the places where the script has read a smaller world size, and the layers that need all ranks."""
-    for line in _early_reads:
+def warn_at_start(modules: Iterable[nn.Module], num_ranks: int, is_custom_loop: bool) -> None:
+    """Name the places where the script has read a smaller world size, and what it has built that needs all ranks."""
+    for line in _early_reads | (_loop_differences if is_custom_loop else {}):
         _warn(line)
     is_synchronized = any(isinstance(layer, nn.SyncBatchNorm) for module in modules for layer in module.modules())
     if is_synchronized and num_ranks < _ddp_ranks():
@@ -196,6 +203,20 @@ def _checked_world_size(name: str, get_size: Callable[..., int]) -> Callable[...
             else:
                 _early_reads[line] = None
         return size
+
+    return call
+
+
+def _checked_prepare(name: str, prepare: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(prepare)
+    def call(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+        has_fewer_ranks = accelerator.state.num_processes < _ddp_ranks()
+        if has_fewer_ranks and accelerator.split_batches:
+            _loop_differences[f"split_batches doesn't divide a batch among {_describe_ranks()}: divide its size"] = None
+        elif has_fewer_ranks and name == "prepare_scheduler" and accelerator.step_scheduler_with_optimizer:
+            line = f"a prepared scheduler doesn't step once for each of {_describe_ranks()}: size it in optimizer steps"
+            _loop_differences[line] = None
+        return prepare(accelerator, *args, **kwargs)
 
     return call
 

@@ -286,7 +286,7 @@ class Run:
         if self._ranks.rank == 0 and not engine.is_replay:
             self._report_sources()
         if not self._ranks.layout:  # with a mesh, `--data-parallel` counts groups
-            warn_at_start(objects.modules(), self._ranks.size)
+            warn_at_start(objects.modules(), self._ranks.size, is_custom_loop=not self.front_end.marks_microbatches)
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:

@@ -11,12 +11,22 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from outlast.lightning.internals import import_for
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import FEWER_RANKS
+
+_UNDIVIDED_SAMPLERS = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 def with_distributed_sampler(trainer: Any, loader: Any, seed: int) -> Any:
@@ -44,8 +54,7 @@ def describe_differences(trainer: Any, loaders: Sequence[Any]) -> Iterator[str]:
     if has_batch_norm and trainer._accelerator_connector._layer_sync:
         yield "sync_batchnorm has no effect: use --data-parallel 1 with the combined batch size"
     is_undivided = not trainer._accelerator_connector.use_distributed_sampler and any(
-        isinstance(loader, DataLoader) and isinstance(loader.sampler, RandomSampler | SequentialSampler)
-        for loader in loaders
+        isinstance(loader, DataLoader) and isinstance(loader.sampler, _UNDIVIDED_SAMPLERS) for loader in loaders
     )
     if is_undivided:
         yield "use_distributed_sampler=False doesn't make each rank read all samples: an epoch has each sample once"

@@ -37,6 +37,11 @@ def test_a_ported_loop_is_told_of_each_difference_once(server: JobServer, tmp_pa
     assert any(line.endswith("size: 2") for line in lines)
 
 
+def test_a_prepared_scheduler_is_named(server: JobServer, tmp_path: Path) -> None:
+    (warning,) = (line for line in launch(server, tmp_path / "groups", "accelerate") if "unlike under DDP" in line)
+    assert "a prepared scheduler" in warning
+
+
 def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: JobServer, tmp_path: Path) -> None:
     (warning,) = (line for line in launch(server, tmp_path / "groups", "trainer") if "warning:" in line)
     assert f"{place_of('counts the tokens')} calls gather" in warning and "--ranks-per-group 2" in warning
