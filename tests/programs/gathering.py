@@ -1,4 +1,4 @@
-"""Programs that use their ranks as under DDP: `python gathering.py loop|accelerate|trainer`. The trainer saves its weights."""
+"""Programs that use their ranks as under DDP: `python gathering.py loop|accelerate|trainer`."""
 # pyright: reportArgumentType=false, reportIncompatibleMethodOverride=false, reportPrivateImportUsage=false
 
 import sys

@@ -12,9 +12,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import torch
+from packaging.version import Version
 from transformers import AutoModelForCausalLM
 
-_CONFIG = {"weight_transfer_config": {}, "lora_config": None, "model_config": {"logprobs_mode": "processed_logprobs"}}
+_MODEL = {"logprobs_mode": "processed_logprobs", "quantization": None}
+_CONFIG = {"weight_transfer_config": {}, "lora_config": None, "model_config": _MODEL}
+_VERSION = Version("0.32.0")
+"""Later versions send weights through vLLM's own classes."""
 _ANSWERS = {"/v1/models": {"data": [{"id": "model"}]}, "/server_info": {"vllm_config": _CONFIG}}
 _weights = queue.Queue[torch.Tensor]()
 
@@ -94,7 +98,7 @@ def serve(path: str, assign: Any = setattr, seeded: bool = False, workers: Worke
             _weights.put(values.clone())
 
     for module in (vllm_client, vllm_generation):
-        assign(module, "is_vllm_available", lambda *_, **__: True)
+        assign(module, "is_vllm_available", lambda min_version="0.0": Version(min_version) <= _VERSION)
     assign(vllm_client.VLLMClient, "init_communicator", lambda *_, **__: None)
     assign(vllm_client, "_HAS_STATEFUL_TRAINER_ENGINE", True)
     vllm_client.__dict__["packed_nccl_broadcast_producer"] = send

@@ -9,7 +9,7 @@ import functools
 import inspect
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType, ModuleType
@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
@@ -90,6 +91,7 @@ class _Microbatch:
 
     num_ranks: int
     connect: Connect | None
+    is_checked: bool
 
 
 _thread = threading.local()
@@ -115,14 +117,15 @@ def watch_collectives() -> None:
 
 
 @contextmanager
-def computing_microbatch(num_ranks: int, connect: Connect | None = nullcontext) -> Iterator[None]:
+def computing_microbatch(num_ranks: int, connect: Connect | None, is_checked: bool) -> Iterator[None]:
     """Context manager in which a collective gets a warning, unless it reaches as many ranks as DDP would have.
 
     Args:
         num_ranks: The number of this group's ranks.
         connect: Returns a context manager in which a library's collectives reach those ranks. None if they can't.
+        is_checked: Whether heals and resumes are verified by computing single microbatches again.
     """
-    earlier, _thread.microbatch = _current_microbatch(), _Microbatch(num_ranks, connect)
+    earlier, _thread.microbatch = _current_microbatch(), _Microbatch(num_ranks, connect, is_checked)
     try:
         yield
     finally:
@@ -157,6 +160,11 @@ def _checked_collective(name: str, collective: Callable[..., Any]) -> Callable[.
         if _package(caller) in _HANDLED_PACKAGES or _gathers_for_metrics(caller):
             return collective(*args, **kwargs)
         if microbatch.connect and microbatch.num_ranks == _ddp_ranks():
+            if microbatch.is_checked:
+                _warn(
+                    f"{_place(caller)} calls {name} in a microbatch, but heals and resumes are verified by computing "
+                    f"one microbatch alone, and so would fail: pass {remedies.option('check', False)}"
+                )
             with microbatch.connect():
                 return collective(*args, **kwargs)
         _warn(
@@ -260,10 +268,11 @@ def _describe_ranks() -> str:
 
 
 def _remedy(can_connect: bool) -> str:
-    in_one_group = (
-        f"pass --ranks-per-group {_ddp_ranks()}, so that one group has all of them, or " if can_connect else ""
-    )
-    return f"{in_one_group}use --data-parallel 1 with the combined batch size"
+    in_one_rank = "use --data-parallel 1 with the combined batch size"
+    if not can_connect:
+        return in_one_rank
+    options = f"--ranks-per-group {_ddp_ranks()} and {remedies.option('check', False)}"
+    return f"pass {options}, so that one group has all of them, or {in_one_rank}"
 
 
 def _warn(text: str) -> None:

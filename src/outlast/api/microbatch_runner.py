@@ -91,7 +91,7 @@ class MicrobatchRunner:
         if self._engine.ranks.layout:
             return nullcontext()
         shares = self._loop.accumulator.shares  # without them, the ranks' microbatches depend on the assignment
-        return computing_microbatch(self._engine.ranks.size, connect if shares else None)
+        return computing_microbatch(self._engine.ranks.size, connect if shares else None, self.check is not False)
 
     def check_first(self, slot: int, number: int) -> Generator[Microbatch, None, dict[str, int] | None]:
         """If this is the process's first microbatch of its phase, compute it twice and compare the results.

@@ -72,7 +72,7 @@ L.Trainer(max_epochs=2, logger=L.pytorch.loggers.CSVLogger("."), log_every_n_ste
 
 def launch(host: Path, script: str, args: str = "", groups: int = 1, **env: str) -> Shell:
     """Start a script in a directory that also has a user's other files."""
-    host.mkdir()
+    host.mkdir(exist_ok=True)
     for name, text in {"train.py": script, ".env": "secret", "tokens.bin": "1234", "notes.txt": ""}.items():
         (host / name).write_text(text)
     line = f"outlast launch train.py --groups {groups} --page off --checkpoint.store {host.parent}/store -- {args}"
@@ -118,9 +118,9 @@ def test_a_failed_last_copy_is_no_success(tmp_path: Path) -> None:
     process = launch(tmp_path / "a", LOOP, str(tmp_path / "outside"))
     assert process.end() == 1 and "the outputs can't all be copied" in process.output(), process.output()
     (tmp_path / "store/outputs").unlink()
-    flag = process.output().partition("repeat the command with ")[2].splitlines()[0]
-    line = f"outlast launch train.py --groups 1 --checkpoint.store {tmp_path}/store {flag} -- {tmp_path}/outside"
-    assert Shell(tmp_path / "again.out", line, tmp_path / "a", {"HF_HOME": str(tmp_path / "a/hub")}).end() == 0
+    assert "repeat the command on this disk" in process.output()
+    again = launch(tmp_path / "a", LOOP, str(tmp_path / "outside"))
+    assert again.end() == 0 and "made step 12" not in again.output(), again.output()
     assert {"step-12.pt", "model.safetensors"} < download(tmp_path, "result")
 
 

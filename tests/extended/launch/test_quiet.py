@@ -113,6 +113,7 @@ def write_programs(directory: Path) -> list[Path]:
 COMMON = (
     r"outlast launch: 2 groups, run directory \S+, lighthouse \S+",
     r"outlast launch: to follow the run from any host: outlast watch store",
+    r"outlast launch: g1: outlast didn't send that SIGKILL\. .*",
     r"outlast launch: g1: killed by SIGKILL; restarting",
     r"healed from g0:\w+ to step 3",
     r"outlast launch: SIGTERM: the groups exit after their current step, within 30 s",

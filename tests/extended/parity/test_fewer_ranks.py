@@ -44,10 +44,11 @@ def test_a_prepared_scheduler_is_named(server: JobServer, tmp_path: Path) -> Non
 
 def test_a_trainers_gather_is_named_and_matches_ddp_in_one_group(server: JobServer, tmp_path: Path) -> None:
     (warning,) = (line for line in launch(server, tmp_path / "groups", "trainer") if "warning:" in line)
-    assert f"{place_of('counts the tokens')} calls gather" in warning and "--ranks-per-group 2" in warning
+    assert f"{place_of('counts the tokens')} calls gather" in warning
+    advice = warning.partition(": pass ")[2].partition(",")[0].replace(" and ", " ").split()
 
     faults = ("--groups=2", "--fault_tolerance.min_replica_size=2", "--chaos=kill g0 at step 3")
-    lines = launch(server, tmp_path / "ranks", "trainer", "--ranks-per-group=2", *faults)
+    lines = launch(server, tmp_path / "ranks", "trainer", *advice, *faults)
     assert not [line for line in lines if "warning:" in line]
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
     code, text = server.run(tmp_path, [*torchrun, SCRIPT, "trainer"])

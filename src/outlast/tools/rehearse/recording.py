@@ -157,9 +157,11 @@ class StepRecorder:
             text = json.dumps(values | {"ddp_ranks": self._ddp_ranks})
             save_file(tensors, self._request.record_file(self._count), {"values": text})
         if self._count == self._request.last_step:
-            if dist.is_initialized():
-                dist.barrier()  # the first exit ends all ranks
-            os._exit(EXIT_STOPPED)
+            try:
+                if dist.is_initialized():
+                    dist.barrier()  # the first exit ends all ranks
+            finally:
+                os._exit(EXIT_STOPPED)
 
 
 def _trained(optimizer: Optimizer) -> list[Tensor]:
