@@ -164,7 +164,9 @@ def _compare(request: RehearsalRequest, scripts: _Scripts) -> Verdict:
     num_ranks, caveats = int(last_value(scripts.options, "data_parallel") or 1), list[str]()
     original, failure, sizes = [], "", list[str]()
     if num_ranks > 1:
-        on_ranks = replace(request, recorded_ranks=num_ranks)
+        on_ranks = replace(
+            request, recorded_ranks=num_ranks, recorded_samples=(request.recorded_samples or 0) * num_ranks
+        )
         original, failure = scripts.record(on_ranks, "original", f"--ranks-per-group={num_ranks}")
         if original and original[0]["ddp_ranks"] == num_ranks:
             request = on_ranks
