@@ -59,8 +59,8 @@ class LeaderRole:
         self._is_leader = trainer.strategy.is_leader = RankEnv.from_env().rank == 0
         self._is_leader_group = not launch_context.is_launched
         self._until_elected = ExitStack()
-        self._leader_name = ""
-        """The process that has led the previous step."""
+        self._leader_name: str | None = None
+        """The process that has led the previous step, or "" if this group has only replayed that."""
 
     @contextmanager
     def during_fit(self) -> Iterator[None]:
@@ -133,7 +133,7 @@ class LeaderRole:
         self._until_elected.close()
         was_leader = self._is_leader
         previous_leader, (self._leader_name, members) = self._leader_name, run.leadership
-        if previous_leader in members:  # it has logged the previous step itself
+        if previous_leader in ("", *members):  # it has logged the previous step itself
             self._buffered.clear()
         if was_leader and not run.is_leader:
             for logger in self._trainer.loggers:

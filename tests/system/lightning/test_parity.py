@@ -140,6 +140,21 @@ def test_a_group_warns_until_the_leader_is_known(monkeypatch: pytest.MonkeyPatch
     assert [str(warning.message) for warning in caught] == ["before"]
 
 
+@pytest.mark.parametrize(
+    ("previous_leader", "is_logged"), [("g2:a", True), ("g1:a", False), ("", False)], ids=["lost", "alive", "replayed"]
+)
+def test_a_new_leader_logs_the_previous_step_only_for_a_lost_one(
+    previous_leader: str, is_logged: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outlast.lightning.leader.import_for", Mock())
+    monkeypatch.setattr("outlast.lightning.leader.package_of", Mock())
+    role, log = LeaderRole(Mock(loggers=[], callbacks=[], checkpoint_callbacks=[])), Mock()
+    role.update(Mock(leadership=(previous_leader, ()), is_leader=False))
+    role._buffering(log)({"loss": 1.0}, 7)
+    role.update(Mock(leadership=("g0:b", ("g0:b", "g1:a")), is_leader=True))
+    assert log.called is is_logged
+
+
 def test_the_first_leader_writes_the_config_of_lightning_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launch_context, "plan", RankPlan(incarnation="launched"))
     monkeypatch.setattr(rank_zero_only, "rank", 0)
