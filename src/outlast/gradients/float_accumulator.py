@@ -32,7 +32,7 @@ class FloatAccumulator(ShareAccumulator):
         in_place: bool = False,
     ) -> None:
         super().__init__(params, units, unit_tokens, ranks, validation_units, ranges)
-        self._lends, self._sizes = in_place, [flat_size(p) for p in self.params]
+        self.in_place, self._sizes = in_place, [flat_size(p) for p in self.params]
         self.size = sum(self._sizes)
 
     def split(self, flat: Tensor) -> list[Tensor]:

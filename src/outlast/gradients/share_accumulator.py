@@ -1,10 +1,10 @@
 """Float accumulation: autograd adds a share's microbatches in `p.grad`, as it does without outlast.
 
 Between two microbatches, the accumulator holds the share's gradients and each `p.grad` is None. It neither copies nor
-changes them, unless microbatches differ in their weights. At a share's end, the group's ranks add theirs to a term.
+changes them, unless microbatches differ in their weights (`running_share.py`). At a share's end, the group's ranks add
+theirs to a term.
 """
 
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import groupby
@@ -24,7 +24,8 @@ from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRan
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, scale_, shaped_like
 from outlast.gradients.overlap import Background
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
-from outlast.gradients.share_watcher import ShareWatcher, version_of
+from outlast.gradients.running_share import AutogradAddition, RunningShare, SeparateAddition, is_close
+from outlast.gradients.share_watcher import ShareWatcher
 from outlast.gradients.term_reduction import TermReduction
 from outlast.gradients.terms import ChunkLayout, Term
 from outlast.gradients.watcher import Expected
@@ -57,7 +58,9 @@ class ShareAccumulator(Accumulator):
 
     reduction: TermReduction
     folder: ShareWatcher
-    keeps_mean = _lends = True
+    keeps_mean = True
+    in_place = True
+    """Whether autograd may add a microbatch to its share in `p.grad`."""
 
     def __init__(
         self,
@@ -74,7 +77,6 @@ class ShareAccumulator(Accumulator):
         self.divides_microbatches, device = divides, params[0].device if params else ranks.device
         self._replicated = {i for i, p in enumerate(params) if divides and not isinstance(p, DTensor)}
         self._weighted = [i for i in range(len(params)) if i in self._replicated or not divides]
-        """The parameters whose gradients have this rank's `_factor`. FSDP2 sums the others in each backward pass."""
         self._layout = layout = ChunkLayout(params, device, self._replicated, ranks.rank, ranks.size)
         reduction = TermReduction(layout, ranges, units, units + validation_units, unit_tokens)
         # A single chunk is complete only when the backward pass is. Ranks would have to agree on their numbers.
@@ -83,13 +85,12 @@ class ShareAccumulator(Accumulator):
         self.grad = torch.empty(0, device="cpu")
         self.complete: Callable[[], None] | None = None
         self._begin_share()
-        self._is_lent = False
         self.drop()
 
     def _begin_share(self) -> None:
-        self._grads: list[Tensor | None] = [None] * len(self.params)
-        self._factor, self._count = 0.0, 0
-        """The multiplier of the share's gradients, as for `add`, and the number of its microbatches."""
+        self._share = RunningShare(self.params, self._weighted)
+        self._addition: SeparateAddition | AutogradAddition = SeparateAddition(self._share, self.folder)
+        """How the current or the next microbatch is added to the share."""
         self._pending = StepCounters.empty(len(self.ledger.slots), len(self.params))
         self._losses: dict[int, Tensor] = {}
 
@@ -112,11 +113,9 @@ class ShareAccumulator(Accumulator):
     @contextmanager
     def computing(self, is_alone: bool = False, is_watched: bool = False) -> Iterator[None]:
         self.reduction.store_terms()
-        self._is_lent = self._lends and bool(self._count) and not (is_alone or self.is_trial or self.adds_separately)
-        if self._is_lent:
+        if self._share.count and self.in_place and not (is_alone or self.is_trial or self.adds_separately):
             self.reduction.status[HAS_ACCUMULATED] = True
-            self._lend()
-            self._versions = [*map(version_of, self._grads)]
+            self._addition = AutogradAddition(self._share, self.folder, on_late_factor=self._separate)
         accumulates = (self.shares.size if self.shares else self.units) > 1 and not self.adds_separately
         with self.folder.watching(self._on_first_gradient, self._on_use if accumulates and is_watched else None):
             yield
@@ -124,10 +123,6 @@ class ShareAccumulator(Accumulator):
     def _on_first_gradient(self) -> None:
         if self.ranks.size == 1:  # otherwise the all-reduce is started by a collective of the ranks
             self._start_overlap(self._expected())
-
-    def _lend(self) -> None:
-        for p, grad in zip(self.params, self._grads, strict=True):
-            p.grad = grad
 
     def _on_use(self) -> None:
         self.has_used_gradient = True
@@ -138,23 +133,10 @@ class ShareAccumulator(Accumulator):
         self.adds_separately = self.reduction.status[IS_SEPARATE] = True
 
     def has_gradients(self) -> bool:
-        with self.folder.paused():
-            grads = [self.params[i].grad for i in self._weighted]
-        earlier = [self._versions[i] for i in self._weighted] if self._is_lent else [None] * len(grads)
-        return [*map(version_of, grads)] != earlier
+        return self._addition.has_gradients()
 
     def change_factor(self, previous: float | None, factor: float) -> None:
-        if self._is_lent:  # the share takes the factor of the backward pass that is about to add to it
-            previous, is_known, self._factor = self._factor, previous is not None, factor
-        else:
-            is_known = True
-        if not previous or _is_close(previous, factor):
-            return
-        if (has_gradients := self.has_gradients()) and not is_known:
-            self._separate()
-        with self.folder.paused():
-            scale_([self.params[i].grad for i in self._weighted], previous / factor)
-            self._versions = self._versions if has_gradients else [version_of(p.grad) for p in self.params]
+        self._addition.change_factor(previous, factor)
 
     def backward_pass(self, expected: Expected | Callable[[], Expected | None]) -> AbstractContextManager[None]:
         if callable(expected):
@@ -167,7 +149,7 @@ class ShareAccumulator(Accumulator):
         """Start the all-reduce between groups, if this is the last microbatch. All ranks call this together."""
         if not self.folder.background or self.is_trial:
             return
-        holds_term = (self._is_lent or not self._count) and not self.complete
+        holds_term = (isinstance(self._addition, AutogradAddition) or not self._share.count) and not self.complete
         factor = (last.factor if last else 0.0) if factor is None else factor
         self.reduction.running = Term([], factor, [None] * len(self.params))
         own, ranks = self._pending.slots[:, [COUNT, TOKENS]], self.ranks if self.divides_microbatches else None
@@ -185,12 +167,12 @@ class ShareAccumulator(Accumulator):
     ) -> tuple[int, int]:
         self._take(factor)
         is_shared = self.ranks.size > 1 and not self.divides_microbatches
-        layouts, encoded = self._describe(self._grads, values, is_shared)
+        layouts, encoded = self._describe(self._share.grads, values, is_shared)
         np.maximum(self._pending.layouts, layouts, out=self._pending.layouts)
         if encoded:
             (self._pending if self.divides_microbatches else self.ledger).set_values(microbatch, encoded)
         counted = self._record(microbatch, loss_sum, tokens, data)
-        if self.shares and self._count == self.shares.size:
+        if self.shares and self._share.count == self.shares.size:
             self.join()
         return counted
 
@@ -200,22 +182,9 @@ class ShareAccumulator(Accumulator):
     @torch.no_grad()
     def _take(self, factor: float) -> None:
         """Move each `p.grad` into the share."""
-        grads = [p.grad for p in self.params]
-        if self._is_lent:
-            if not (factor and _is_close(self._factor or factor, factor)) and self.has_gradients():
-                self._separate()  # the microbatch reported its weight only after its backward pass
-            self._grads, self._factor = grads, self._factor or factor
-        else:
-            for i in () if factor else self._weighted:
-                grads[i] = None
-            if factor and self._factor and not _is_close(self._factor, factor):
-                scale_([self._grads[i] for i in self._weighted], self._factor / factor)
-            self._factor, copies = factor or self._factor, self.adds_separately
-            for i, (p, total, grad) in enumerate(zip(self.params, self._grads, grads, strict=True)):
-                p.grad = grads[i] = None
-                if grad is not None:  # a script that has used `p.grad` may write to that tensor again
-                    self._grads[i] = grad.clone() if total is None and copies else _add(total, grad)
-        self._count, self._is_lent = self._count + 1, False
+        addition, self._addition = self._addition, SeparateAddition(self._share, self.folder)
+        addition.finish(factor, copies=self.adds_separately)
+        self._share.count += 1
         self.drop()
 
     def _record(self, microbatch: int, loss_sum: Tensor, tokens: int, data: int) -> tuple[int, int]:
@@ -227,8 +196,9 @@ class ShareAccumulator(Accumulator):
         return tokens, data % 2**HASH_BITS
 
     def drop(self) -> None:
-        self.reduction.status[IS_INVALID] |= self._is_lent  # an abandoned microbatch has added to the share
-        self._is_lent, self._versions = False, []
+        if isinstance(self._addition, AutogradAddition):  # an abandoned microbatch has added to the share
+            self.reduction.status[IS_INVALID] = True
+        self._addition = SeparateAddition(self._share, self.folder)
         self._expected: Callable[[], Expected | None] = lambda: None
         self.folder.hooks.reset()
         for p in self.params:
@@ -241,7 +211,7 @@ class ShareAccumulator(Accumulator):
         """Add the ranks' shares to a term, if they have computed any microbatch since the last one."""
         ranks, counters, status = self.ranks, self._pending, self.reduction.status
         floats = np.zeros((ranks.size, len(counters.slots) + 1))  # gathered, to add the losses in a fixed order
-        floats[ranks.rank, [*self._losses, -1]] = [*map(float, self._losses.values()), self._factor]
+        floats[ranks.rank, [*self._losses, -1]] = [*map(float, self._losses.values()), self._share.factor]
         status[IS_SEPARATE] |= self.adds_separately
         sums = np.concatenate((counters.slots.ravel(), floats.view(np.int64).ravel()))
         ranks.sum_(torch.from_numpy(sums))
@@ -259,15 +229,15 @@ class ShareAccumulator(Accumulator):
         self._begin_share()
 
     def _end_term(self, slots: list[int], factor: float) -> None:
-        grads = self._grads  # changed in place, so that no reference keeps a replaced gradient alive
+        grads = self._share.grads  # changed in place, so that no reference keeps a replaced gradient alive
         if self.complete:
-            self._lend()
+            self._share.assign_gradients()
             self.complete()
             grads[:] = [p.grad for p in self.params]
             self.drop()
         grads[:] = [g if g is None or g.layout is torch.strided else g.to_dense() for g in grads]
         if self._replicated:
-            self._all_reduce(grads, self._factor / factor if self._factor else 1.0)
+            self._all_reduce(grads, self._share.factor / factor if self._share.factor else 1.0)
         if observer := self._observer:
             for i, grad in enumerate(grads):
                 if grad is not None and not (i in self._replicated and self.ranks.rank):
@@ -285,7 +255,7 @@ class ShareAccumulator(Accumulator):
                 if grad is None
                 else flatten_gradient(grad).to(device, dtypes[i], copy=True)
             )
-        if not _is_close(multiplier, 1.0):
+        if not is_close(multiplier, 1.0):
             scale_([flats[i] for i in self._replicated], multiplier)
         for chunk in (chunk for chunk in self._layout.all if chunk.owner is not None):
             dist.all_reduce(values := chunk.read(grads, device))
@@ -399,19 +369,10 @@ class ShardedShareAccumulator(ShareAccumulator):
         self._term_factor = self._term_factor or next(filter(None, self.ranks.all(self.factor)), 0.0)
         if not self.factor:
             grad.zero_()
-        elif not _is_close(self.factor, self._term_factor):
+        elif not is_close(self.factor, self._term_factor):
             grad.mul_(self.factor / self._term_factor)
         if self.folder.background:
             self._start_overlap(self._expected(), self._term_factor)
 
     def _end_term(self, slots: list[int], factor: float) -> None:
         super()._end_term(slots, self._term_factor or factor)
-
-
-def _is_close(a: float, b: float) -> bool:
-    return math.isclose(a, b, rel_tol=1e-12)
-
-
-def _add(total: Tensor | None, grad: Tensor) -> Tensor:
-    """Return the sum of two gradients, computed as autograd does."""
-    return grad if total is None else total.add_(grad) if total.layout is torch.strided else grad + total
