@@ -176,19 +176,22 @@ def optional(read: Validator) -> Validator:
 FIELD_TYPES: dict[str, Validator] = {
     **dict.fromkeys(("group", "ranks", "step", "steps", "round", "fragment", "unit", "unit_samples"), count),
     **dict.fromkeys(("seq_len", "tokens", "checked", "parameters", "sent_bytes", "arithmetic"), count),
+    **dict.fromkeys(("max_groups", "global_batch_size"), count),
     **dict.fromkeys(("pid", "code"), integer),
     **dict.fromkeys(("loss", "lr", "grad_norm", "restart_in"), number),
     **dict.fromkeys(("t", "seconds", "steps_seconds"), seconds),
     **dict.fromkeys(("life", "member", "machine", "wrong", "launch", "trainer", "path", "parent", "skip"), string),
     **dict.fromkeys(("key", "lineage", "previous", "hash", "data", "outer", "sha256"), string),
-    **dict.fromkeys(("action", "target", "cause", "reason", "why", "skipped"), string),
+    **dict.fromkeys(("action", "target", "cause", "reason", "why", "skipped", "host"), string),
     **dict.fromkeys(("drop", "exchange", "finite", "last"), boolean),
     **dict.fromkeys(("trajectory", "members", "excluded"), json_object),
     "active": member_names,
     "by": assignment,
     "changes": setting_changes,
     "groups": numbers,
+    "hosts": mapping_of(string),
     "samples": span,
+    "shares": span,
     "texts": mapping_of(string),
     "units": num_units,
     "weights": mapping_of(count),
@@ -214,7 +217,7 @@ def read_field(event: Mapping[str, Any], name: str, read: Validator) -> Any:
 
 _Fields = dict[str, tuple[Validator, bool]]
 """Field name -> its validator, and whether the field is required."""
-_NULLABLE = ("loss", "lr", "grad_norm", "by", "restart_in")
+_NULLABLE = ("loss", "lr", "grad_norm", "by", "restart_in", "shares")
 
 
 def _fields(*required: str, if_present: tuple[str, ...] = (), **other_types: Validator) -> _Fields:
@@ -226,8 +229,11 @@ def _fields(*required: str, if_present: tuple[str, ...] = (), **other_types: Val
 
 
 _COMMON = _fields(if_present=("group", "life"))
+_OPTIONAL_AT_START = ("pid", "host", "trainer", "trajectory", "units", "shares", "max_groups")
 _KINDS = {
-    "start": _fields("group", "life", "step", "steps", if_present=("pid", "trainer", "trajectory")),
+    "start": _fields("group", "life", "step", "steps", if_present=_OPTIONAL_AT_START),
+    "shares": _fields(if_present=("shares", "max_groups")),
+    "batch": _fields("global_batch_size"),
     "unit": _fields("life"),
     "commit": _fields("group", "life", "step", "loss", "tokens", if_present=("seconds", "lr", "grad_norm", "by")),
     "validation": _fields("step", loss=optional(finite)),
@@ -236,7 +242,7 @@ _KINDS = {
     "digest": _fields("life", "step", "sha256"),
     "undo": _fields("step"),
     "exit": _fields("life"),
-    "quorum": _fields("members"),
+    "quorum": _fields("members", if_present=("hosts",)),
     "plan": _fields("exchange", "reason"),
     "retry": _fields("step", "cause"),
     "heal": _fields("group", "life", "step", "seconds"),

@@ -2,6 +2,7 @@
 
 import math
 import re
+import socket
 import sys
 import textwrap
 import time
@@ -13,9 +14,11 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from outlast.events import SCRIPT_TRAINER, known_steps
+from outlast.events import known_steps
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
+from outlast.launch.lost_time import Interruptions, StepCommit, is_routine_retry
+from outlast.launch.throughput import StepShape, format_groups, format_hosts, format_rate
 from outlast.state.storage.store_outage import StoreOutage
 from outlast.utils.formatting import format_duration
 from outlast.utils.plain_text import single_line
@@ -61,8 +64,7 @@ class Progress:
         """The store that received it, which a script may have chosen itself."""
         self.steps = 0
         self.loss: float | None = None
-        self._counts_tokens = True
-        """False for a user's program, whose `tokens` field counts loss targets of any kind."""
+        self._shape = StepShape()
         self.groups: set[int] = set()
         """Groups that should be training."""
         self.incarnations: dict[int, str] = {}
@@ -81,6 +83,11 @@ class Progress:
         """Current step of each incarnation."""
         self.members: set[int] = set()
         """Groups in the latest quorum, including those on other hosts."""
+        self._hosts: dict[int | None, str] = {}
+        """The name of each group's host, as far as it is known."""
+        self._interruptions = Interruptions()
+        self._commits: list[StepCommit] = []
+        """The first commit of each step, as far as `Interruptions.lost_time_s` needs it."""
         self.suspect_steps = SuspectTracker()
         self._outage = StoreOutage()
         self._lineages: dict[str, str | None] = {}
@@ -107,6 +114,10 @@ class Progress:
         kind = event["kind"]
         self.suspect_steps.add(event)
         self._outage.observe(event)
+        self._shape.add(event)
+        self._interruptions.add(event)
+        if kind == "quorum":
+            self._hosts |= {group_number(name): host for name, host in event.get("hosts", {}).items()}
         self._left_behind_t.pop(event.get("life"), None)
         if kind in ("unit", "commit", "exit"):
             self._past_first_microbatch.add(event["life"])
@@ -116,7 +127,7 @@ class Progress:
             if kind == "start":
                 self.incarnations[group] = incarnation
                 self.steps = known_steps(event["steps"])
-                self._counts_tokens = event.get("trainer") != SCRIPT_TRAINER
+                self._hosts[group] = event.get("host", "")
             if kind != "commit":
                 self.step = max(self.step, event["step"])
             else:
@@ -163,7 +174,9 @@ class Progress:
             self.incident, self.incident_t = incident, event["t"]
 
     def _add_commit(self, event: dict[str, Any]) -> None:
-        self.committed_step = max(self.committed_step, event["step"])
+        if event["step"] > self.committed_step:
+            self.committed_step = event["step"]
+            self._keep_commit(StepCommit(event["step"], event["t"], frozenset(event.get("by") or ())))
         if event["step"] > self.step or not self._recent:  # every group reports the step; count it once
             self.step = max(self.step, event["step"])
             self.loss = event["loss"] if isinstance(event["loss"], float) else self.loss
@@ -175,6 +188,20 @@ class Progress:
                         f"warning: g{group} hasn't completed its first microbatch, and the others train without it; "
                         f"unless it is loading, compiling or healing, restart it with `outlast kill RUN g{group}`"
                     )
+
+    def _keep_commit(self, commit: StepCommit) -> None:
+        """Append a commit to `_commits`, in place of the previous one if nothing has happened around that."""
+        if len(self._commits) >= 2:
+            older, previous = self._commits[-2:]
+            is_retried = not self._interruptions.retried_steps.isdisjoint((previous.step, commit.step))
+            if older.members == previous.members == commit.members and not is_retried:
+                self._commits.pop()
+        self._commits.append(commit)
+
+    @property
+    def lost_time_s(self) -> float:
+        """The time that failures have cost since the launch started."""
+        return self._interruptions.lost_time_s(self._commits, self._shape.max_groups)
 
     @property
     def disagreement(self) -> str:
@@ -199,7 +226,7 @@ class Progress:
 
     def is_past_loop(self, incarnation: str) -> bool:
         """Return whether a process runs a user's program, and has reached the last step of a finished run."""
-        return not self._counts_tokens and self.reached.get(incarnation) == self.step
+        return not self._shape.counts_tokens and self.reached.get(incarnation) == self.step
 
     def is_in_first_microbatch(self, incarnation: str) -> bool:
         """Return whether a group's process is behind the run, and hasn't completed a microbatch since it started."""
@@ -229,19 +256,16 @@ class Progress:
         """Return the status line at Unix time `now`."""
         tokens_s, steps_s = self.rates(now)
         remaining_s = (self.steps - self.step) / steps_s if steps_s > 0 and self.steps else None
-        if self._counts_tokens:
-            throughput = f"{tokens_s:,.0f} tokens/s" if tokens_s else ""
-        else:
-            throughput = f"{steps_s:,.2f} steps/s" if steps_s else ""
         parts = [
             f"step {self.step}/{self.steps or '?'}" if self.reached else "starting: loading code, model and data",
             self.rounds(now),
             f"loss {self.loss:.4f}" if self.loss is not None else "",
-            throughput,
+            format_rate(*self._shape.measure(tokens_s, steps_s)),
             self._format_groups() if self.reached or self.members else "",
             f"ETA {format_duration(remaining_s)}" if remaining_s is not None else "",
             self._work_at_risk(now),
             f"last: {self.incident}" if self.incident and now < self.incident_t + INCIDENT_S else "",
+            self._format_hosts(),
         ]
         return "  ".join(p for p in parts if p)
 
@@ -252,8 +276,14 @@ class Progress:
     def _format_groups(self) -> str:
         """Return the number of training groups, and the expected number if all belong to this launcher."""
         if self.members <= self._local_groups:
-            return f"groups {len((self.training & self.groups) - self._late_starters().keys())}/{len(self.groups)}"
-        return f"groups {len(self.members)}"
+            training = (self.training & self.groups) - self._late_starters().keys()
+            return format_groups(len(training), self._shape.max_groups, len(self.groups))
+        return format_groups(len(self.members), self._shape.max_groups)
+
+    def _format_hosts(self) -> str:
+        """Name the hosts of the latest quorum, unless the launcher's own host is the only one."""
+        hosts = {self._hosts.get(group, "") for group in self.members}
+        return "" if hosts == {socket.gethostname()} else format_hosts(hosts)
 
 
 def round_status(commits: Collection[Mapping[str, Any]]) -> dict[str, Any]:
@@ -275,7 +305,7 @@ def _describe_incident(event: dict[str, Any]) -> str:
         return "lighthouse died"
     if kind == "heal":
         return f"{group} healed in {event['seconds']:.1f} s"
-    if kind == "retry" and not event["cause"].endswith("computing its first microbatch"):  # routine at a start
+    if kind == "retry" and not is_routine_retry(event):
         return f"step {event['step']} retried: {textwrap.shorten(event['cause'].split('. ')[0], 80, placeholder=' …')}"
     if kind in ("join", "leave"):
         names = ", ".join(f"g{n}" for n in event["groups"])

@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import re
 import signal
 import socket
 import time
@@ -217,7 +218,7 @@ def test_a_group_that_hangs_in_its_first_microbatch_is_named_with_a_remedy_that_
     before, _, after = launch.output().partition("outlast kill RUN ")
     assert before.rpartition("groups ")[2].startswith("1/2")
     assert Process(tmp_path / "kill.out", "kill", tmp_path / "run", after[:2]).end() == 0
-    eventually(lambda: "groups 2/2" in launch.output()[len(before) :], "both groups train")
+    eventually(lambda: re.search("groups 2(/2| of)", launch.output()[len(before) :]), "both groups train")
 
 
 def waits_for_a_slow_rank(rank: int, port: int, barrier: Any) -> None:

@@ -74,7 +74,7 @@ def test_labels_and_the_gradient_norm_depend_on_the_run(page: Chrome, tmp_path: 
     chart = page.find_element(By.ID, "grad_norm")
     if is_program:
         assert not chart.is_displayed()
-        assert "targets per second" in text(page, "main") and not re.search("nats|token", text(page, "main"))
+        assert "steps per second" in text(page, "main") and not re.search("nats|token", text(page, "main"))
     else:
         assert chart.is_displayed() and chart.get_attribute("aria-label") == "gradient norm: latest 1.5, maximum 1.5"
         assert text(page, "#loss-title") == "Loss nats per token"

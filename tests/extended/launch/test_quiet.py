@@ -144,9 +144,10 @@ EXPECTED = {
 """The lines that each program must print besides `COMMON`, without the prefix that names the group."""
 OPTIONAL = (
     # These depend on how long things take.
-    r"starting: loading code, model and data(  groups \S+)?(  .*%\|.*)?",
-    r"step \d/8(  loss \S+)?(  \S+ \w+/s)?  groups \S+(  ETA \S+)?"
+    r"starting: loading code, model and data(  groups \S+( of \d+ possible)?)?(  .*%\|.*)?",
+    r"step \d/8(  loss \S+)?(  \S+ \w+/s)?  groups \S+( of \d+ possible)?(  ETA \S+)?"
     r"(  last: (g1 killed|g1 healed|g\d stopped as asked|step 4 retried).*|  .*%\|.*)?",
+    r"outlast launch: time lost to failures during this launch: about .*",
     r"step [147]: waiting: the lighthouse at \S+ is waiting: .*",
     r"step [147]: waiting: the first microbatch is slow here .*",
     # The libraries print these without outlast too.

@@ -33,6 +33,10 @@ def one_of_each_kind() -> list[Event]:
     """Return a valid event of every kind and variant that live readers use."""
     run = FakeRun()
     run.start(0)
+    run.events[-1] |= {"host": "a", "shares": [2, 1], "max_groups": 6}
+    run.emit("shares", 0, shares=[2, 1], max_groups=2)
+    run.emit("batch", 0, step=0, global_batch_size=8)
+    run.emit("quorum", 0, step=1, members={"g0:life1": [0, ""]}, hosts={"g0:life1": "a"})
     run.emit("launch", groups=3)
     run.emit("spawn", group=0, pid=1)
     run.emit("validation", 0, step=1, loss=1.0)

@@ -1,5 +1,6 @@
 """The launcher's status line."""
 
+import socket
 from typing import Any
 
 import pytest
@@ -29,13 +30,28 @@ def test_progress_counts_each_step_once(progress: Progress) -> None:
     assert progress.rates(19.0)[0] == pytest.approx(50.0), "a stall shows in the rate"
 
 
-def test_progress_of_a_user_program_shows_steps_instead_of_tokens() -> None:
+def test_progress_of_a_user_program_shows_samples_once_they_are_known() -> None:
     progress = Progress()
     progress.add({"t": 0.0, "kind": "launch", "groups": 1})
     progress.add(rank_event("start", 0.0, steps=50, step=0, trainer="a script"))
     for step in range(1, 11):
         progress.add(rank_event("commit", step / 2, step=step, loss=1.5, tokens=100))
     assert progress.line(5.0) == "step 10/50  loss 1.5000  2.00 steps/s  groups 1/1  ETA 0:20"
+    progress.add(rank_event("batch", 5.0, step=10, global_batch_size=8))
+    assert progress.line(5.0) == "step 10/50  loss 1.5000  16.0 samples/s  groups 1/1  ETA 0:20"
+
+
+def test_a_pool_shows_its_hosts_and_how_many_groups_it_could_use() -> None:
+    progress, here = Progress(), socket.gethostname()
+    progress.add({"t": 0.0, "kind": "launch", "groups": 1})
+    progress.add(rank_event("start", 1.0, steps=50, step=0, host=here, units=4, shares=[4, 1]))
+    progress.add(rank_event("quorum", 2.0, step=1, members={"g0:life0": [0, ""]}))
+    assert progress.line(2.0) == "step 0/50  groups 1 of 4 possible"
+    members = {"g0:life0": [0, ""], "g100:b": [0, ""]}
+    progress.add(rank_event("quorum", 3.0, step=1, members=members))
+    assert progress.line(3.0) == "step 0/50  groups 2 of 4 possible", "the other host's name is unknown"
+    progress.add(rank_event("quorum", 4.0, step=1, members=members, hosts={"g0:life0": "a", "g100:b": "b"}))
+    assert progress.line(4.0) == "step 0/50  groups 2 of 4 possible  on a, b"
 
 
 def test_progress_tracks_incarnations(progress: Progress) -> None:

@@ -111,7 +111,8 @@ def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -
     """Return the loss, validation loss, learning rate, throughput and gradient norm at the given steps."""
     tokens, seconds = state.steps.column("tokens", steps), state.steps.column("seconds", steps)
     loss = downsample(steps, state.steps.column("loss", steps), max_points, tokens)
-    speed = np.where((tokens > 0) & (seconds > 0), tokens / np.maximum(seconds, 1e-9), math.nan)
+    num_steps = np.diff(steps, prepend=steps[:1] - 1)  # a semi-synchronous round has several
+    amounts, _ = state.shape.measure(tokens, num_steps)
     first, last = (steps[0] - 1, steps[-1]) if len(steps) else (0, 0)
     losses = [(step, loss) for step, loss in sorted(state.validation.items()) if first <= step <= last]
     stride = max(1, math.ceil(len(losses) / max_points))
@@ -121,9 +122,17 @@ def build_curves(state: RunState, steps: Column, max_points: int = MAX_POINTS) -
         "smooth": _smooth(loss[1]),
         "validation": [list(x) for x in zip(*losses[::-stride][::-1], strict=True)] or [[], []],
         "lr": [*(lr := downsample(steps, state.steps.column("lr", steps), max_points)[:2]), lr[1]],
-        "speed": [*(speeds := downsample(steps, speed, max_points, seconds)[:2]), _smooth(speeds[1])],
+        "speed": _rate_curve(steps, tokens, seconds, max_points),
+        "rate": _rate_curve(steps, amounts, seconds, max_points),  # in the unit of the status
         "grad_norm": [norm_steps, norm_maxima, _smooth(norm_means)],  # maxima, so that spikes stay visible
     }
+
+
+def _rate_curve(steps: Column, amounts: Column, seconds: Column, max_points: int) -> list[list[float]]:
+    """Return the steps, the amount per second, and its smoothed values, given each commit's amount and duration."""
+    rates = np.where((amounts > 0) & (seconds > 0), amounts / np.maximum(seconds, 1e-9), math.nan)
+    middles, means, _, _ = downsample(steps, rates, max_points, seconds)
+    return [middles, means, _smooth(means)]
 
 
 def _smooth(values: Sequence[float]) -> list[float]:
@@ -144,7 +153,7 @@ def build_lanes(state: RunState, steps: Column, step_range: StepRange, last: flo
     edges = np.linspace(begin, max(end, begin + 1), NUM_TIME_BINS + 1)
     states = {g: timeline.bin_states(state.timeline.spans(g, last), edges.tolist()) for g in state.timeline.groups()}
     shares = state.steps.shares(steps, edges)
-    timeline.mark_stragglers(states, shares)
+    timeline.mark_stragglers(states, shares, state.shape.max_groups)
     return {
         "states": timeline.STATES,
         "edges": [round(t, 3) for t in edges.tolist()],

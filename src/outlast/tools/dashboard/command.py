@@ -11,6 +11,8 @@ from outlast.errors import EXIT_OK, ConfigError, DataError
 from outlast.events import event_files
 from outlast.launch.console import Screen
 from outlast.launch.dashboard import DEFAULT_ADDRESS, listen_at
+from outlast.launch.lost_time import format_lost_time
+from outlast.launch.throughput import format_groups, format_hosts, format_rate
 from outlast.state.checkpoint.download import cached_run_dir
 from outlast.state.storage.event_sync import source_of
 from outlast.tools.dashboard.other_sites import remove_stale_copies
@@ -30,10 +32,8 @@ class StatusLine:
         """Return the status line as of the Unix time `now`."""
         with self._run.lock:
             status = run_status(self._run.state, now, self._run.run_dir)
-            quorum = self._run.state.newest.get("quorum")
-        # As a launcher counts in a pool. A store may lack a member's events, and a lost host's groups stay gone.
-        members = {name.partition(":")[0] for name in quorum["members"]} if quorum else {*status["groups"]}
-        members -= {group for group, state in status["groups"].items() if state in ("gone", "paused")}
+        members, has_groups = status["members"], status["state"] in ("training", "waiting")
+        lost_time = format_lost_time(status["lost_s"] or 0.0)
         self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
         age_s, save, at_risk = status["step_age_s"], status["save"], status["at_risk"]
         parts = [
@@ -45,12 +45,14 @@ class StatusLine:
             * bool(at_risk["steps"] or at_risk["unreported_s"])
             + f" and up to {format_duration(at_risk['unreported_s'])} unreported" * bool(at_risk["unreported_s"]),
             f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
-            f"{status['tokens_s']:,.0f} {status['target_name']}s/s" if status["tokens_s"] else "",
-            f"groups {len(members)}" if status["state"] in ("training", "waiting") else "",
+            format_rate(status["rate"] or 0.0, status["rate_unit"]),
+            format_groups(len(members), status["max_groups"]) if has_groups else "",
             f"ETA {format_duration(status['left_s'])}" if status["left_s"] is not None else "",
             status["why"] if status["why"] != status["state"] else "",
             *status["suspect"],
             status["damaged"],
+            f"lost to failures: {lost_time}" if lost_time else "",
+            format_hosts(status["hosts"].get(name, "") for name in members) if has_groups else "",
         ]
         return "  ".join(p for p in parts if p)
 

@@ -13,6 +13,8 @@ from outlast.audit.labels import Labels
 from outlast.events import is_silent, known_steps, parse_event
 from outlast.events.checks import EventChecker, count_microbatches, describe_damage, group_number
 from outlast.events.suspect_steps import SuspectTracker
+from outlast.launch.lost_time import Interruptions
+from outlast.launch.throughput import StepShape
 from outlast.state.storage.checkpoint_store import CheckpointStore
 from outlast.state.storage.store_outage import is_store_failure
 from outlast.tools.dashboard import other_sites
@@ -25,7 +27,7 @@ POLL_INTERVAL_S = 0.5
 """The interval at which the event files are polled."""
 _TIMESTAMP_ONLY = frozenset((b"unit", b"digest", b"fragment", b"snapshot", b"evaluation"))
 """Event kinds of which only the timestamp is used. They make up most of a run's events."""
-_NEWEST_ONLY = frozenset((b"quorum", b"plan", b"retry"))
+_NEWEST_ONLY = frozenset((b"quorum", b"plan"))
 """Event kinds of which only the newest is used."""
 
 Event = Mapping[str, Any]
@@ -52,6 +54,8 @@ class RunState:
         """The run's total number of steps, or 0 if that is unknown."""
         self.labels = Labels()
         """The labels of loss and throughput. Nothing is assumed before the first `start` event."""
+        self.shape = StepShape()
+        self.interruptions = Interruptions()
         self.last_event_at = 0.0
         """The Unix time of the latest event."""
         self.validation: dict[int, float] = {}
@@ -66,7 +70,7 @@ class RunState:
         self.disruptions: list[Disruption] = []
         """The faults, joins and leaves as of the last call of `update_disruptions`, in time order."""
         self.newest: dict[str, Event] = {}
-        """The newest event of each kind in `_NEWEST_ONLY`, and the newest `bucket` event."""
+        """The newest event of each kind in `_NEWEST_ONLY`, and the newest `retry` and `bucket` events."""
         self.rounds: list[Event] = []
         """The most recent commits of a semi-synchronous run."""
         self.suspect_steps = SuspectTracker()
@@ -151,7 +155,7 @@ class RunState:
         if not (event := self._parse(source, line)) or event["kind"] != "commit":
             return
         by: dict[str, str] = event.get("by") or {"": "0"}  # a run without fault tolerance has one unnamed member
-        counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items() if held}
+        counts = {_group_of(name, event): count_microbatches(held) for name, held in by.items()}
         if not known:
             self.steps.put(event["step"], attempt, event["t"], event, counts)
         if incarnation and incarnation.group in counts:
@@ -160,11 +164,14 @@ class RunState:
             self.rounds = [*self.rounds[-63:], event]
 
     def _add_event(self, source: str, event: Event, line: bytes) -> None:
+        self.shape.add(event)
+        self.interruptions.add(event)
         match event["kind"]:
             case "start":
                 self.total_steps = known_steps(event["steps"])
                 self.labels = Labels.of(event.get("trainer", ""), event.get("trajectory", {}))
-                self._incarnation(source, line)
+                if incarnation := self._incarnation(source, line):
+                    incarnation.host = event.get("host", "")
             case "exit" if incarnation := self.timeline.incarnations.get(source):
                 incarnation.exited_at = event["t"]
             case "validation" if event["loss"] is not None:
@@ -191,8 +198,8 @@ class RunState:
                 self.timeline.spawns.setdefault(event["group"], []).append(event["t"])
             case "alive":
                 self._alive_at = max(self._alive_at, event["t"])
-            case "bucket":
-                self.newest["bucket"] = max(event, self.newest.get("bucket", event), key=lambda e: e["t"])
+            case "retry" | "bucket" as kind:
+                self.newest[kind] = max(event, self.newest.get(kind, event), key=lambda e: e["t"])
 
     @property
     def end(self) -> Event | None:

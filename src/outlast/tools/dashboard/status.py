@@ -1,7 +1,7 @@
 """Summarizes a run's current state and metrics."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,14 +53,14 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
     running = state in RUNNING_STATES
     unreported_s = HEARTBEAT_S if state == "silent" else max(0.0, real_now - run.last_event_at)
     is_late = bool(run.store and step) and (running or state in ("silent", "unknown"))
-    since = now - WINDOW_S if running else (float(times[-1]) - WINDOW_S if len(times) else 0.0)
-    recent = steps[times >= since]
-    tokens, seconds = run.steps.column("tokens", recent)[1:], math.nan
-    if len(recent) > 1:
-        until = now if running else float(times[-1])
-        seconds = max(until - float(run.steps.times(recent)[0]), 1e-3)
-    rate = (recent[-1] - recent[0]) / seconds if len(recent) > 1 else 1 / step_s if step_s else math.nan
-    left_s = (run.total_steps - step) / rate if running and run.total_steps and rate > 0 else math.nan
+    tokens_s, steps_s = _rates(run, steps, times, step_s, now if running else step_at)
+    rate, rate_unit = run.shape.measure(tokens_s, steps_s)
+    left_s = (run.total_steps - step) / steps_s if running and run.total_steps and steps_s > 0 else math.nan
+    groups = group_states(run.timeline, now) if running else {}
+    members = _current_members(run, groups)
+    is_fault_tolerant = "quorum" in run.newest
+    max_groups = run.shape.max_groups if is_fault_tolerant else 0
+    commits = run.steps.commits_around_changes(run.interruptions.retried_steps)
     losses = run.steps.column("loss", steps)
     finite_losses = losses[np.isfinite(losses)]
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
@@ -72,9 +72,16 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "steps": run.total_steps,
         "loss": _number(finite_losses[-1]) if len(finite_losses) else None,
         **run.labels._asdict(),
-        "tokens_s": _number(float(np.nansum(tokens)) / seconds) if len(recent) > 1 else None,
+        "tokens_s": _number(tokens_s),
+        "rate": _number(rate),
+        "rate_unit": rate_unit,
         "left_s": _number(left_s),
-        "groups": group_states(run.timeline, now) if running else {},
+        "groups": groups,
+        "members": members,
+        "max_groups": max_groups,
+        "spares": _spares(run, step, members, max_groups),
+        "hosts": run.timeline.hosts(),
+        "lost_s": run.interruptions.lost_time_s(commits, max_groups) if is_fault_tolerant else None,
         "save": save,
         "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s * is_late},
         "rounds": round_status(rounds) if rounds else None,
@@ -95,6 +102,34 @@ def _step_s(times: Column, steps: Column) -> float:
     if len(times) < 2:
         return 0.0
     return float(np.median(np.diff(times[-50:]) / np.diff(steps[-50:])))
+
+
+def _rates(run: RunState, steps: Column, times: Column, step_s: float, until: float) -> tuple[float, float]:
+    """Return the tokens and the steps per second in the `WINDOW_S` seconds before the Unix time `until`, or NaN."""
+    recent = steps[times >= until - WINDOW_S]
+    if len(recent) > 1:
+        seconds = max(until - float(run.steps.times(recent)[0]), 1e-3)
+        return float(np.nansum(run.steps.column("tokens", recent)[1:])) / seconds, (recent[-1] - recent[0]) / seconds
+    if not step_s:
+        return math.nan, math.nan
+    tokens_per_step = float(run.steps.column("tokens", steps)[-1] / (steps[-1] - steps[-2]))
+    return tokens_per_step / step_s, 1 / step_s
+
+
+def _current_members(run: RunState, groups: Mapping[str, str]) -> list[str]:
+    """Return the names of the groups that take part now, given the result of `group_states`."""
+    # As a launcher counts in a pool. A store may lack a member's events, and a lost host's groups stay gone.
+    quorum = run.newest.get("quorum")
+    names = {name.partition(":")[0] for name in quorum["members"]} if quorum else groups.keys()
+    return sorted(name for name in names if groups.get(name) not in ("gone", "paused"))
+
+
+def _spares(run: RunState, step: int, members: Sequence[str], max_groups: int) -> list[str]:
+    """Return the members that had no work in a step, if there are more members than can get work."""
+    if not 0 < max_groups < len(members):
+        return []
+    idle = [f"g{group}" for group in run.steps.idle_groups(step) if f"g{group}" in members]
+    return idle[max_groups - len(members) :]
 
 
 def group_states(lanes: GroupTimeline, now: float) -> dict[str, str]:

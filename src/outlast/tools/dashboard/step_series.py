@@ -1,10 +1,12 @@
 """Per-step metrics in NumPy columns, so that a million steps take tens of megabytes and downsample quickly."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
+
+from outlast.launch.lost_time import StepCommit
 
 Column = np.ndarray[Any, np.dtype[Any]]
 
@@ -13,7 +15,12 @@ MAX_STEPS = 50_000_000
 """The highest step that is shown, because the columns have a row for every step up to the highest."""
 _MAX_FLOAT32 = float(np.finfo(np.float32).max)
 _METRICS = ("loss", "lr", "grad_norm", "tokens", "seconds")
-_COLUMNS = {"t": (np.float64, NO_TIME), "attempt": (np.int64, 0)} | dict.fromkeys(_METRICS, (np.float32, math.nan))
+_COLUMNS = {
+    "t": (np.float64, NO_TIME),
+    "attempt": (np.int64, 0),
+    "members": (np.int32, 0),
+    **dict.fromkeys(_METRICS, (np.float32, math.nan)),
+}
 
 
 class StepSeries:
@@ -25,6 +32,8 @@ class StepSeries:
         self._columns = {name: np.full(1024, fill, dtype) for name, (dtype, fill) in _COLUMNS.items()}
         self._counts: dict[int, Column] = {}
         """The number of microbatches that each group computed in each step."""
+        self._member_sets: dict[frozenset[str], int] = {}
+        """The number by which the column `members` refers to each set of member names, in ascending order."""
 
     def is_known(self, step: int, attempt: int, t: float) -> bool:
         """Return whether a commit event can be skipped: another group reported it, or its step was redone later."""
@@ -48,6 +57,8 @@ class StepSeries:
             }
             self._counts = {group: np.pad(column, (0, extra)) for group, column in self._counts.items()}
         self._columns["t"][step], self._columns["attempt"][step] = t, attempt
+        members = frozenset(metrics.get("by") or ())
+        self._columns["members"][step] = self._member_sets.setdefault(members, len(self._member_sets))
         for name in _METRICS:
             value = metrics.get(name)
             self._columns[name][step] = math.nan if value is None or abs(value) > _MAX_FLOAT32 else value
@@ -85,6 +96,20 @@ class StepSeries:
         """Return the Unix time of the first commit after time `t`, or infinity."""
         times = self.times(self.between(1, self.last))
         return float(times[times > t].min(initial=math.inf))
+
+    def commits_around_changes(self, retried_steps: Collection[int]) -> list[StepCommit]:
+        """Return the first and the last commit, and those on both sides of each retry and each change of members."""
+        steps = self.between(1, self.last)
+        members, times = self.column("members", steps), self.times(steps)
+        follows_change = (members[1:] != members[:-1]) | np.isin(steps[1:], list(retried_steps))
+        is_needed = np.ones(len(steps), bool)
+        is_needed[1:-1] = follows_change[:-1] | follows_change[1:]
+        member_sets = list(self._member_sets)
+        return [StepCommit(int(steps[i]), float(times[i]), member_sets[members[i]]) for i in np.flatnonzero(is_needed)]
+
+    def idle_groups(self, step: int) -> list[int]:
+        """Return the groups that computed no microbatch of a step, whether or not they took part in it."""
+        return [group for group, counts in sorted(self._counts.items()) if not counts[step]]
 
     def shares(self, steps: Column, edges: Column) -> dict[int, Column]:
         """Return each group's share of the microbatches in each time bin.

@@ -1,4 +1,4 @@
-"""The timeline of each group's state: training, slow, healing, paused or gone."""
+"""The timeline of each group's state: training, slow, spare, healing, paused or gone."""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -9,8 +9,8 @@ import numpy as np
 
 from outlast.tools.dashboard.step_series import Column
 
-STATES = ("", "training", "slow", "healing", "paused", "gone")
-"""A group's possible states, by ascending priority. If several occur in one time bin, the highest is shown."""
+STATES = ("", "training", "slow", "healing", "paused", "gone", "spare")
+"""A group's possible states. If several occur in one time bin, the last is shown; only `mark_stragglers` sets spare."""
 STRAGGLER_SHARE = 0.5
 """A group is a straggler if it computes less than this fraction of an equal share."""
 
@@ -24,11 +24,13 @@ class IncarnationSpan:
     last_event_at: float
     """The time of the incarnation's last event."""
     training_since: float = math.inf
-    """The time of the first commit to which the incarnation contributed."""
+    """The time of the first commit in which the incarnation took part."""
     exited_at: float = math.inf
     """The time of the incarnation's clean exit."""
     interruptions: list[tuple[str, float, float]] = field(default_factory=list)
     """The (state, start, end) intervals in which it was paused or gone. The end is infinity unless it came back."""
+    host: str = ""
+    """The name of its host, or "" if that is unknown."""
 
     @property
     def ended_at(self) -> float:
@@ -52,6 +54,10 @@ class GroupTimeline:
     def groups(self) -> list[int]:
         """Return the numbers of all groups that ever took part."""
         return sorted({incarnation.group for incarnation in self.incarnations.values()} | self.spawns.keys())
+
+    def hosts(self) -> dict[str, str]:
+        """Return the host of each group's latest incarnation that has named one, by the group's name."""
+        return {f"g{x.group}": x.host for x in sorted(self.incarnations.values(), key=lambda x: x.began) if x.host}
 
     def spans(self, group: int, now: float) -> Iterator[tuple[str, float, float]]:
         """Yield (state, start, end) intervals in which a group was training, healing, paused or gone until `now`."""
@@ -91,23 +97,30 @@ def bin_states(spans: Iterable[tuple[str, float, float]], edges: Sequence[float]
     return bins.tolist()
 
 
-def mark_stragglers(states: Mapping[int, list[int]], shares: Mapping[int, Column]) -> None:
+def mark_stragglers(states: Mapping[int, list[int]], shares: Mapping[int, Column], max_groups: int = 0) -> None:
     """Mark a group as slow in the time bins where it computes much less than an equal share of the microbatches.
 
     A low share right after a pause counts as healing, and one right before the group leaves counts as training.
+    If more groups train than can get work, those with the lowest shares are spares instead.
 
     Args:
         states: Each group's result of `bin_states`. Modified in place.
         shares: Each group's share of the work per bin, NaN where no step was in progress.
+        max_groups: The number of groups that can get work in a step, or 0 if that is unknown.
     """
-    training, slow, healing, paused = map(STATES.index, ("training", "slow", "healing", "paused"))
+    training, slow, healing, paused, spare = map(STATES.index, ("training", "slow", "healing", "paused", "spare"))
     is_training = np.array([[s == training for s in states[group]] for group in states])
-    equal = 1 / np.maximum(is_training.sum(axis=0), 1)
-    for row, (group, bins) in zip(is_training, states.items(), strict=True):
-        share = shares.get(group, np.full(len(row), math.nan))
-        marked = np.where(row & (share < STRAGGLER_SHARE * equal), slow, bins).tolist()
+    share = np.array([shares.get(group, np.full(len(bins), math.nan)) for group, bins in states.items()])
+    num_working = np.clip(is_training.sum(axis=0), 1, max_groups or len(states))
+    is_low = is_training & (share < STRAGGLER_SHARE / num_working)
+    place_by_share = np.where(is_training, -share, math.inf).argsort(axis=0).argsort(axis=0)
+    low_state = np.where(place_by_share < num_working, slow, spare)
+    for row, bins in enumerate(states.values()):
+        marked = np.where(is_low[row], low_state[row], bins).tolist()
         for state, first, last in run_length_encode(marked):
-            if state == slow:
+            if state == spare:
+                bins[first:last] = [spare] * (last - first)
+            elif state == slow:
                 before = marked[first - 1] if first else training
                 after = marked[last] if last < len(marked) else training
                 shown = healing if before == paused else slow if after == training else training

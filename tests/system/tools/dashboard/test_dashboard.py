@@ -18,7 +18,7 @@ from outlast.tools.dashboard.command import StatusLine
 from outlast.tools.dashboard.other_sites import download_new_events
 from outlast.tools.dashboard.run_model import RunFollower
 from outlast.tools.dashboard.status import run_status
-from tests.unit.tools.dashboard.test_dashboard import load_state, run_with_kill
+from tests.unit.tools.dashboard.test_dashboard import load_state, run_with_kill, with_hosts
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_units_depend_on_the_trainer(tmp_path: Path, trainer: str | None, loss_u
         time.sleep(0.01)
     status = run_status(follower.state, events[-1]["t"])
     assert (status["loss_unit"], status["target_name"]) == (loss_unit, target_name)
-    assert f" {target_name}s/s" in StatusLine(follower).line(events[-1]["t"])
+    assert f" {'steps' if trainer == 'a script' else 'tokens'}/s" in StatusLine(follower).line(events[-1]["t"])
 
 
 def incidents_shown(run_dir: Path) -> list[tuple[str, int, float]]:
@@ -77,7 +77,16 @@ def test_watch_shows_no_length_for_a_stream_and_counts_groups_as_a_launcher_does
     follower = RunFollower(tmp_path)
     eventually(lambda: follower.fraction_read == 1, "the events")
     for line in (StatusLine(follower).line(run.t), progress.line(run.t)):
-        assert "step 4/?  " in line and line.endswith("groups 3"), line
+        assert "step 4/?  " in line and "groups 3 of 6 possible" in line, line
+
+
+def test_watch_names_the_hosts_and_the_lost_time(tmp_path: Path) -> None:
+    run = run_with_kill()
+    write_run(tmp_path, with_hosts(run.events))
+    follower = RunFollower(tmp_path)
+    eventually(lambda: follower.fraction_read == 1, "the events")
+    line = StatusLine(follower).line(run.t)
+    assert "groups 3 of 6 possible" in line and line.endswith("lost to failures: 4.7 s  on node0, node1, node2"), line
 
 
 def test_a_site_that_vanishes_is_gone_and_an_incident(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fake_run import FakeRounds, FakeRun, pick, write_run
+from fake_run import FakeRounds, FakeRun, pick, with_trainer, write_run
 from werkzeug.test import Client
 
 from outlast.audit import audit
@@ -37,6 +37,11 @@ def run_with_kill() -> FakeRun:
     run.run(14)
     run.join(1, 0.5)
     return run.run(20)
+
+
+def with_hosts(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the events of a run in which each group has its own host."""
+    return [event | {"host": f"node{event['group']}"} if event["kind"] == "start" else event for event in events]
 
 
 def load_state(run_dir: Path, order: int = 1) -> RunState:
@@ -151,6 +156,35 @@ def test_a_straggler_is_distinguished_from_a_healing_or_leaving_group() -> None:
     leaves = {0: [training] * 4, 1: [training, training, training, 0]}
     mark_stragglers(leaves, {0: half, 1: np.array([0.5, 0.5, 0.0, 0.0])})
     assert leaves[1] == [training, training, training, 0]
+
+
+def test_a_spare_is_neither_slow_nor_healing(tmp_path: Path) -> None:
+    run = FakeRun(units=2, steps=30)
+    run.start(0, 1, 2)
+    write_run(tmp_path, with_hosts(run.run(10).events))
+    view = build_charts(state := load_state(tmp_path), StepRange(), run.t)
+    assert states_of(view, "g1") == ["healing", "training"] and states_of(view, "g2") == ["healing", "spare"]
+    status = run_status(state, run.t)
+    assert (status["groups"]["g2"], status["spares"], status["max_groups"]) == ("training", ["g2"], 2)
+    assert status["hosts"] == {"g0": "node0", "g1": "node1", "g2": "node2"}
+
+
+def test_a_straggler_beside_a_spare_is_still_slow() -> None:
+    training, slow, spare = map(STATES.index, ("training", "slow", "spare"))
+    states = {group: [training] for group in range(3)}
+    mark_stragglers(states, {0: np.array([0.0]), 1: np.array([0.1]), 2: np.array([0.9])}, max_groups=2)
+    assert states == {0: [spare], 1: [slow], 2: [training]}
+
+
+@pytest.mark.parametrize("step_s", [3, 100])
+def test_the_rate_of_a_script_is_in_samples_however_long_a_step_takes(tmp_path: Path, step_s: int) -> None:
+    run = FakeRun(units=step_s)
+    run.start(0)
+    run.emit("batch", 0, step=0, global_batch_size=6)
+    write_run(tmp_path, with_trainer(run.run(3).events, "a script"))
+    status = run_status(state := load_state(tmp_path), run.t)
+    assert (status["rate"], status["rate_unit"]) == (pytest.approx(6 / step_s), "samples")
+    assert build_charts(state, StepRange(), run.t)["curves"]["rate"][1] == [3.0] * 3, "each commit reports 2 s"
 
 
 def test_downsampling_keeps_the_extremes() -> None:

@@ -74,7 +74,7 @@ export function curves(view, others) {
     legend: { orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "top", bgcolor: "transparent", font: { color: css("soft") } },
   }, summary + (validation[1].length ? `; validation ${validation[1].at(-1).toFixed(3)}` : ""));
 
-  const small = [["grad_norm", "gradient norm", ".3~g"], ["speed", `${view.now?.target_name ?? "target"}s per second`, ",.3~s"], ["lr", "learning rate", ".2~g"]];
+  const small = [["grad_norm", "gradient norm", ".3~g"], ["speed", `${view.now.rate_unit} per second`, ",.3~r"], ["lr", "learning rate", ".2~g"]];
   for (const [id, name, format] of small) {
     const series = curveOf(view, id); // steps, raw values, smoothed values
     const line = ([x, , y], color, label) => ({ x, y, mode: "lines", name: label, line: { color, width: 1.8 }, hovertemplate: `%{y:${format}}` });
@@ -86,7 +86,7 @@ export function curves(view, others) {
   }
 }
 
-const curveOf = (view, id) => view.curves[id] ?? [[], [], []];
+const curveOf = (view, id) => view.curves[id === "speed" ? "rate" : id] ?? [[], [], []];
 
 // Some runs, such as semi-synchronous ones, report no gradient norm.
 function showGradNorm(visible) {
@@ -96,10 +96,10 @@ function showGradNorm(visible) {
   dispatchEvent(new Event("resize")); // the other charts change their height, and Plotly only watches the window
 }
 
-const STATES = ["training", "slow", "healing", "paused", "gone"];
+const STATES = ["training", "slow", "spare", "healing", "paused", "gone"];
 
 export function legend() {
-  const labels = { slow: "slow: does less than half its share of the work", healing: "starting or healing" };
+  const labels = { slow: "slow: does less than half its share of the work", spare: "spare: a step has no work for it", healing: "starting or healing" };
   document.getElementById("legend").replaceChildren(...STATES.map((state) => {
     const item = make("li", labels[state] ?? state);
     item.prepend(make("i", "", `swatch ${state}`));

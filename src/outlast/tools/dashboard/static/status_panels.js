@@ -41,13 +41,14 @@ function tile(name, value, below = "") {
   return out;
 }
 
-function dots(groups) {
+function dots({ groups, hosts, spares }) {
   const out = make("span", "", "dots");
   const names = Object.entries(groups);
-  for (const [name, state] of names.slice(0, 24)) {
-    const one = make("span", name);
+  for (const [name, groupState] of names.slice(0, 24)) {
+    const state = groupState === "training" && spares.includes(name) ? "spare" : groupState;
+    const one = make("span", hosts[name] ? `${name} on ${hosts[name]}` : name);
     one.prepend(make("i", "", `swatch ${state}`));
-    if (state !== "training") one.append(` ${state}`);
+    if (state !== "training") one.append(`: ${state}`);
     out.append(one);
   }
   if (names.length > 24) out.append(make("span", `and ${names.length - 24} more`));
@@ -75,22 +76,23 @@ export function now(view) {
   $("damaged").hidden = !n.damaged;
   $("damaged").textContent = n.damaged && `The dashboard ${n.damaged}`;
   $("loss-unit").textContent = n.loss_unit;
-  $("speed-unit").textContent = `${n.target_name}s per second`;
+  $("speed-unit").textContent = `${n.rate_unit} per second`;
 
   const alive = Object.values(n.groups).filter((state) => !["gone", "paused"].includes(state)).length;
   const tiles = [
     tile("Loss", n.loss == null ? "–" : n.loss.toFixed(4)),
-    tile(running ? "Throughput" : "Final throughput", short(n.tokens_s && Math.round(n.tokens_s)), `${n.target_name}s per second`),
+    tile(running ? "Throughput" : "Final throughput", short(n.rate), `${n.rate_unit} per second`),
   ];
   if (running) {
-    const groups = tile(`Groups: ${alive} of ${Object.keys(n.groups).length} alive`, dots(n.groups));
-    tiles.push(groups);
+    const more = n.max_groups - Math.max(alive, n.members.length); // a store may lack a member's events
+    tiles.push(tile(`Groups: ${alive} of ${Object.keys(n.groups).length} alive`, dots(n), more > 0 ? `${more} more could be used` : ""));
   }
   if (n.rounds) {
     tiles.push(tile(`Round ${n.rounds.round}`, `${Math.round(100 * n.rounds.computing)} % of time computing`,
       `${(n.rounds.sent_bytes / 1e6).toFixed(2)} MB sent per group; fragment ${n.rounds.fragment}`));
   }
   if (n.step_age_s != null) tiles.push(tile("Last step", `${seconds(n.step_age_s)} ago`));
+  if (n.lost_s != null) tiles.push(tile("Lost to failures", n.lost_s ? seconds(n.lost_s) : "none"));
   tiles.push(n.save?.step ? tile("Latest checkpoint", `step ${n.save.step.toLocaleString("en")}`, n.save.failed ? `a later checkpoint failed: ${n.save.failed}` : n.save.path)
     : tile("Latest checkpoint", "none yet"));
   if (n.state !== "finished") tiles.push(tile("Work at risk", seconds(n.at_risk.seconds + n.at_risk.unreported_s), `steps without a checkpoint: ${n.at_risk.steps.toLocaleString("en")}${n.at_risk.unreported_s ? " or more" : ""}`));

@@ -1,0 +1,123 @@
+"""Estimates how much time failures have cost a run, for the launcher's summary, `outlast watch` and the dashboard.
+
+An outage begins at the last commit before a group disappears or a step is retried, and ends when as many groups commit
+again. Its cost is the time by which its steps took longer than those before it. That includes the stall, the wait for a
+new host, the steps that were repeated after a resume, and the slower steps with fewer groups.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from outlast.errors import EXIT_OK, EXIT_STOPPED
+from outlast.events.checks import group_number
+from outlast.utils.formatting import format_duration
+
+PREEMPTION_NOTICE = "preemption notice"
+"""The words in the reason of an `end` event that tell a preemption from a stop that the user asked for."""
+MIN_LOST_S = 0.1
+"""The least lost time that is shown."""
+
+
+class StepCommit(NamedTuple):
+    """A committed step, its Unix time, and the member names of the groups that took part."""
+
+    step: int
+    t: float
+    members: frozenset[str]
+
+
+@dataclass(frozen=True)
+class _Outage:
+    """The last commit before a failure, and the seconds per step until then."""
+
+    before: StepCommit
+    step_s: float
+
+    def cost_s(self, end: StepCommit) -> float:
+        """Return how much longer than usual the steps up to `end` took."""
+        usual_s = (end.step - self.before.step) * self.step_s
+        return max(0.0, end.t - self.before.t - usual_s)
+
+
+class Interruptions:
+    """The retries of a run, and the departures that the user asked for. Events may be added in any order."""
+
+    def __init__(self) -> None:
+        self.retried_steps: set[int] = set()
+        self._leaves: list[tuple[float, int]] = []
+        """The Unix time and the group of each request to leave."""
+        self._stops: list[float] = []
+        """The Unix times at which a launcher ended without a failure or a preemption."""
+
+    def add(self, event: Mapping[str, Any]) -> None:
+        """Record an event of any kind."""
+        match event["kind"]:
+            case "retry" if not is_routine_retry(event):
+                self.retried_steps.add(event["step"])
+            case "leave":
+                self._leaves += [(event["t"], group) for group in event["groups"]]
+            case "end" if event["code"] in (EXIT_OK, EXIT_STOPPED) and PREEMPTION_NOTICE not in event["reason"]:
+                self._stops.append(event["t"])
+
+    def lost_time_s(self, commits: Sequence[StepCommit], max_groups: int) -> float:
+        """Return the total cost of a run's outages in seconds.
+
+        Args:
+            commits: The commits by ascending step. Only the first, the last, and those on both sides of a retry or
+                of a change of members are needed.
+            max_groups: The number of groups that can get work, or 0 if that is unknown. Spares needn't return.
+        """
+        if not commits:
+            return 0.0
+        total_s, outage, num_wanted = 0.0, None, 0
+        unchanged_since, step_s = commits[0], 0.0
+        num_left = self._count_leaves(commits)
+        for previous, commit in pairwise(commits):
+            if not outage and previous.step > unchanged_since.step:
+                step_s = (previous.t - unchanged_since.t) / (previous.step - unchanged_since.step)
+
+            is_stop = self._was_stopped(previous, commit)
+            if outage and is_stop:
+                total_s, outage = total_s + outage.cost_s(previous), None
+
+            # Joins and leaves cause retries too.
+            is_retry = commit.members == previous.members and commit.step in self.retried_steps
+            has_lost_group = len(previous.members - commit.members) > num_left[commit.step]
+            if not outage and not is_stop and step_s > 0 and (is_retry or has_lost_group):
+                outage, num_wanted = _Outage(previous, step_s), len(previous.members)
+
+            num_wanted -= num_left[commit.step]
+            if outage or commit.members != previous.members:
+                unchanged_since = commit
+            if outage and len(commit.members) >= min(num_wanted, max_groups or num_wanted):
+                total_s, outage = total_s + outage.cost_s(commit), None
+        return total_s + (outage.cost_s(commits[-1]) if outage else 0.0)
+
+    def _was_stopped(self, previous: StepCommit, commit: StepCommit) -> bool:
+        """Return whether the user stopped the entire run between two commits."""
+        return previous.members.isdisjoint(commit.members) and any(previous.t <= t <= commit.t for t in self._stops)
+
+    def _count_leaves(self, commits: Sequence[StepCommit]) -> Counter[int]:
+        """Return, by step, how many groups are missing for the first time because they were asked to leave."""
+        counts = Counter[int]()
+        for asked_at, group in self._leaves:
+            for previous, commit in pairwise(commits):
+                if commit.t > asked_at and group in map(group_number, previous.members - commit.members):
+                    counts[commit.step] += 1
+                    break
+        return counts
+
+
+def is_routine_retry(event: Mapping[str, Any]) -> bool:
+    """Return whether a `retry` event only says that a group is still starting."""
+    return event["cause"].endswith("computing its first microbatch")
+
+
+def format_lost_time(seconds: float) -> str:
+    """Format a result of `Interruptions.lost_time_s`, or return "" if it is negligible."""
+    if seconds < MIN_LOST_S:
+        return ""
+    return f"{seconds:.1f} s" if seconds < 60 else format_duration(seconds)
