@@ -33,7 +33,8 @@ optimizer = torch.optim.Adam(model.parameters(), args.lr)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.steps)
 losses = []
 
-with outlast.run("run", model, optimizer, scheduler, data=loader, steps=args.steps, checkpoint_every=5) as run:
+options = {"steps": args.steps, "checkpoint_every": 5, "microbatches": 2}  # two in a share, so that hosts split it
+with outlast.run("run", model, optimizer, scheduler, data=loader, **options) as run:
     for step in run:
         for x, y in step:
             report("last microbatch" if step == args.steps else "microbatch", False)

@@ -62,6 +62,7 @@ class MicrobatchRunner:
         self._loop, self._engine, self._feed = loop, loop.engine, built_in.feed
         self._front_end = loop.objects.front_end
         self._user_values, self._unapplied, self.check = built_in.user_values, built_in.unapplied, check
+        loop.has_independent_microbatches = check is not False
         self.loss_scaling, self.watcher = LossScaling(loop), BackwardWatcher()
         engine = loop.engine
         self.buffers = buffers = BufferRecorder(loop.objects.named_modules, engine.ranks.size, engine.log)
@@ -289,7 +290,8 @@ class MicrobatchRunner:
             microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
             with self.watcher.collecting() as losses, ExitStack() as folding:
                 # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
-                folding.enter_context(loop.accumulator.computing(microbatch.is_void or self.is_hashed, not is_marked))
+                is_alone = microbatch.is_void or self.is_hashed
+                folding.enter_context(loop.accumulator.computing(is_alone, is_watched=not is_marked, slot=slot))
                 if not (is_marked or layout):  # a mesh's microbatch encloses only its backward pass
                     folding.enter_context(microbatch.backward_pass())
                 if not is_marked:

@@ -217,7 +217,7 @@ class Engine:
             host=socket.gethostname(),
             platform=describe_platform(self.ranks.device, self.config.training.deterministic),
             program=record_program(self.run_dir) if has_user_code and self.ranks.rank == 0 else None,
-            **({"shares": counts} if (counts := self.shares.counts) else {}),
+            **self.shares.event_fields(),
         )
 
     # Steps -----------------------------------------------------------------------------------------

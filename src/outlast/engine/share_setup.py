@@ -34,7 +34,7 @@ class ShareSetup:
         self._workload, self._event_log, self._log, self._has_peers = workload, events, log, ft.enable
         self._is_used = config.training.accumulation == "float" and not ft.semi_sync_method
         self._per_term = ranks.size if accumulator.divides_microbatches else 1
-        self._has_started, self._is_mixed = False, ft.mixed_hardware
+        self._has_started, self._is_mixed, self._keeps_whole = False, ft.mixed_hardware, False
         self._checks_all = workload.recheck_rate() >= 1  # a microbatch can be hashed only if `p.grad` has no other
         self._initial, self._obstacle = self._choose(ft.groups) if self._is_used else (None, "")
         accumulator.shares, accumulator.adds_separately = self._initial, self._checks_all
@@ -60,6 +60,22 @@ class ShareSetup:
     def counts(self) -> list[int] | None:
         """The numbers of terms and of shares per term, if they are fixed."""
         return shares.counts if (shares := self._workload.accumulator.shares) else None
+
+    @property
+    def max_groups(self) -> int:
+        """The number of groups that can get work in a step: one for each microbatch, unless terms must stay whole."""
+        accumulator = self._workload.accumulator
+        may_split = accumulator.piece_bytes is not None and not self._keeps_whole
+        return accumulator.shares.terms if accumulator.shares and not may_split else accumulator.units
+
+    def event_fields(self) -> dict[str, Any]:
+        """Return `counts` and `max_groups` as events record them, or nothing if the run has no fixed shares."""
+        return {"shares": counts, "max_groups": self.max_groups} if (counts := self.counts) else {}
+
+    def keep_whole(self) -> None:
+        """Record in the event log that the program's shares have turned out not to be divisible between groups."""
+        self._keeps_whole = True
+        self._event_log.emit("shares", **self.event_fields())
 
     def on_start(self) -> None:
         """Log a notice if the run has no shares, although faults can move its microbatches."""
@@ -89,7 +105,7 @@ class ShareSetup:
                     f"{OTHER_SHARES} {_describe(self.counts)} instead of {_describe(stored)}, so rounding differs"
                 )
         if self._has_started and self.counts != before:
-            self._event_log.emit("shares", shares=self.counts)
+            self._event_log.emit("shares", **(self.event_fields() or {"shares": None}))
             self.on_start()
 
 

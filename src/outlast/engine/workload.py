@@ -99,6 +99,8 @@ class Workload:
     spec: WorkSpec
     warms_up = False
     """Whether `warm_up` computes a microbatch, so that the first timed one is as fast as later ones."""
+    has_independent_microbatches = True
+    """Whether microbatches are required to depend only on their number and the weights, so that any may run first."""
 
     @property
     @abstractmethod

@@ -118,8 +118,6 @@ class Accumulator(ABC):
     """In that case, the multiplier for the gradients of the next backward pass."""
     keeps_mean = False
     """Whether the result of `export_mean` stays unchanged while it is referenced, so that it needn't be copied."""
-    shares: Shares | None = None
-    """With float accumulation, the fixed division of a step, if there is one. The engine sets it."""
     adds_separately = False
     """With float accumulation, whether `p.grad` holds only the current microbatch's gradient, and not its share's."""
     has_used_gradient = False
@@ -140,17 +138,33 @@ class Accumulator(ABC):
         self._lent: list[weakref.ref[Tensor]] = []
         """The gradients that `hand_out` has assigned since the last `clear`."""
 
+    @property
+    def shares(self) -> Shares | None:
+        """With float accumulation, the fixed division of a step, if there is one. The engine sets it."""
+        return self.reduction.shares
+
+    @shares.setter
+    def shares(self, shares: Shares | None) -> None:
+        self.reduction.shares = shares
+
     # Microbatches ----------------------------------------------------------------------------------
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return this rank's tasks, given the microbatches of its group. By default it takes part in each."""
         return [Task(index) for index in indices]
 
+    @property
+    def piece_bytes(self) -> int | None:
+        """The size of the gradient of a piece of a share; see `pieces.py`. None if this group can't compute pieces."""
+        return None
+
     def allow_overlap(self, background: Background | None) -> None:
         """Let the all-reduce start during the next microbatch, which is this group's last. None ends that."""
         self.folder.background = background
 
-    def computing(self, is_alone: bool = False, is_watched: bool = False) -> AbstractContextManager[None]:
+    def computing(
+        self, is_alone: bool = False, is_watched: bool = False, slot: int | None = None
+    ) -> AbstractContextManager[None]:
         """Return a context manager for a microbatch, in which `p.grad` may start from the sum of earlier ones.
 
         It is optional, but saves memory with float accumulation.
@@ -158,6 +172,7 @@ class Accumulator(ABC):
         Args:
             is_alone: Whether `p.grad` must hold only this microbatch's gradient, as for its hash.
             is_watched: Whether the same holds for all microbatches, once the program uses `p.grad` within one.
+            slot: The microbatch's position in the step. It is required if this group may get a part of a share.
         """
         return nullcontext()
 
@@ -277,6 +292,7 @@ class Accumulator(ABC):
         Raises:
             IncompleteStepError: The participants together don't hold each microbatch exactly once.
             OutOfRangeError: All participants must call `rescale`, and then `settle` again.
+            CannotSplitError: All participants must call `clear`, and compute whole shares.
         """
         if self.ranks.size == 1:
             self.join()  # with several ranks, the caller has already run this collective

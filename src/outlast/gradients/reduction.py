@@ -19,6 +19,7 @@ from outlast.gradients.exchange import AttemptInfo, Exchange, Wait
 from outlast.gradients.microbatch_stats import COUNT, TOKENS, IncompleteStepError, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
 from outlast.gradients.overlap import Background, Chunks, Overlap, completion_times
+from outlast.gradients.shares import Shares
 
 BASIS, IS_SPECULATIVE, IS_INVALID, HAS_UNFOLDED, IS_SEPARATE, HAS_ACCUMULATED, NUM_STATUS = range(7)
 """The words of a group's status. `ChunkReport` describes the first four. With float accumulation, the others say
@@ -72,6 +73,8 @@ class Reduction(ABC):
 
     can_overlap: bool
     """Whether this program's groups may start their all-reduces during a backward pass."""
+    shares: Shares | None = None
+    """See `Accumulator.shares`."""
 
     def __init__(
         self, chunks: Chunks, ranges: GradientRanges, num_microbatches: int, num_slots: int, num_targets: int

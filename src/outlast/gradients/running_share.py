@@ -1,30 +1,19 @@
-"""The sum of a share's microbatches so far, and the two ways in which the next microbatch is added to it.
+"""The sum of a share's microbatches so far, and the ways in which the next microbatch is added to it.
 
 Usually autograd adds it (`AutogradAddition`). If `p.grad` must hold only that microbatch, it is added after its
-backward pass (`SeparateAddition`). The two round alike unless a microbatch adds to one `p.grad` twice.
-
-Each microbatch has a *factor*, which turns its gradients into those of its summed, scaled loss; see `Accumulator.add`.
-If that differs from the share's factor, the sum so far is rescaled first.
+backward pass (`SeparateAddition`). The two round alike unless a microbatch adds to one `p.grad` twice. If another group
+has the share's earlier microbatches, the all-reduce adds it (`LaterPiece`).
 """
 
-import math
 from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
+from outlast.gradients.factors import is_close, rescaling
 from outlast.gradients.numerics.flat_gradients import scale_
+from outlast.gradients.pieces import Obstacle
 from outlast.gradients.share_watcher import ShareWatcher, version_of
-
-
-def is_close(a: float, b: float) -> bool:
-    """Return whether two factors differ only by the rounding of the arithmetic that has produced them."""
-    return math.isclose(a, b, rel_tol=1e-12)
-
-
-def rescaling(old: float, new: float) -> float:
-    """Return the multiplier that brings gradients from one factor to another. It is 1 if either is 0, for unknown."""
-    return old / new if old and new and not is_close(old, new) else 1.0
 
 
 class RunningShare:
@@ -36,14 +25,17 @@ class RunningShare:
 
     Attributes:
         grads: The sum of each parameter's gradients.
-        factor: The factor of those sums. 0 until a microbatch has had one.
+        factor: The factor of those sums; see `factors.py`.
         count: The number of microbatches, including padding.
+        announced_factor: If the sums are those of a later piece, as in `Piece`.
+        obstacle: Likewise.
     """
 
     def __init__(self, params: Sequence[Tensor], weighted: Sequence[int]) -> None:
         self.params, self.weighted = params, weighted
         self.grads: list[Tensor | None] = [None] * len(params)
         self.factor, self.count = 0.0, 0
+        self.announced_factor, self.obstacle = 0.0, Obstacle.NONE
 
     def assign_gradients(self) -> None:
         """Set each `p.grad` to its sum."""
@@ -80,7 +72,7 @@ class SeparateAddition:
                 grads[i] = None
         if (multiplier := rescaling(share.factor, factor)) != 1:
             scale_([share.grads[i] for i in share.weighted], multiplier)
-        share.factor = factor or share.factor
+        share.factor, share.announced_factor = factor or share.factor, factor
         for i, (p, total, grad) in enumerate(zip(share.params, share.grads, grads, strict=True)):
             p.grad = grads[i] = None  # which frees each gradient as soon as it is added
             if grad is not None:
@@ -128,6 +120,56 @@ class AutogradAddition:
         if not (factor and is_close(share.factor, factor)) and self.has_gradients():
             self._on_late_factor()
         share.grads = [p.grad for p in share.params]
+
+
+class LaterPiece(SeparateAddition):
+    """A microbatch that autograd would add to a share of which this group has no running sum; see `pieces.py`.
+
+    It records what the all-reduce needs to reproduce `AutogradAddition`, or why that is impossible.
+
+    Args:
+        share: An empty share, which receives the microbatch.
+        watcher: Watches `p.grad` during the microbatch.
+        on_late_factor: As for `AutogradAddition`.
+    """
+
+    def __init__(self, share: RunningShare, watcher: ShareWatcher, on_late_factor: Callable[[], None]) -> None:
+        super().__init__(share, watcher)
+        self._on_late_factor = on_late_factor
+        self._first_factor = self._last_factor = 0.0
+        self._versions: dict[int, tuple[int, ...] | None] = {}
+        """The version of each gradient when the backward pass produced it."""
+
+    def on_gradient(self, index: int) -> None:
+        """Record that a backward pass has added to the gradient of the parameter with this index."""
+        if index in self._versions:
+            self._reject(Obstacle.ADDS_TWICE)
+        with self._watcher.paused():
+            self._versions[index] = version_of(self._share.params[index].grad)
+
+    def on_use(self) -> None:
+        """Record that the program has read or assigned a `p.grad`, where it would have found the share's sum."""
+        self._reject(Obstacle.USES_GRADIENT)
+
+    def change_factor(self, previous: float | None, factor: float) -> None:
+        is_late = not self._first_factor and self.has_gradients()
+        if is_late or rescaling(self._last_factor, factor) != 1:
+            self._reject(Obstacle.CHANGES_WEIGHT)
+        self._first_factor, self._last_factor = self._first_factor or factor, factor
+        super().change_factor(previous, factor)
+
+    def finish(self, factor: float, copies: bool) -> None:
+        share = self._share
+        share.grads = [p.grad for p in share.params]
+        share.factor, share.announced_factor = self._last_factor or factor, self._first_factor
+        if not (factor and is_close(share.factor, factor)) and self.has_gradients():
+            self._on_late_factor()
+        if any(version_of(grad) != self._versions.get(i) for i, grad in enumerate(share.grads)):
+            self._reject(Obstacle.USES_GRADIENT)
+
+    def _reject(self, obstacle: Obstacle) -> None:
+        if self._share.obstacle is Obstacle.NONE:  # the first is the cause of the others
+            self._share.obstacle = obstacle
 
 
 def _weighted_gradients(share: RunningShare, watcher: ShareWatcher) -> list[Tensor | None]:

@@ -2,7 +2,7 @@
 
 Between two microbatches, the accumulator holds the share's gradients and each `p.grad` is None. It neither copies nor
 changes them, unless microbatches differ in their weights (`running_share.py`). At a share's end, the group's ranks add
-theirs to a term.
+theirs to a term. A group with one rank may also compute only pieces of a share (`pieces.py`).
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,13 +18,15 @@ from torch.distributed.tensor import DTensor
 
 from outlast.engine.tasks import Task, TaskKind
 from outlast.events import HASH_BITS
+from outlast.gradients.factors import is_close
 from outlast.gradients.interface import Accumulator, Totals
 from outlast.gradients.microbatch_stats import ABSENT, COUNT, DATA, TOKENS, StepCounters
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient, scale_, shaped_like
 from outlast.gradients.overlap import Background
+from outlast.gradients.pieces import Obstacle, Piece
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE
-from outlast.gradients.running_share import AutogradAddition, RunningShare, SeparateAddition, is_close
+from outlast.gradients.running_share import AutogradAddition, LaterPiece, RunningShare, SeparateAddition
 from outlast.gradients.share_watcher import ShareWatcher
 from outlast.gradients.term_reduction import TermReduction
 from outlast.gradients.terms import ChunkLayout, Term
@@ -110,15 +112,34 @@ class ShareAccumulator(Accumulator):
     def allow_overlap(self, background: Background | None) -> None:
         super().allow_overlap(None if self._layout.is_divided else background)  # those ranks add their shares first
 
+    @property
+    def piece_bytes(self) -> int | None:
+        can_split = self.shares and self.shares.size > 1 and self.ranks.size == 1 and not self.complete
+        return self._layout.num_bytes if can_split else None
+
     @contextmanager
-    def computing(self, is_alone: bool = False, is_watched: bool = False) -> Iterator[None]:
+    def computing(self, is_alone: bool = False, is_watched: bool = False, slot: int | None = None) -> Iterator[None]:
+        is_later_piece = slot is not None and not self.is_trial and self._begins_later_piece(slot)
         self.reduction.store_terms()
-        if self._share.count and self.in_place and not (is_alone or self.is_trial or self.adds_separately):
-            self.reduction.status[HAS_ACCUMULATED] = True
-            self._addition = AutogradAddition(self._share, self.folder, on_late_factor=self._separate)
+        piece = None
+        if self.in_place and not (self.is_trial or self.adds_separately):
+            if is_later_piece:
+                self._addition = piece = LaterPiece(self._share, self.folder, on_late_factor=self._separate)
+                self.reduction.status[HAS_ACCUMULATED] = True
+            elif self._share.count and not is_alone:
+                self._addition = AutogradAddition(self._share, self.folder, on_late_factor=self._separate)
+                self.reduction.status[HAS_ACCUMULATED] = True
         accumulates = (self.shares.size if self.shares else self.units) > 1 and not self.adds_separately
-        with self.folder.watching(self._on_first_gradient, self._on_use if accumulates and is_watched else None):
+        with self.folder.watching(self._on_first_gradient, self._on_use if accumulates and is_watched else None, piece):
             yield
+
+    def _begins_later_piece(self, slot: int) -> bool:
+        """End the running share unless a microbatch continues it. Return whether that microbatch is a later piece."""
+        if self.shares is None or self.piece_bytes is None:
+            return False
+        if self._share.count and slot - 1 not in self._losses:
+            self.join()
+        return not self._share.count and slot % self.shares.size > 0
 
     def _on_first_gradient(self) -> None:
         if self.ranks.size == 1:  # otherwise the all-reduce is started by a collective of the ranks
@@ -149,7 +170,8 @@ class ShareAccumulator(Accumulator):
         """Start the all-reduce between groups, if this is the last microbatch. All ranks call this together."""
         if not self.folder.background or self.is_trial:
             return
-        holds_term = (isinstance(self._addition, AutogradAddition) or not self._share.count) and not self.complete
+        is_in_place = isinstance(self._addition, AutogradAddition) or not self._share.count
+        holds_term = is_in_place and not isinstance(self._addition, LaterPiece) and not self.complete
         factor = (last.factor if last else 0.0) if factor is None else factor
         self.reduction.running = Term([], factor, [None] * len(self.params))
         own, ranks = self._pending.slots[:, [COUNT, TOKENS]], self.ranks if self.divides_microbatches else None
@@ -165,6 +187,7 @@ class ShareAccumulator(Accumulator):
         factor: float = 1.0,
         values: Mapping[str, Any] | None = None,
     ) -> tuple[int, int]:
+        is_later_piece = self._begins_later_piece(microbatch)
         self._take(factor)
         is_shared = self.ranks.size > 1 and not self.divides_microbatches
         layouts, encoded = self._describe(self._share.grads, values, is_shared)
@@ -172,7 +195,7 @@ class ShareAccumulator(Accumulator):
         if encoded:
             (self._pending if self.divides_microbatches else self.ledger).set_values(microbatch, encoded)
         counted = self._record(microbatch, loss_sum, tokens, data)
-        if self.shares and self._share.count == self.shares.size:
+        if is_later_piece or (self.shares and self._share.count == self.shares.size):
             self.join()
         return counted
 
@@ -235,6 +258,7 @@ class ShareAccumulator(Accumulator):
             self.complete()
             grads[:] = [p.grad for p in self.params]
             self.drop()
+        piece = self._describe_piece() if self.reduction.is_piece(slots) else None
         grads[:] = [g if g is None or g.layout is torch.strided else g.to_dense() for g in grads]
         if self._replicated:
             self._all_reduce(grads, self._share.factor / factor if self._share.factor else 1.0)
@@ -243,7 +267,17 @@ class ShareAccumulator(Accumulator):
                 if grad is not None and not (i in self._replicated and self.ranks.rank):
                     observer(i, flatten_gradient(grad), factor)
         self.folder.end_term(grads)
-        self.reduction.add(Term(slots, factor, grads))
+        self.reduction.add(Term(slots, factor, grads, piece=piece))
+
+    def _describe_piece(self) -> Piece:
+        share = self._share
+        pairs = [
+            (grad, dtype) for grad, dtype in zip(share.grads, self._layout.dtypes, strict=True) if grad is not None
+        ]
+        is_plain = all(grad.layout is torch.strided and grad.dtype is dtype for grad, dtype in pairs)
+        has_gradient = tuple(grad is not None for grad in share.grads)
+        obstacle = share.obstacle if is_plain else Obstacle.UNUSUAL_GRADIENT
+        return Piece(has_gradient, share.factor, share.announced_factor, obstacle)
 
     def _all_reduce(self, grads: list[Tensor | None], multiplier: float) -> None:
         """Replace the gradients of replicated parameters, times a multiplier, by their flat sums over the ranks."""

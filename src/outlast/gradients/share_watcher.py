@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -23,6 +23,18 @@ def version_of(grad: Tensor | None) -> tuple[int, ...] | None:
         return None if grad is None else (id(grad), grad._version)
     with torch.no_grad():
         return id(grad), grad._version, grad.to_local()._version
+
+
+class PieceObserver(Protocol):
+    """Is told of everything that happens to the gradients during a microbatch; see `running_share.LaterPiece`."""
+
+    def on_gradient(self, index: int) -> None:
+        """Record that a backward pass has added to the gradient of the parameter with this index."""
+        ...
+
+    def on_use(self) -> None:
+        """Record that the program has read or assigned a `p.grad`."""
+        ...
 
 
 class ShareWatcher(GradientWatcher):
@@ -48,20 +60,26 @@ class ShareWatcher(GradientWatcher):
         self._is_paused = False
 
     @contextmanager
-    def watching(self, on_first: Callable[[], None], on_use: Callable[[], None] | None) -> Iterator[None]:
+    def watching(
+        self, on_first: Callable[[], None], on_use: Callable[[], None] | None, piece: PieceObserver | None
+    ) -> Iterator[None]:
         """Context manager for a microbatch.
 
         Args:
             on_first: Called when a gradient appears, as long as the all-reduce may start and hasn't.
             on_use: Called when Python code reads or assigns a `p.grad`, outside of backward passes and compilation.
+            piece: Observes the microbatch, if it is a later piece of a share.
         """
 
         def note(t: Tensor) -> None:
             if (index := self._index_of.get(id(t))) is None or self._is_paused or torch.compiler.is_compiling():
                 return
             self._reduction.is_stale |= index in self._released
-            if on_use and torch._C._current_graph_task_id() == -1:
+            is_in_backward = torch._C._current_graph_task_id() != -1
+            if on_use and not is_in_backward:
                 on_use()
+            if piece and not (is_in_backward and isinstance(t, DTensor)):  # FSDP2 adds to `p.grad` in Python
+                piece.on_use()
 
         def read(t: Tensor) -> Tensor | None:
             note(t)
@@ -72,14 +90,16 @@ class ShareWatcher(GradientWatcher):
             _GRAD.__set__(t, grad)
 
         def hook(index: int) -> None:
+            if piece:
+                piece.on_gradient(index)
             if self.background:
                 on_first()
             self._release(index)
 
         with ExitStack() as stack:
-            if self.background:
+            if self.background or piece:
                 stack.enter_context(self.hooks.installed(hook))
-            if self.background or on_use:
+            if self.background or on_use or piece:
                 stack.enter_context(replaced(Tensor, "grad", property(read, write, lambda t: write(t, None))))
             yield
 

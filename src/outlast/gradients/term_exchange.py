@@ -2,7 +2,7 @@
 
 Each group receives its part of a chunk from every term, adds those in the order of the terms, divides, and sends the
 mean to all others in the gradient's dtype. With one term per group, that is the traffic of DDP. The terms are only
-read, so a failed attempt loses nothing.
+read, so a failed attempt loses nothing. The pieces of a split share travel like terms, and are added to one first.
 """
 
 from collections.abc import Sequence
@@ -15,6 +15,7 @@ from torch import Tensor
 from outlast.gradients.chunk_pipeline import ChunkPipeline
 from outlast.gradients.exchange import Exchange, Wait
 from outlast.gradients.numerics.tensor_hash import device_hash, flat_bytes, lazy_hash
+from outlast.gradients.pieces import add_piece
 from outlast.gradients.reduction import Gathered
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order, sum_dtype
 
@@ -26,20 +27,28 @@ class TermSchedule:
     """What all groups have agreed on before they exchange chunks. The sequences are in the order of the terms.
 
     Attributes:
-        owners: The group that has each term.
-        factors: Each `Term.factor`.
+        owners: The group that has each term, or each piece of one.
+        piece_multipliers: For each of those that is a later piece, as in `SharePlan.multipliers`. Otherwise None.
+        factors: The factor of each complete term.
         starts_with_sum: Whether the first is a sum of several; see `Term.is_sum`.
         multiplier: Turns the sum of all into the step's mean gradient.
     """
 
     owners: Sequence[int]
+    piece_multipliers: Sequence[float | None]
     factors: Sequence[float]
     starts_with_sum: bool
     multiplier: float
 
     def mean(self, parts: Sequence[Tensor]) -> Tensor:
-        """Return the mean gradient, in at least float32, given the same elements of each term."""
-        total = add_in_order(parts, self.factors)
+        """Return the mean gradient, in at least float32, given the same elements of each term or piece."""
+        terms = list[Tensor]()
+        for part, multiplier in zip(parts, self.piece_multipliers, strict=True):
+            if multiplier is None:
+                terms.append(part)
+            else:
+                terms[-1] = add_piece(terms[-1], multiplier, part)
+        total = add_in_order(terms, self.factors)
         return total if self.multiplier == 1 else total * self.multiplier
 
 

@@ -1,8 +1,10 @@
 """One step's all-reduce of the terms of a float sum, over all attempts at it."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from enum import IntEnum
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,10 +16,26 @@ from outlast.gradients.microbatch_stats import COUNT
 from outlast.gradients.numerics.fixed_point_ranges import Exponents, GradientRanges, OutOfRangeError
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.gradients.overlap import Background
+from outlast.gradients.pieces import CannotSplitError, Obstacle, SharePlan, gather_pieces, plan_share
 from outlast.gradients.reduction import HAS_ACCUMULATED, IS_INVALID, IS_SEPARATE, NUM_STATUS, Gathered, Reduction, Words
 from outlast.gradients.term_exchange import TermExchange, TermSchedule, hash_chunk
 from outlast.gradients.terms import Chunk, ChunkLayout, Term, add_in_order
 from outlast.state.checkpoint.host_buffer import HostBuffer
+
+
+class _Kind(IntEnum):
+    TERM = 0
+    SUM = 1
+    PIECE = 2
+
+
+class _Entry(NamedTuple):
+    """What the opening says about a term, a sum of the step's first terms, or a piece, on any group."""
+
+    slot: int  # its first microbatch
+    owner: int
+    kind: _Kind
+    factor: float
 
 
 class TermReduction(Reduction):
@@ -26,7 +44,7 @@ class TermReduction(Reduction):
     The means arrive in host memory, where a peer that misses the commit can fetch them without a further copy.
 
     Attributes:
-        terms: This group's terms, in order. At most one is on the device.
+        terms: This group's terms and pieces, in order. At most one is on the device.
         running: The term whose last backward pass is running, while the all-reduce overlaps with it.
         is_stale: Whether a gradient of that term has changed after it was released to the all-reduce.
         means: The bytes of this rank's mean gradient. None if the step has one term, which is here.
@@ -69,6 +87,8 @@ class TermReduction(Reduction):
         terms = self.terms
         while len(terms) > 1 and (slots := terms[0].slots + terms[1].slots) == [*range(len(slots))]:
             first, second = terms[:2]
+            if first.piece or second.piece:  # a share is added in the gradient's dtype, before it is added to others
+                break
             stored, factor = {} if first.stored is None else first.stored, first.factor or second.factor
             for chunk in self.layout.own:  # a chunk at a time, so that there is never a second sum in memory
                 parts = [self._read_to_host(term, chunk) for term in (first, second)]
@@ -103,18 +123,21 @@ class TermReduction(Reduction):
         self.status[IS_SEPARATE], self.is_stale = found[IS_SEPARATE], False
         if found[IS_INVALID] or (found[IS_SEPARATE] and found[HAS_ACCUMULATED]):
             raise OutOfRangeError(self.ranges.limits)
-        early, self.schedule = self.schedule, self._schedule(gathered)
+        terms, plans = self._plan_split_shares(exchange, gathered)
+        early, self.schedule = self.schedule, self._schedule(gathered, plans)
         is_complete = was_sent and early == self.schedule and not found[NUM_STATUS]
         self._has_repeated |= was_sent and not is_complete  # a program that changes its gradients will do so again
         if self.means is not None and not is_complete and self.attempt.expected_seal in (None, gathered.seal):
-            chunks = TermExchange(exchange, self.layout, self.terms, self.schedule, self.means, gathered)
+            chunks = TermExchange(exchange, self.layout, terms, self.schedule, self.means, gathered)
             chunks.run()
             self._hashes = chunks.hashes()
         return gathered, self.ranges.limits
 
     def _start_chunks(self, exchange: Exchange, opening: Gathered, wait: Callable[[int], None]) -> Wait | None:
         assert self.means is not None
-        self.schedule = self._schedule(opening)
+        if any(entry.kind is _Kind.PIECE for entry in _entries(opening)):  # they are described once all are complete
+            return None
+        self.schedule = self._schedule(opening, {})
         chunks = TermExchange(exchange, self.layout, self._early_terms, self.schedule, self.means, opening)
         chunks.start(wait)
 
@@ -125,19 +148,54 @@ class TermReduction(Reduction):
         return finish
 
     def _describe(self, rank: int, is_complete: bool) -> tuple[Words, Words]:
-        """Return whether the last term is stale, and at the first microbatch of each term, its owner and its factor."""
+        """Return whether the last term is stale, and the table from which `_entries` reads this group's terms."""
         table = np.zeros((2, self.num_microbatches), np.int64)
         for term in self.terms if is_complete else self._early_terms:
-            table[:, term.slots[0]] = (1 + rank) * (-1 if term.is_sum else 1), np.float64(term.factor).view(np.int64)
+            kind = _Kind.PIECE if self.is_piece(term.slots) else _Kind.SUM if term.is_sum else _Kind.TERM
+            table[:, term.slots[0]] = (1 + rank) * len(_Kind) + kind, np.float64(term.factor).view(np.int64)
         return np.array([self.is_stale], np.int64), table.ravel()
 
-    def _schedule(self, gathered: Gathered) -> TermSchedule:
-        owners, factors = (table := gathered.sums.reshape(2, -1))[:, table[0] != 0]
-        factors = factors.copy().view(np.float64).tolist()
+    def is_piece(self, slots: list[int]) -> bool:
+        """Return whether the sum of these consecutive microbatches is only a part of a share."""
+        return self.shares is not None and len(slots) < self.shares.size
+
+    def _plan_split_shares(self, exchange: Exchange, gathered: Gathered) -> tuple[list[Term], dict[int, SharePlan]]:
+        """Return this group's terms as they are sent, and the plan of each split share by its first microbatch.
+
+        Raises:
+            CannotSplitError: A piece has an obstacle.
+            OutOfRangeError: The microbatches have to be added separately, and so to be computed again.
+        """
+        slots = [entry.slot for entry in _entries(gathered) if entry.kind is _Kind.PIECE]
+        if not slots or self.shares is None:
+            return self.terms, {}
+        own = {term.slots[0]: term.piece for term in self.terms if term.piece}
+        pieces, size = gather_pieces(exchange, own, slots, len(self.layout.dtypes)), self.shares.size
+        if obstacles := [piece.obstacle for piece in pieces.values() if piece.obstacle is not Obstacle.NONE]:
+            raise CannotSplitError(obstacles[0].value)
+        plans = dict[int, SharePlan]()
+        for first in (slot for slot in slots if slot % size == 0):
+            plan = plan_share([pieces[slot] for slot in range(first, first + size) if slot in pieces])
+            if plan is None:
+                self.status[IS_SEPARATE] = True
+                raise OutOfRangeError(self.ranges.limits)
+            plans[first] = plan
+        return [_with_skipped(term, plans.get(term.slots[0] // size * size)) for term in self.terms], plans
+
+    def _schedule(self, gathered: Gathered, plans: Mapping[int, SharePlan]) -> TermSchedule:
+        entries, multipliers, factors = _entries(gathered), list[float | None](), list[float]()
+        for entry in entries:
+            if plan := plans.get(entry.slot):
+                multipliers += [None, *plan.multipliers]
+                factors.append(plan.factor)
+            elif entry.kind is not _Kind.PIECE:
+                multipliers.append(None)
+                factors.append(entry.factor)
         divisor = max(self._tokens(gathered), 1) * self.scale / next(filter(None, factors), self.scale)
         if math.isclose(divisor, round(divisor), rel_tol=1e-12):  # the factors were rounded, as in 1 / (1 / 49)
             divisor = round(divisor)
-        return TermSchedule((abs(owners) - 1).tolist(), factors, bool((owners < 0).any()), 1 / divisor)
+        starts_with_sum = any(entry.kind is _Kind.SUM for entry in entries)
+        return TermSchedule([entry.owner for entry in entries], multipliers, factors, starts_with_sum, 1 / divisor)
 
     # The result ------------------------------------------------------------------------------------
 
@@ -170,3 +228,21 @@ class TermReduction(Reduction):
         """Return a hash of this rank's mean gradient, after `finish`. It waits for the device once."""
         hashes = self._hashes or [hash_chunk(self.mean_of(chunk)) for chunk in self.layout.own]
         return xxhash.xxh3_128_hexdigest(tensor_bytes(torch.cat(hashes)) if hashes else b"")
+
+
+def _entries(gathered: Gathered) -> list[_Entry]:
+    """Return the terms and pieces of all groups, in their order."""
+    codes, factors = gathered.sums.reshape(2, -1)
+    entries = list[_Entry]()
+    for slot in codes.nonzero()[0].tolist():
+        group, kind = divmod(int(codes[slot]), len(_Kind))
+        entries.append(_Entry(slot, group - 1, _Kind(kind), float(factors[slot].view(np.float64))))
+    return entries
+
+
+def _with_skipped(term: Term, plan: SharePlan | None) -> Term:
+    """Return a piece with its `Term.skipped`, given the plan of its share. A complete term is returned as it is."""
+    if not (term.piece and plan):
+        return term
+    pairs = enumerate(zip(plan.has_gradient, term.piece.has_gradient, strict=True))
+    return replace(term, skipped=frozenset(i for i, (in_share, in_piece) in pairs if in_share and not in_piece))

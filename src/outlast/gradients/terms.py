@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from outlast.gradients.numerics.flat_gradients import flat_size, flatten_gradient
+from outlast.gradients.pieces import Piece
 from outlast.gradients.sum_buffer import chunk_size
 
 _ALIGNMENT = 16  # bytes
@@ -22,14 +23,14 @@ class Chunk:
     Attributes:
         dtype: That of the parameters' gradients.
         owner: If all ranks of a group hold these parameters, the rank that exchanges the chunk.
-        pieces: The index of each parameter, with the start and the end of its flat gradient's elements.
+        spans: The index of each parameter, with the start and the end of its flat gradient's elements.
         size: The number of elements.
         offset: Where the chunk begins in the bytes of this rank's mean gradient.
     """
 
     dtype: torch.dtype
     owner: int | None
-    pieces: list[tuple[int, int, int]] = field(default_factory=list)
+    spans: list[tuple[int, int, int]] = field(default_factory=list)
     size: int = 0
     offset: int = 0
 
@@ -39,13 +40,20 @@ class Chunk:
             torch.zeros(hi - lo, dtype=self.dtype, device=device)
             if (grad := grads[i]) is None
             else flatten_gradient(grad)[lo:hi].to(device, self.dtype)
-            for i, lo, hi in self.pieces
+            for i, lo, hi in self.spans
         ]
         return parts[0] if len(parts) == 1 else torch.cat(parts)
 
+    def negate(self, values: Tensor, indices: Collection[int]) -> Tensor:
+        """Return the chunk's elements, with those of some parameters negated. `values` stays unchanged."""
+        if not any(i in indices for i, _, _ in self.spans):
+            return values
+        parts = zip(self.spans, values.split([hi - lo for _, lo, hi in self.spans]), strict=True)
+        return torch.cat([-part if i in indices else part for (i, _, _), part in parts])
+
     def write(self, flats: Sequence[Tensor], values: Tensor) -> None:
         """Copy the chunk's elements into flat gradients, one for each parameter."""
-        targets = [flats[i][lo:hi] for i, lo, hi in self.pieces]
+        targets = [flats[i][lo:hi] for i, lo, hi in self.spans]
         torch._foreach_copy_(targets, values.split([len(target) for target in targets]))
 
     def view(self, memory: Tensor) -> Tensor:
@@ -88,14 +96,14 @@ class ChunkLayout:
                         self.all.append(chunk := Chunk(dtype, num_replicated % num_ranks if is_replicated else None))
                         num_replicated += is_replicated
                     hi = min(size, lo + limit - chunk.size)
-                    chunk.pieces.append((i, lo, hi))
+                    chunk.spans.append((i, lo, hi))
                     chunk.size, lo = chunk.size + hi - lo, hi
         self.own = [chunk for chunk in self.all if chunk.owner == rank or not self.is_divided]
         self.num_chunks, self.num_bytes, self._chunks_of = len(self.own), 0, [range(0)] * len(params)
         for index, chunk in enumerate(self.own):
             chunk.offset = self.num_bytes
             self.num_bytes += -(-chunk.size * chunk.dtype.itemsize // _ALIGNMENT) * _ALIGNMENT
-            for i, _, _ in chunk.pieces:
+            for i, _, _ in chunk.spans:
                 self._chunks_of[i] = range(self._chunks_of[i].start if self._chunks_of[i] else index, index + 1)
 
     def chunks_of(self, index: int) -> range:
@@ -113,6 +121,8 @@ class Term:
         grads: The gradient of each parameter, as autograd has left it, unless the term is in `stored`.
         stored: Its chunks in host memory, once the device is needed for another term.
         is_sum: Whether it is the sum of the step's first terms, in at least float32.
+        piece: Set if it is only a part of a share; see `pieces.py`.
+        skipped: The parameters for which only other pieces of that share have a gradient.
     """
 
     slots: list[int]
@@ -120,10 +130,16 @@ class Term:
     grads: list[Tensor | None]
     stored: dict[Chunk, Tensor] | None = None
     is_sum: bool = False
+    piece: Piece | None = None
+    skipped: frozenset[int] = frozenset()
 
     def read(self, chunk: Chunk, device: torch.device) -> Tensor:
-        """Return one chunk, which must not be changed."""
-        return chunk.read(self.grads, device) if self.stored is None else self.stored[chunk].to(device)
+        """Return one chunk, which must not be changed.
+
+        A missing gradient reads as 0.0, or as -0.0 if it is `skipped`: adding that leaves even a zero's sign unchanged.
+        """
+        values = chunk.read(self.grads, device) if self.stored is None else self.stored[chunk].to(device)
+        return chunk.negate(values, self.skipped) if self.skipped else values
 
 
 def sum_dtype(dtype: torch.dtype) -> torch.dtype:

@@ -97,6 +97,7 @@ class PeerCollectives:
 
         Raises:
             OutOfRangeError: On all ranks of all groups, which stay connected.
+            CannotSplitError: Likewise. Such groups have one rank.
         """
         engine, timeouts, error, unanswered, totals = self._engine, self._timeouts, "", 0, None
         arrival_s, size = self._arrival_s(plan), self._size_for_rank(request.active, plan)
@@ -182,6 +183,10 @@ class PeerCollectives:
     def link_rate(self) -> float:
         """Return the bytes per second at which gradients have reached the peers; see `CrossGroupTransport.rate`."""
         return self._transport.rate()
+
+    def expected_rate(self) -> float:
+        """Return a cautious estimate of `link_rate`; see `CrossGroupTransport.expected_rate`."""
+        return self._transport.expected_rate() if isinstance(self._transport, CrossGroupTransport) else math.inf
 
     def _run_in_background(self, work: Callable[[Exchange], T], exchange: Exchange) -> Future[T]:
         if self._stream is not None:

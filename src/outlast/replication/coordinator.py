@@ -31,6 +31,7 @@ from outlast.events import has_events, is_progress_lost, last_commit, rollback_l
 from outlast.gradients import side_values
 from outlast.gradients.exchange import AttemptInfo, Exchange
 from outlast.gradients.interface import Totals, mean_gradient_hash
+from outlast.gradients.pieces import CannotSplitError
 from outlast.parallel.devices import check_nccl, synchronize
 from outlast.replication.deadlines import set_hang_limits
 from outlast.replication.join_declaration import make_rules, with_shares
@@ -46,6 +47,7 @@ from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient
 from outlast.replication.quorum_warnings import QuorumWarnings
 from outlast.replication.recovery import Recovery
+from outlast.replication.share_splitting import ShareSplitting
 from outlast.replication.state_loader import has_custom_update
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.state.checkpoint.state_dict import copy_state, fast_digest
@@ -307,6 +309,9 @@ class ReplicatedCoordinator(Coordinator):
             engine.workload.prefetch(effect.units)
             plan.hashed_indices, plan.gradient_hashes = effect.hashed, {}
             engine.clear_gradients()  # a failed attempt may have left some
+            for task in self._splitting.compute_out_of_order(effect.units if effect.checks_order else (), plan):
+                with self._timed(task, []):
+                    yield task
             for index in effect.rechecks:
                 with self._timed(task := Task(index, TaskKind.RECHECK), []):
                     yield task
@@ -340,6 +345,7 @@ class ReplicatedCoordinator(Coordinator):
         if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
             accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
             yield from plan.redo(self._compute(sorted({*self._protocol.held, *effect.units})))
+        self._splitting.compare_order()
         hashes = self._gather_hashes(plan) if effect.hashed or effect.rechecks else {}
         return effects.Computed(effect.units, tuple(durations_us), hashes)
 
@@ -571,9 +577,15 @@ class ReplicatedCoordinator(Coordinator):
         saved_step, digest = engine.checkpoints.saved_step, engine.digests.get(engine.step, "")
         return effects.Status(clocks[0], any(stopping), any(late), done[0], saved_step, overtaken[0], digest)
 
-    def _reduce(self, effect: effects.AllReduce) -> effects.AllReduced | Failed:
+    def _reduce(self, effect: effects.AllReduce) -> effects.AllReduced | effects.CannotSplit | Failed:
         began_at = time.perf_counter()
-        result = self.collectives.reduce(effect, self._plan, self._overlaps)
+        try:
+            result = self.collectives.reduce(effect, self._plan, self._overlaps)
+        except CannotSplitError as e:
+            self._splitting.reject(str(e))
+            return effects.CannotSplit()
+        finally:
+            self._protocol.split = self._splitting.describe(self.collectives.expected_rate())
         if isinstance(result, Failed):
             return result
         # Without this group's time, a restarted peer doesn't warn again.
@@ -620,12 +632,14 @@ class ReplicatedCoordinator(Coordinator):
                 engine.events.emit(kind, **fields)
             return
         if kind == "plan":
+            self._splitting.on_plan(self._plan)
             self._warnings.inspect(self._plan.active, engine.step)
             self._warnings.inspect_exchange(self._plan, engine.config.fault_tolerance, self.ranks.device.type == "cuda")
             if engine.sync.is_synchronous and self._plan.exchange:
                 longest = max(sum(not engine.is_validation(i) for i in each) for each in self._plan.assignment.values())
                 microbatches = len(engine.rank_tasks(range(longest)))
-                self._warnings.inspect_absence(self._plan, microbatches, has_terms=bool(engine.shares.counts))
+                moves_terms = self._protocol.rules.share_size > 1 and not self._plan.is_split
+                self._warnings.inspect_absence(self._plan, microbatches, moves_terms)
         common: dict[str, float] = {"step": engine.step + 1} if kind in ("plan", "retry") else {}
         if kind == "retry":
             common["seconds"] = seconds_since(self.quorums.requested_at)
@@ -693,6 +707,8 @@ class ReplicatedCoordinator(Coordinator):
         logged = {entry.machine: entry.step for entry in rollback_log.read_all(engine.run_dir)}
         logged = engine.checkpoints.loader.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
         protocol.load_history(self._history, self._changed_at, logged)
+        self._splitting = ShareSplitting(engine)
+        protocol.split = self._splitting.describe(self.collectives.expected_rate())
         self.replica = replica = Replica(protocol, timeouts.quorum_request)
         if (step := max(engine.step, rules.floor)) < engine.total_steps:
             self._warm_up(step + 1)

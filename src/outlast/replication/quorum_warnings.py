@@ -38,19 +38,20 @@ def slow_exchange_warning(
     )
 
 
-def missing_groups_notice(groups: int, microbatches: int, all_groups: int, usual: int, has_terms: bool) -> str:
+def missing_groups_notice(groups: int, microbatches: int, all_groups: int, usual: int, moves_terms: bool) -> str:
     """Return a notice if missing groups cost clearly more than their share of the throughput, or else "".
 
     The microbatches are the most that one process computes in a step: now, and while all groups were present.
-    Smaller ones don't help a run that `has_terms`, which move whole.
+    Smaller ones don't help a run that `moves_terms` only whole.
     """
     if groups >= all_groups or usual >= 0.85 * microbatches * groups / all_groups:
         return ""
+    cause = "moves whole shares between groups" if moves_terms else "has a fixed batch"
+    remedy = "" if moves_terms else "use more and smaller microbatches in a new run; "
     return (
-        f"notice: {groups} of {all_groups} groups are training at {usual / microbatches:.0%} of the usual "
-        f"speed, because the batch is fixed and a process computes {microbatches} microbatches instead of "
-        f"{usual}: add a spare group, or use {'exact accumulation with ' * has_terms}more and smaller microbatches "
-        "in a new run; see `outlast docs costs`"
+        f"notice: {groups} of {all_groups} groups are training at {usual / microbatches:.0%} of the usual speed, "
+        f"because this run {cause}, and a process computes {microbatches} microbatches instead of {usual}: {remedy}see "
+        "`outlast docs costs`"
     )
 
 
@@ -73,13 +74,13 @@ class QuorumWarnings:
         self._usual, self._missing_s = (0, 0), 0.0
         """The most groups that have trained together, with their microbatches per process; the time without them."""
 
-    def inspect_absence(self, plan: Attempt, microbatches: int, has_terms: bool = False) -> None:
+    def inspect_absence(self, plan: Attempt, microbatches: int, moves_terms: bool = False) -> None:
         """Record the most microbatches that a process has in a step, and explain once why missing groups slow it."""
         if len(plan.active) >= self._usual[0]:
             self._usual, self._missing_s = (len(plan.active), microbatches), min(self._missing_s, 0.0)
         self._missing_s += plan.step_us / 1e6 * (len(plan.active) < self._usual[0])
         if self._missing_s > MISSING_S and (
-            text := missing_groups_notice(len(plan.active), microbatches, *self._usual, has_terms)
+            text := missing_groups_notice(len(plan.active), microbatches, *self._usual, moves_terms)
         ):
             self._missing_s = -math.inf
             if plan.active[0] == self._name:

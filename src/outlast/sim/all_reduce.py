@@ -13,7 +13,7 @@ from outlast.gradients.chunk_plan import ChunkPlan, plan_chunks, recompute_after
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.effects import Failed
 from outlast.sim.group import SimGroup
-from outlast.sim.model import PartialSum, SimTerm, StepCounters, add_counters, add_terms
+from outlast.sim.model import ADDS_TWICE, PartialSum, SimTerm, StepCounters, add_counters, add_terms
 from outlast.sim.process import SimCoroutine
 
 Backward = Callable[[int], SimCoroutine]
@@ -45,6 +45,11 @@ class Interrupted:
     error: Failed
 
 
+def has_obstacle(counters: StepCounters) -> bool:
+    """Return whether a piece of a share wouldn't round as on one group."""
+    return any(term.rounding == ADDS_TWICE for term in counters.terms)
+
+
 class SimAllReduce:
     """One simulated group's side of the all-reduce.
 
@@ -68,7 +73,10 @@ class SimAllReduce:
         return None
 
     def finish(self, effect: effects.AllReduce) -> SimCoroutine:
-        """Run or complete the all-reduce, recomputing microbatches as necessary. Return `Reduced` or `Failed`."""
+        """Run or complete the all-reduce, recomputing microbatches as necessary.
+
+        Return `Reduced`, `CannotSplit` or `Failed`.
+        """
         outcome, self.started = self.started, None
         while True:
             outcome = outcome or (yield from self.exchange())
@@ -91,7 +99,8 @@ class SimAllReduce:
         if counters.is_complete:
             return (yield from self.conclude(counters))
         plan = plan_chunks(counters.reports, counters.basis)
-        if plan.recompute or len(counters.limits) > 1 or not self.is_sealed(counters):
+        is_split = any(len(term.units) < self.replica.term_size for term in counters.terms)
+        if plan.recompute or len(counters.limits) > 1 or is_split or not self.is_sealed(counters):
             self.world.event_counts["straight to the closing"] += 1
             return Reduced(counters)
         return (yield from self.exchange_chunks(plan, counters, backward))
@@ -113,6 +122,9 @@ class SimAllReduce:
         """Act on complete counters, given the means that were already exchanged. Return as `close` does."""
         if recompute := recompute_after_overlap(counters.reports):  # first: invalid flags and peaks are wrong too
             return Reopen("invalid", recompute)
+        if has_obstacle(counters):
+            self.world.event_counts["cannot split"] += 1
+            return effects.CannotSplit()
         if any(counters.flags):
             return Reduced(counters)
         limit = min(counters.limits)
@@ -179,7 +191,7 @@ class SimAllReduce:
         else:
             mean = PartialSum(sum(p.total for p in parts) >> limit, frozenset(m for p in parts for m in p.machines))
         if counters.terms:  # that was the reduce-scatter, and the all-gather follows
-            mean = replace(mean, rounding=hash(add_terms(counters.terms)))
+            mean = replace(mean, rounding=hash(add_terms(counters.terms, r.term_size)))
             if isinstance(error := (yield from r.collect(mean, self.chunk_timeout_s(counters), risk)), Failed):
                 return error
         if r.microbatches.is_in_place:
@@ -220,7 +232,8 @@ class SimAllReduce:
         if result.counters.limits != {r.microbatches.truth.limit}:
             self.world.fail("range", f"{r.name} commits with the fixed-point ranges {sorted(result.counters.limits)}")
         if r.shares and (size := r.shares.term_size):
-            if any(term.units[0] % size or len(term.units) % size for term in result.counters.terms):
+            has_pieces = any(term.units[0] % size or len(term.units) % size for term in result.counters.terms)
+            if has_pieces and r.shares.per_term > 1:
                 self.world.fail("term", f"{r.name} commits parts of terms of {size}: {result.counters.terms}")
             terms = (SimTerm(tuple(range(first, first + size))) for first in range(0, r.sums.units, size))
             if {mean.rounding for mean in result.means} != {hash(reduce(SimTerm.__add__, terms))}:

@@ -62,6 +62,11 @@ class SimGroup(ReplicaIO):
         """Clear the accumulated gradients after an exception, because they may include part of a microbatch."""
         self.drop_gradients()
 
+    @property
+    def term_size(self) -> int:
+        """The number of microbatches in a term, or 1 without shares."""
+        return self.shares.term_size if self.shares else 1
+
     def drop_gradients(self) -> None:
         """Drop the gradients that were accumulated since the last committed step."""
         c = self.world.scenario

@@ -5,7 +5,7 @@ from functools import lru_cache
 
 from outlast.replication.protocol import effects
 from outlast.sim.group import SimGroup
-from outlast.sim.model import Gradient, gradient, is_bad, mix, split
+from outlast.sim.model import ADDS_TWICE, Gradient, SimTerm, gradient, is_bad, mix, split
 from outlast.sim.process import SimCoroutine
 
 
@@ -85,17 +85,23 @@ class MicrobatchRunner:
                 error = yield from self.recompute()
             if error:
                 return error
-        r.sums.end_term()
+        r.sums.end_term(r.term_size)
         return None
 
     def count(self, unit: int) -> None:
-        """Count a microbatch. With float accumulation, add it to the running term, unless that is full."""
-        sums, shares = self.replica.sums, self.replica.shares
+        """Count a microbatch. With float accumulation, add it to the running term, or begin a term or a piece."""
+        r, sums, size = self.replica, self.replica.sums, self.replica.term_size
         sums.counts[unit] += 1
-        if shares and len(sums.running) == shares.term_size:
-            sums.end_term()
-        if unit < sums.units and not self.world.scenario.exact:
+        if unit >= sums.units or self.world.scenario.exact:
+            return
+        if r.shares and (len(sums.running) == size or unit - 1 not in sums.running):
+            sums.end_term(size)
+        if sums.running or unit % size == 0:
             sums.running.append(unit)
+        else:
+            self.world.event_counts["later piece"] += 1
+            adds_twice = mix(r.step, unit, 8) % 1019 < 1019 * self.world.scenario.adds_twice_p
+            sums.terms = sorted([*sums.terms, SimTerm((unit,), ADDS_TWICE * adds_twice)])
 
     def notice_quarantine(self) -> None:
         """Invalidate the final chunks if a machine, which may have contributed to them, was quarantined since."""

@@ -12,6 +12,7 @@ from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.replication.protocol.quorum import Finish, next_lineage
 from outlast.replication.protocol.replica import Replica
+from outlast.replication.protocol.splitting import SplitInfo
 from outlast.sim.all_reduce import SimAllReduce
 from outlast.sim.group import SimGroup
 from outlast.sim.microbatches import MicrobatchRunner
@@ -76,6 +77,8 @@ class SimReplica(SimGroup):
         rules = rules.with_shares(self.shares, c.exact)
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)
         self.protocol.load_history(saved.history, logged=logged)
+        if c.piece_s is not None and c.per_term == 1:
+            self.protocol.split = SplitInfo(round(1e6 * c.piece_s), c.max_pieces, is_checked=False)
         self.replica = Replica(self.protocol, w.times.ask)
         self.microbatches = MicrobatchRunner(self)
         self.reducer = SimAllReduce(self)
@@ -129,8 +132,8 @@ class SimReplica(SimGroup):
                 self.drop_gradients()
             case effects.Compute(_, hashed, rechecks):
                 w.training(self)
-                if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
-                    w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
+                if w.scenario.recheck < 1 and (added := [unit for unit in hashed if self.is_added(unit, effect)]):
+                    w.fail("recheck", f"{self.name} must hash {sorted(added)}, which aren't alone in p.grad")
                 for unit in rechecks:
                     yield self.unit_s
                     self.hash_gradient(unit)
@@ -155,6 +158,11 @@ class SimReplica(SimGroup):
                 w.log(self, f"waiting: {reason}")
         return None
 
+    def is_added(self, unit: int, effect: effects.Compute) -> bool:
+        """Return whether autograd adds a microbatch to earlier ones of its share, which the same effect computes."""
+        first = unit - unit % self.shares.size if self.shares else unit
+        return first < unit and set(range(first, unit + 1)) <= set(effect.units)
+
     def warm_up(self) -> SimCoroutine:
         """Spend the start-up time of a first microbatch, before any peer relies on this replica."""
         cold_s, self.cold_s = self.cold_s, 0.0
@@ -178,6 +186,9 @@ class SimReplica(SimGroup):
     def compute(self, effect: effects.Compute) -> SimCoroutine:
         """Simulate computing the given microbatches, and accumulate their gradients."""
         error = yield from self.microbatches.compute(effect)
+        split, plan = self.protocol.split, self.protocol.plan
+        if split and plan and (plan.is_split or (effect.checks_order and effect.units and not error)):
+            self.protocol.split = replace(split, is_checked=True)
         return error or effects.Computed(effect.units, (1e6 * self.unit_s,) * len(effect.units))
 
     def all_reduce(self, effect: effects.AllReduce) -> SimCoroutine:
@@ -190,6 +201,9 @@ class SimReplica(SimGroup):
         result = yield from self.reducer.finish(effect)
         if isinstance(result, Failed):
             self.sums.is_retry = True
+            return result
+        if isinstance(result, effects.CannotSplit):
+            self.protocol.split = self.protocol.split and replace(self.protocol.split, obstacle="it adds twice")
             return result
         counters, skipped = result.counters, any(result.counters.flags)
         total, bits = (0, mix(*counters.flags)) if skipped else add_partial_sums(result.means)

@@ -53,6 +53,9 @@ class Scenario:
         shares: The number of shares with which a float run begins, or 0 for none.
         other_shares: If set, the number with which group 0 begins, unless it resumes from a checkpoint.
         per_term: The number of shares in a term.
+        piece_s: The time that the groups expect a piece of a share to take. None if they can't compute pieces.
+        max_pieces: The number of later pieces for which a group has memory.
+        adds_twice_p: The fraction of microbatches that can't be later pieces.
         groups: The expected number of groups. A "twin" fault can add more.
         min_groups: No step is committed with fewer groups.
         units: The number of training microbatches per step.
@@ -104,6 +107,9 @@ class Scenario:
     shares: int = 0
     other_shares: int | None = None
     per_term: int = 1
+    piece_s: float | None = None
+    max_pieces: int = 100
+    adds_twice_p: float = 0.0
     groups: int = 3
     min_groups: int = 1
     units: int = 6
@@ -186,13 +192,23 @@ def draw(rng: random.Random, exact: bool) -> Scenario:
         base = replace(base, units=terms * per_term * rng.randint(1, 2), recheck=rng.choice((0.0, 0.0, 0.0, 0.3, 1.0)))
         base = replace(base, shares=shares, other_shares=other, per_term=per_term)
     classic_p = rng.choice((0.0, 0.0, 0.0, 0.4, 1.0))
-    return replace(
+    base = replace(
         base,
         chunks=rng.randint(1, 4),
         classic_groups=frozenset(group for group in range(base.groups) if rng.random() < classic_p),
         late_change_p=rng.choice((0.0, 0.0, 0.03, 0.2)),
         overflow_p=rng.choice((0.0, 0.0, 0.05)),
         unfolded_p=rng.choice((0.0, 0.0, 0.05)),
+    )
+    if exact or base.per_term > 1:
+        return base
+    rng = random.Random(base.faults_end_s)  # so that a seed has the same faults whether or not it splits shares
+    return replace(
+        base,
+        units=base.units * rng.randint(1, 2),
+        piece_s=base.unit_s * rng.choice((0.0, 0.01, 0.3)),
+        max_pieces=rng.choice((1, 100, 100)),
+        adds_twice_p=rng.choice((0.0, 0.0, 0.1)),
     )
 
 

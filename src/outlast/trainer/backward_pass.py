@@ -34,7 +34,7 @@ class BackwardPass:
         """Context manager for a microbatch that is added to the sums next."""
         sums = self._trainer.sums
         use = self._using(lambda num_targets: sums.backward_pass(Expected(slot, 1.0, int(num_targets))), is_hashed)
-        with sums.computing(is_alone=is_hashed), use:
+        with sums.computing(is_alone=is_hashed, slot=slot), use:
             yield
 
     def hashing(self) -> AbstractContextManager[None]:

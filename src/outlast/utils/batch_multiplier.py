@@ -73,7 +73,7 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
             else ""
         )
         lines.append(f"{multiplier_flag()}: each step has {microbatches} microbatches{size}")
-    if microbatches < workers and not data_parallel():  # with that option, further groups are meant as spares
+    if microbatches < workers and not data_parallel():  # with that option, the user has chosen the batch
         lines.append(
             f"{IDLE_GROUPS} {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
             f"{workers - microbatches} of them will be idle; to use all, start a new run with "

@@ -18,6 +18,7 @@ OTHER_KERNELS = "notice: kernels may round differently"
 NO_BENCHMARK = "notice: cudnn.benchmark is turned off during the run"
 NO_SHARES = "notice: faults can change the rounding of this run's float accumulation, because"
 OTHER_SHARES = "notice: from now on, gradients are added as by"
+WHOLE_SHARES = "notice: steps could be faster, but groups can't divide a share's microbatches, because"
 LARGE_SUMS = "notice: exact accumulation takes"
 NO_TRITON = "outlast: Triton can't run here"
 OTHER_ARGUMENTS = "warning: the script's arguments differ from the run's in"
@@ -35,7 +36,7 @@ def is_startup_notice(line: str) -> bool:
     """Return whether a line of a rank's output is one of these notices."""
     starts = SURVIVE_APPLIED, DEFAULT_SEED, PLAIN_LOOP, *MULTIPLIED_BATCH, IDLE_GROUPS, OMITTED_SETTINGS, UNUSED_SEED
     warnings = UNTESTED_VERSION, NOT_REPRODUCIBLE, MIXED_HARDWARE_NOTICE, NO_TRITON, OTHER_ARGUMENTS, UNSEEN_GPU
-    rounding = NO_SHARES, OTHER_SHARES, LARGE_SUMS, OTHER_KERNELS, NO_BENCHMARK
+    rounding = NO_SHARES, OTHER_SHARES, WHOLE_SHARES, LARGE_SUMS, OTHER_KERNELS, NO_BENCHMARK
     resumes = ALREADY_FINISHED, EDITED_SINCE_FINISHED, MISSING_OUTPUTS
     ddp = FEWER_RANKS, EARLIER_SAMPLING, GRADIENT_USED
     return line.endswith(SEE_STATE) or line.startswith((*starts, *warnings, *rounding, *resumes, *ddp))

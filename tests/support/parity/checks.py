@@ -6,6 +6,7 @@ resumed runs take the other. So identity also asserts that the two paths are bit
 
 import importlib
 import os
+import random
 import signal
 import tempfile
 import zlib
@@ -21,6 +22,8 @@ from hypothesis import HealthCheck, Phase, given, reject, seed, settings
 
 from outlast.config.launch_context import launch_context
 from outlast.errors import EXIT_STOPPED
+from outlast.gradients.pieces import CannotSplitError
+from outlast.gradients.share_accumulator import ShareAccumulator
 from parity.healing import InProcessHeal
 from parity.programs import LOOPS, Program, programs
 from parity.traces import FINAL, Checker, DivergedError, Recorder, assert_same, updates
@@ -96,11 +99,34 @@ def check_identity(program: Program, folder: Path, reference: Recorder) -> None:
         compare("the healed group", healed, range(program.heal_step + 1, FINAL + 1))
 
 
+def check_pieces(program: Program, folder: Path, reference: Recorder) -> None:
+    """Assert that a run whose shares end at random microbatches, as if other groups had the rest, has the same bits."""
+    rng, computing = random.Random(0), ShareAccumulator.computing
+
+    def cutting(self: ShareAccumulator, *args, **kwargs):
+        if not self.is_trial and rng.random() < 0.6:
+            self.join()
+        return computing(self, *args, **kwargs)
+
+    try:
+        with mock.patch.object(ShareAccumulator, "computing", cutting):
+            found = record(program, folder / "pieces")
+    except CannotSplitError as e:
+        assert program.has_whole_shares, f"identity: its shares can't be split, because {e}"
+        return
+    assert [*found.states] == [*reference.states]
+    for step in found.states:
+        assert_same(found.trace(step), reference.trace(step), f"identity: the run in pieces, before update {step}")
+
+
 def check(program: Program) -> None:
     """Assert parity and identity."""
     program = replace(program, folds=program.choice("reference"))
     with tempfile.TemporaryDirectory(prefix="outlast-parity-") as folder:
-        check_identity(program, Path(folder), check_parity(program, Path(folder)))
+        reference = check_parity(program, Path(folder))
+        check_identity(program, Path(folder), reference)
+        if 0 < program.shares < program.microbatches:
+            check_pieces(program, Path(folder), reference)
 
 
 def check_as_large(program: Program) -> None:

@@ -9,6 +9,7 @@ import signal
 from pathlib import Path
 
 from outlast.config.launch_context import launch_context
+from outlast.replication.protocol import splitting
 from parity.checks import frontend_of
 from parity.frontend_trainer import ProgramTrainer
 from parity.programs import Program
@@ -51,9 +52,10 @@ class KillingRecorder(Recorder):
 
 
 def load_program() -> Program:
-    """Return the program in the environment, and fix its shares, of which the two groups may have unequal numbers."""
+    """Return the program in the environment, and fix its shares, which the two groups split whenever they can."""
     program = Program.from_json(os.environ["PARITY_PROGRAM"])
     launch_context.shares = (program.shares, 1)
+    splitting._is_worthwhile = lambda *_: True  # these microbatches are too short for that
     return program
 
 

@@ -83,6 +83,10 @@ def _add_in_reverse() -> None:
     reverse_the_exchange()
 
 
+def _add_pieces_in_float64() -> None:
+    term_exchange.add_piece = lambda total, multiplier, part: total.double() * multiplier + part
+
+
 PLANTS = {
     "contiguous gradients": Plant(
         lambda: after(GradientManager, "assign", _make_gradients_contiguous),
@@ -96,6 +100,7 @@ PLANTS = {
     "hooks see a scaled backward": Plant(_scale_the_backward, "parity: gradient .* off by"),
     "statistics of one microbatch": Plant(_keep_the_last_statistics, r"parity: \S+running_mean .* off by"),
     "terms out of order": Plant(_add_in_reverse, "parity: gradient .* off by .* > 0 ", "float"),
+    "pieces in another dtype": Plant(_add_pieces_in_float64, "identity: the run in pieces", "float"),
 }
 
 

@@ -108,6 +108,11 @@ class Program:
     def clip_threshold(self) -> float:
         return 0.2 * self.scales[0]
 
+    @property
+    def has_whole_shares(self) -> bool:
+        """Whether the program does something for which groups can't split its shares."""
+        return self.body == "sparse" or self.dtype == "complex" or self.hook == "mask"
+
     def choice(self, what: str) -> bool:
         """Return an arbitrary but reproducible decision about how to check this program."""
         return bool(xxhash.xxh3_64_intdigest(f"{what} {self.to_json()}".encode()) % 2)

@@ -71,19 +71,24 @@ def clips_late(model, number):
 class Group:
     """A model with its accumulator, driven as the coordinator drives it."""
 
+    is_watched = True
+
     def __init__(self, terms, body=plain, dtype=torch.float32, weights=(1,) * MICROBATCHES, announces=True):
         self.model, self.body, self.weights, self.announces = Model(dtype), body, weights, announces
         self.sums = ShareAccumulator(list(self.model.parameters()), MICROBATCHES, 1)
         self.sums.shares = divide(MICROBATCHES, terms, 1)
         self.held, self.computed = list[int](), Counter[int]()
 
-    def compute(self, terms, background=None):
+    def microbatches_of(self, terms):
         size = self.sums.shares.term_size
-        numbers = [term * size + i for term in sorted(terms) for i in range(size)]
+        return [term * size + i for term in sorted(terms) for i in range(size)]
+
+    def compute(self, terms, background=None):
+        numbers = self.microbatches_of(terms)
         for number in numbers:
             self.sums.allow_overlap(background if number == numbers[-1] else None)
             weight = self.weights[number]
-            with ONE_AT_A_TIME, self.sums.computing(is_watched=True):
+            with ONE_AT_A_TIME, self.sums.computing(is_watched=self.is_watched, slot=number):
                 if self.announces and weight:
                     self.sums.change_factor(None, float(weight))
                 expected = Expected(number, float(weight), weight) if self.announces else None
@@ -91,6 +96,7 @@ class Group:
                     loss = self.body(self.model, number) if weight or not self.announces else torch.zeros(())
             self.sums.add(number, loss.detach() * weight, weight, factor=float(weight))
             self.computed[number] += 1
+        self.sums.join()
 
     def attempt(self, exchange, terms, leave=lambda: None, overlaps=True) -> Totals | None:
         def submit(work: Callable[[Any], Any]) -> Future[Any]:

@@ -86,14 +86,14 @@ def test_a_missing_group_is_explained_if_it_costs_more_than_its_share(
     assert [line.removeprefix("notice: ").partition(" of the usual")[0] for line in lines] == expected
 
 
-def test_smaller_microbatches_alone_are_not_recommended_if_terms_move_whole() -> None:
+def test_smaller_microbatches_are_not_recommended_if_terms_move_whole() -> None:
     lines = list[str]()
     warnings = QuorumWarnings("g0:a", lines.append)
     for groups in [9, 8] + [7] * 30:
         members = [make_member(f"g{i}:a", 1, step_us=4 * SECOND, term_size=8) for i in range(groups)]
         plan = decide(members[0], members, replace(make_rules("g0:a"), units=64))
         assert isinstance(plan, Attempt)
-        warnings.inspect_absence(plan, max(map(len, plan.assignment.values())), has_terms=True)
+        warnings.inspect_absence(plan, max(map(len, plan.assignment.values())), moves_terms=True)
     (line,) = lines
     assert "7 of 9 groups are training at 50%" in line and "computes 16 microbatches instead of 8" in line
-    assert "use exact accumulation with more and smaller microbatches" in line
+    assert "moves whole shares" in line and "smaller microbatches" not in line

@@ -11,13 +11,13 @@ import pytest
 from cases import by_check, in_release
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol import divergence, quorum
+from outlast.replication.protocol import divergence, quorum, splitting
 from outlast.replication.protocol.assignment import assign_units
 from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable as WorkLedger
 from outlast.replication.protocol.member_info import MemberInfo
 from outlast.replication.protocol.state_machine import Action, StepStateMachine
-from outlast.sim import all_reduce
+from outlast.sim import all_reduce, model
 from outlast.sim.faults import crash, cut, freeze, inject_fault
 from outlast.sim.lighthouse import SimLighthouse, Waiter
 from outlast.sim.model import (
@@ -170,7 +170,7 @@ BUGS = {
     "store names repeat": Bug(50, "lighthouse", {"world": StoreNamesRepeat}),
     "held is kept across a step": Bug(5, options={"protocol": KeepsHeld}),
     "half a unit stays in the accumulator": Bug(50, options={"replica_type": KeepsHalfUnits}),
-    "two holders of one unit": Bug(50, "forks", plant=lambda m: m.setattr(quorum, "accept_held", accept_all)),
+    "two holders of one unit": Bug(50, "forks", plant=lambda m: m.setattr(splitting, "accept_held", accept_all)),
     "commits without the reduction": Bug(50, options={"replica_type": CommitsAnyway}),
     "a stale quorum is accepted": Bug(50, "losses", {"protocol": AcceptsStaleQuorums}),
     "incarnations share a name": Bug(30, "twins", {"world": ReusesMemberNames}),
@@ -274,18 +274,29 @@ def undisturbed(units: int, steps: int) -> int:
 TERMS: dict[str, Any] = {"exact": False, "units": 12, "shares": 6, "per_term": 2, "other_shares": None, "recheck": 0.0}
 """Three terms of two shares of two microbatches."""
 TERMS |= {"groups": 3, "min_groups": 1, "speed": (1.0,) * 3, "unit_s": 0.05, "first_s": 0.0, "steps": 4, "heal_s": 0.05}
+PIECES: dict[str, Any] = {"shares": 2, "per_term": 1, "piece_s": 0.0, "max_pieces": 100, "adds_twice_p": 0.0}
+"""With `TERMS`: two shares of six microbatches, which the three groups split."""
 
 
-def adds_by_group(terms: tuple[SimTerm, ...]) -> SimTerm:
+def adds_by_group(terms: tuple[SimTerm, ...], size: int) -> SimTerm:
     return reduce(SimTerm.__add__, terms)
 
 
-def adds_own_terms(self: SimAccumulator) -> None:
+def adds_own_terms(self: SimAccumulator, size: int) -> None:
     """Add all of a group's terms, and not only the step's first ones."""
-    self.terms, self.running = [adds_by_group((*self.all_terms,))] if self.all_terms else [], []
+    self.terms, self.running = [adds_by_group((*self.all_terms,), size)] if self.all_terms else [], []
 
 
-def splits_terms(units: int, held: Any, paces: Any, validation_units: int, term_size: int) -> Any:
+def adds_later_pieces_in_reverse(pieces: Any) -> SimTerm:
+    first, *later = pieces
+    return reduce(SimTerm.with_piece, reversed(later), first)
+
+
+def adds_pieces_like_terms(self: SimAccumulator, size: int, inner: Any = SimAccumulator.end_term) -> None:
+    inner(self, 1)
+
+
+def splits_terms(units: int, held: Any, paces: Any, validation_units: int, term_size: int = 1) -> Any:
     return assign_units(units, held, paces, validation_units)
 
 
@@ -300,7 +311,10 @@ def compares_all_lineages(member: MemberInfo) -> Any:
 TERM_BUGS: dict[str, tuple[str, dict[str, Any], Any, str, Any]] = {
     "terms are added in the order of their groups": ("order", {}, all_reduce, "add_terms", adds_by_group),
     "a group adds up all its terms": ("order", {}, SimAccumulator, "end_term", adds_own_terms),
-    "a term is split": ("term", {}, quorum, "assign_units", splits_terms),
+    "a term is split": ("term", {}, splitting, "assign_units", splits_terms),
+    "pieces are added out of order": ("order", PIECES, model, "add_pieces", adds_later_pieces_in_reverse),
+    "a group adds pieces as it adds terms": ("order", PIECES, SimAccumulator, "end_term", adds_pieces_like_terms),
+    "a piece may add twice": ("order", {**PIECES, "adds_twice_p": 0.3}, all_reduce, "has_obstacle", lambda _: False),
     "a share's later microbatch is rechecked": ("recheck", {"recheck": 0.3}, quorum, "_rechecks", rechecks_any),
     "other shares count as a divergence": (
         "needless",
@@ -316,11 +330,12 @@ TERM_BUGS: dict[str, tuple[str, dict[str, Any], Any, str, Any]] = {
 @pytest.mark.parametrize("name", TERM_BUGS)
 def test_a_planted_bug_with_terms_violates_the_expected_invariant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     kind, changes, *patch = TERM_BUGS[name]
+    scenario = {**TERMS, **changes}
     monkeypatch.setattr(*patch)
-    found = first_violation(range(20), **{**TERMS, **changes})
+    found = first_violation(range(20), **scenario)
     assert found and found.violation and found.violation.kind == kind, found
     monkeypatch.undo()
-    assert simulate(found.seed, **{**TERMS, **changes}).violation is None
+    assert simulate(found.seed, **scenario).violation is None
 
 
 class DiesInTheExchange(SimReplica):
@@ -348,6 +363,22 @@ def test_runs_with_terms_end_bitwise_identical_after_kills_in_every_phase() -> N
     worlds = [run(seed, save_every=1, chunks=2, groups=2 + seed % 2) for seed in range(30)]
     assert {w.history[4] for w in worlds} == {run(0, groups=1).history[4]} != {run(0, groups=1, shares=2).history[4]}
     assert len({event for w in worlds for event in w.event_counts if event.startswith("killed")}) == 4 * 2
+
+
+@pytest.mark.parametrize(("shares", "adds_twice_p"), [(1, 0.0), (2, 0.0), (2, 0.1)])
+def test_split_shares_end_bitwise_identical_after_kills_in_every_phase(shares: int, adds_twice_p: float) -> None:
+    def run(seed: int, **changes: Any) -> World:
+        rng, split = random.Random(seed), {**PIECES, "shares": shares, "adds_twice_p": adds_twice_p}
+        scenario = replace(draw(rng, exact=False), **{**TERMS, **WORLDS["calm"], **split, **changes})
+        (world := World(scenario, rng, DiesInTheExchange, inject_fault)).run()
+        return world
+
+    worlds = [run(seed, save_every=1, chunks=2) for seed in range(12)]
+    assert {w.history[4] for w in worlds} == {run(0, groups=1, piece_s=None).history[4]}
+    events = {event for w in worlds for event, count in w.event_counts.items() if count}
+    phases = {event.partition(",")[0].removeprefix("killed: ") for event in events if event.startswith("killed")}
+    assert phases >= {"opening", "reduce-scatter", "all-gather"}  # a split step has no closing
+    assert "later piece" in events and ("cannot split" in events) == bool(adds_twice_p)
 
 
 @pytest.mark.parametrize(("shares", "other_shares"), [(6, 2), (6, 0), (0, 6)])

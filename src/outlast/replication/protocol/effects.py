@@ -223,12 +223,14 @@ class Compute:
         rechecks: Microbatches that are computed only for comparison, and not accumulated.
         overlaps: Whether the all-reduce may start during the last training microbatch's backward pass. If so,
             `AllReduce` is the next effect, and completes it.
+        checks_order: Whether to check that a share's second microbatch doesn't depend on its first.
     """
 
     units: tuple[int, ...]
     hashed: frozenset[int] = frozenset()
     rechecks: tuple[int, ...] = ()
     overlaps: bool = False
+    checks_order: bool = False
 
 
 @dataclass(frozen=True)
@@ -248,7 +250,7 @@ class Computed:
 
 @dataclass(frozen=True)
 class AllReduce:
-    """Sum the accumulated gradients over the `active` groups. Result: `AllReduced` or `Failed`.
+    """Sum the accumulated gradients over the `active` groups. Result: `AllReduced`, `CannotSplit` or `Failed`.
 
     `seal` is a checksum that identifies the attempt. It is summed along with the gradients.
     """
@@ -272,6 +274,11 @@ class AllReduced:
     gradient_hash: str
     outliers: tuple[str, ...] = ()
     took_us: int = 0
+
+
+@dataclass(frozen=True)
+class CannotSplit:
+    """The result of `AllReduce`, on all groups, if a share's pieces wouldn't add up to one group's sum."""
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from outlast.config import MAX_LEASED
 from outlast.events import from_ranges
@@ -9,8 +10,9 @@ from outlast.events.suspect_steps import UncheckedWork, parse_unchecked
 from outlast.gradients.numerics.rounding import Summary
 from outlast.gradients.shares import Shares
 from outlast.replication.protocol.effects import Participant
+from outlast.replication.protocol.splitting import SplitInfo
 
-PROTOCOL_VERSION = 14  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 15  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -41,7 +43,7 @@ class ProtocolRules:
     has_log: bool = False  # committed rounds are kept in a bucket, which a lagging group tries to replay first
     nondeterminism: str = ""  # why a microbatch may have another gradient each time, if it may
     mixed_hardware: bool = False  # a joiner can't replay an update, because it may round it differently
-    term_size: int = 1  # consecutive microbatches that one group must compute; see `gradients.shares`
+    term_size: int = 1  # consecutive microbatches that one group computes, unless it is split; see `splitting.py`
     share_size: int = 1  # the first of this many can be rechecked: `p.grad` sums the later ones with it
 
     def with_nondeterminism(self, reason: str) -> "ProtocolRules":
@@ -115,6 +117,7 @@ class MemberInfo:
     term_size: int = 1  # as in `ProtocolRules`; it is part of the state, so a group that is behind may have another
     share_size: int = 1  # likewise
     reproducible: bool = True  # likewise
+    split: SplitInfo | None = None  # None if it can't compute pieces of shares
 
     @property
     def lineage(self) -> str:
@@ -183,9 +186,15 @@ def parse_member(p: Participant) -> MemberInfo:
             term_size=max(int(d.get("term_size", 1)), 1),
             share_size=max(int(d.get("share_size", 1)), 1),
             reproducible=bool(d.get("reproducible", True)),
+            split=_parse_split(d["split"]) if d.get("split") else None,
         )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:
         raise ValueError(f"{p.name}: {type(e).__name__}: {e}") from None
+
+
+def _parse_split(fields: Sequence[Any]) -> SplitInfo:
+    piece_us, max_pieces, is_checked, obstacle = fields
+    return SplitInfo(min(max(int(piece_us), 0), 1 << 50), int(max_pieces), bool(is_checked), str(obstacle))
 
 
 def conflicting_protocol_version(me: MemberInfo, num_compatible: int, participants: Sequence[Participant]) -> int:

@@ -16,7 +16,7 @@ from outlast.events.rollback_log import is_host_key
 from outlast.events.suspect_steps import Suspects, UncheckedWork, merge, unchecked_range
 from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, describe_difference, difference_suffix
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING, required_error_suffix
-from outlast.replication.protocol.assignment import accept_held, assign_units
+from outlast.replication.protocol.assignment import accept_held
 from outlast.replication.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quarantine import new_unchecked_work, plan_quarantine, typical_step_us
@@ -30,6 +30,7 @@ from outlast.replication.protocol.recheck import (
     heal_checks,
     plan_rechecks,
 )
+from outlast.replication.protocol.splitting import Division, divide_step
 from outlast.state.storage.run_identity import HARDWARE_ENTRIES, INITIAL_STATE, MIXED_HARDWARE
 
 if TYPE_CHECKING:
@@ -193,6 +194,9 @@ class Attempt:
         step_us: The groups' typical microseconds per step, or 0 if unknown.
         exchange_us: How long the last all-reduce went on after the slowest group had computed, or 0 if unknown.
         pace: The fastest group's microseconds per microbatch, or 0 if unknown.
+        is_split: Whether several groups compute parts of one share.
+        checks_order: See `Division`.
+        split_obstacle: As `Division.obstacle`.
     """
 
     active: tuple[str, ...]
@@ -220,6 +224,9 @@ class Attempt:
     step_us: int = 0
     exchange_us: int = 0
     pace: int = 0
+    is_split: bool = False
+    checks_order: bool = False
+    split_obstacle: str = ""
 
 
 Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave
@@ -340,15 +347,10 @@ def decide(
             return Leave(f"{problem}; {remedy}", retryable=False)
         return Wait(problem)
     joiners = [m for m in behind if m.heals < MAX_HEALS]
-    accepted = accept_held({m.name: m.held for m in active if len(active) == 1 or _may_keep_held(m, rules)})
     names, term_size = tuple(m.name for m in active), active[0].term_size
-    assignment, paces = dict.fromkeys(names, frozenset[int]()), dict[str, int]()
-    if work and not done:
-        paces = _median_pace_by_kind(active)
-        assignment = work.assign(accepted, names, paces)
-    elif not done:  # joiners may catch up before the others finish, so they get a share unless that leaves a peer idle
-        pace = {m.name: m.pace for m in (*active, *joiners[: max(0, rules.units // term_size - len(active))])}
-        assignment = assign_units(rules.units, accepted, pace, rules.validation_units_after(latest), term_size)
+    paces = _median_pace_by_kind(active) if work and not done else {}
+    division = _divide(active, joiners, rules, work, paces, done)
+    accepted, assignment = division.accepted, division.assignment
 
     present = len(active) + len(joiners)
     if joiners or not done:  # applies to joiners too, because a waiting group serves no state
@@ -367,7 +369,8 @@ def decide(
         own_units = assignment.get(me.name, frozenset())
         without_s = max(len(assignment[m.name] - m.held) * m.pace for m in active) / 1e6
         unit_s = max(m.pace for m in active) / 1e6
-        soon_s = without_s + (math.ceil(len(own_units) / term_size / len(active)) * term_size - len(own_units)) * unit_s
+        size = 1 if all(m.split and not m.split.obstacle and m.split.piece_us < m.pace for m in active) else term_size
+        soon_s = without_s + (math.ceil(len(own_units) / size / len(active)) * size - len(own_units)) * unit_s
         kind = Replay if replay_donors else Heal
         return kind(donors, latest, lineage, away, reason, own_units, soon_s, unsharded, names)
 
@@ -408,12 +411,37 @@ def decide(
         rollbacks={key: step for m in active for key, step in m.rollbacks.items()},
         unchecked=merge(*reported),
         pace=min((m.pace for m in active if m.pace), default=0),
+        is_split=division.is_split,
+        checks_order=division.checks_order,
+        split_obstacle=division.obstacle,
         step_us=typical_step_us(active),
         exchange_us=min(m.exchange_us for m in active) if len(active) > 1 and not work else 0,
         longest_s=max(
             (len(assignment[name]) * pace / 1e6 if pace else math.inf for name, pace in paces.items()), default=0.0
         ),
     )
+
+
+def _divide(
+    active: Sequence[MemberInfo],
+    joiners: Sequence[MemberInfo],
+    rules: ProtocolRules,
+    work: "LeaseTable | None",
+    paces_by_kind: Mapping[str, int],
+    is_done: bool,
+) -> Division:
+    """Return which group computes which microbatches of the next step or round."""
+    claims = {m.name: m.held for m in active if len(active) == 1 or _may_keep_held(m, rules)}
+    names, step, term_size = tuple(m.name for m in active), active[0].step, active[0].term_size
+    if is_done:
+        return Division(accept_held(claims), dict.fromkeys(names, frozenset[int]()))
+    if work:
+        accepted = accept_held(claims)
+        return Division(accepted, work.assign(accepted, names, paces_by_kind))
+    # Joiners may catch up before the others finish, so they get a share unless that leaves a peer idle.
+    paces = {m.name: m.pace for m in (*active, *joiners[: max(0, rules.units // term_size - len(active))])}
+    reports = [m.split for m in active]
+    return divide_step(rules.units, claims, paces, rules.validation_units_after(step), term_size, reports)
 
 
 def _with_other_items(active: Sequence[MemberInfo]) -> list[MemberInfo]:

@@ -313,9 +313,12 @@ class Replica:
             status = yield effects.PollStatus()
             if status.done and not self.at_end:
                 yield from self._leave()
-        result: effects.AllReduced | Failed = yield action
+        result: effects.AllReduced | effects.CannotSplit | Failed = yield action
         if isinstance(result, Failed):
             return (yield from self._retry(result))
+        if isinstance(result, effects.CannotSplit):
+            yield from self._drop()
+            return self.protocol.on_cannot_split()
         self.protocol.exchange_us = result.took_us
         next_action = self.protocol.on_all_reduced(result.seal, result.gradient_hash)
         if not isinstance(next_action, effects.ApplyUpdate):

@@ -6,7 +6,7 @@ the state machine, both in real runs and in the simulator. `quorum.py` decides w
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from outlast.events import to_ranges
@@ -39,6 +39,7 @@ from outlast.replication.protocol.quorum import (
     next_lineage,
     process_group_id,
 )
+from outlast.replication.protocol.splitting import SplitInfo
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
@@ -132,6 +133,7 @@ class StepStateMachine:
     stopping: bool = False
     needs_snapshot: bool = False
     items_hash: str | None = None
+    split: SplitInfo | None = None
     peers: Mapping[str, str] = field(default_factory=dict)  # name -> address of the last quorum's up-to-date groups
     is_retry: bool = False  # a member of the last quorum had a failed attempt at this step
 
@@ -225,6 +227,8 @@ class StepStateMachine:
             "share_size": r.share_size,
             "reproducible": r.reproducible,
         }
+        if self.split:
+            data["split"] = [*astuple(self.split)]
         if self.may_find_fault:
             data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
             data |= {"restorable": [*self.restorable], "changed_at": self.changed_at}
@@ -352,8 +356,8 @@ class StepStateMachine:
         missing = (hashed - {*units}) | {check.unit for check in checks if check.checker == me}
         rechecks = sorted(self.plan.disputed | (missing - self.gradient_hashes.keys()))
         # A chunk that is final can't be taken back, so rechecks must have passed before any is sent.
-        overlaps = self.plan.exchange and len(self.plan.active) > 1 and not checks
-        return effects.Compute(tuple(units), frozenset(hashed), tuple(rechecks), overlaps)
+        overlaps = self.plan.exchange and len(self.plan.active) > 1 and not checks and not self.plan.is_split
+        return effects.Compute(tuple(units), frozenset(hashed), tuple(rechecks), overlaps, self.plan.checks_order)
 
     def record_hashes(self, hashes: Mapping[int, int]) -> None:
         """Record the gradient hashes of this step's microbatches that another group also computes as a check."""
@@ -394,6 +398,10 @@ class StepStateMachine:
     def on_gradients_dropped(self) -> None:
         """Record that the accumulated gradients were cleared, for example because a microbatch raised an exception."""
         self.held.clear()
+
+    def on_cannot_split(self) -> Action:
+        """Return the action after the groups have dropped a step's pieces: a quorum request, for whole shares."""
+        return self._await_quorum("a share can't be split", cancel=False)
 
     def on_units_done(self) -> Action:
         """Return the action after this group has computed its microbatches: an all-reduce, or a new quorum request."""

@@ -130,7 +130,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         engine, device, groups = self.engine, self.ranks.device, self._protocol.rules.num_groups
         exchange_s, self._exchange_s, count = self._exchange_s, 0.0, engine.workload.spec.microbatches
         is_shared = engine.sync.is_synchronous  # otherwise each group computes steps of its own
-        parts = engine.shares.counts[0] if engine.shares.counts else count  # a term moves whole
+        parts = engine.shares.max_groups if is_shared else count
         shares = [math.ceil(parts / max(n, 1)) * count // parts if is_shared else count for n in (groups, groups - 1)]
         usual, without_one = (len(engine.rank_tasks(range(share))) for share in shares)
         late_passes, self._late_passes = self._late_passes, 0

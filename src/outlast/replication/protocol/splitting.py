@@ -1,0 +1,142 @@
+"""The decision whether to split a step's shares between groups, and how; see `outlast.gradients.pieces`.
+
+Splitting changes no bit, so each attempt decides anew, and splits only if that makes the step shorter.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
+from statistics import median_high
+
+from outlast.replication.protocol.assignment import accept_held, assign_units
+
+MIN_GAIN = 0.05
+"""The fraction of a step's time that splitting must save. A smaller gain may be only timing noise."""
+
+
+@dataclass(frozen=True)
+class SplitInfo:
+    """What a group that can compute pieces of shares reports about that.
+
+    Attributes:
+        piece_us: The microseconds that it takes to copy one piece to host memory and to send it.
+        max_pieces: How many later pieces fit into its host memory.
+        is_checked: Whether the program is known to give a microbatch the same loss without those before it.
+        obstacle: Why the program's shares must stay whole, or "".
+    """
+
+    piece_us: int
+    max_pieces: int
+    is_checked: bool = True
+    obstacle: str = ""
+
+
+@dataclass(frozen=True)
+class Division:
+    """Which group computes which microbatches in an attempt.
+
+    Attributes:
+        accepted: Member -> the microbatches that it keeps from an earlier attempt.
+        assignment: Member -> all its microbatches.
+        is_split: Whether several members have parts of one share.
+        checks_order: Whether splitting would be faster, but the program has yet to be checked for it.
+        obstacle: If splitting would be faster but is impossible, the reason.
+    """
+
+    accepted: Mapping[str, frozenset[int]]
+    assignment: Mapping[str, frozenset[int]]
+    is_split: bool = False
+    checks_order: bool = False
+    obstacle: str = ""
+
+
+def divide_step(
+    units: int,
+    claims: Mapping[str, frozenset[int]],
+    paces: Mapping[str, float],
+    validation_units: int,
+    term_size: int,
+    reports: Sequence[SplitInfo | None],
+) -> Division:
+    """Divide a step's microbatches among the groups, in whole terms unless pieces make it shorter.
+
+    Args:
+        units: The number of training microbatches.
+        claims: Member -> the microbatches that it has accumulated in an earlier attempt.
+        paces: Member -> microseconds per microbatch, or 0 if unknown.
+        validation_units: The number of validation microbatches, which are numbered from `units`.
+        term_size: The number of microbatches in a term. For groups that can compute pieces, that is one share.
+        reports: What each up-to-date member has reported.
+    """
+    accepted = accept_held({name: held for name, held in claims.items() if _is_whole(held, units, term_size)})
+    whole = Division(accepted, assign_units(units, accepted, paces, validation_units, term_size))
+    infos = [info for info in reports if info]
+    if term_size == 1 or len(infos) < len(reports):
+        return whole
+    split = _split(units, accept_held(claims), paces, validation_units, term_size)
+    if not split.is_split or not _is_worthwhile(split, whole, units, term_size, paces, infos):
+        return whole
+    if obstacle := max(info.obstacle for info in infos):
+        return replace(whole, obstacle=obstacle)
+    return split if any(info.is_checked for info in infos) else replace(whole, checks_order=True)
+
+
+def _split(
+    units: int, accepted: Mapping[str, frozenset[int]], paces: Mapping[str, float], validation_units: int, size: int
+) -> Division:
+    """Give each member as many microbatches as suit its pace, in few pieces: a share's first ones count as one."""
+    balanced = assign_units(units, accepted, paces, validation_units)
+    free = set(range(units)).difference(*accepted.values())
+    wanted = {name: len(own & free) for name, own in balanced.items()}
+    assignment = {name: own - free for name, own in balanced.items()}
+    for first in sorted(free.intersection(range(0, units, size))):
+        name = max(wanted, key=wanted.__getitem__)
+        piece = frozenset(takewhile(free.__contains__, range(first, first + min(size, wanted[name]))))
+        assignment[name] |= piece
+        wanted[name] -= len(piece)
+        free -= piece
+    later = iter(sorted(free))
+    assignment = {name: own.union(islice(later, wanted[name])) for name, own in assignment.items()}
+    return Division(accepted, assignment, not all(_is_whole(own, units, size) for own in assignment.values()))
+
+
+def _is_worthwhile(
+    split: Division, whole: Division, units: int, size: int, paces: Mapping[str, float], infos: Sequence[SplitInfo]
+) -> bool:
+    """Return whether the pieces fit into host memory, and shorten the step although they must be copied and sent.
+
+    The estimate favors whole shares: it ignores their all-reduce, which may overlap with a backward pass.
+    """
+    max_pieces, num_sent = min(info.max_pieces for info in infos), 0
+    for name, own in split.assignment.items():
+        held = split.accepted.get(name, frozenset())
+        later = _later_pieces(held, units, size) | _later_pieces(own - held, units, size)
+        if len(later) > max_pieces and not later <= held:
+            return False
+        num_sent = max(num_sent, len(later) + sum(unit < units and unit % size == 0 for unit in own))
+    transfer_us = (num_sent + 1) * max(info.piece_us for info in infos)  # the last one is for the mean
+    return _compute_us(split, paces) + transfer_us < (1 - MIN_GAIN) * _compute_us(whole, paces)
+
+
+def _compute_us(division: Division, paces: Mapping[str, float]) -> float:
+    """Return the time until the last member has computed its microbatches. It is 0 if no pace is known."""
+    median = median_high([pace for pace in paces.values() if pace] or [0])
+    return max(
+        len(own - division.accepted.get(name, frozenset())) * (paces[name] or median)
+        for name, own in division.assignment.items()
+    )
+
+
+def _later_pieces(own: frozenset[int], units: int, size: int) -> set[int]:
+    """Return the microbatches that are pieces of their own, if a group computes those in `own` one after another."""
+    in_first_pieces = set[int]()
+    for unit in sorted(own):
+        if unit % size == 0 or unit - 1 in in_first_pieces:
+            in_first_pieces.add(unit)
+    return {unit for unit in own - in_first_pieces if unit < units}
+
+
+def _is_whole(own: frozenset[int], units: int, size: int) -> bool:
+    """Return whether the training microbatches in `own` consist of whole terms."""
+    training = [unit for unit in own if unit < units]
+    return len(training) == size * len({unit // size for unit in training})

@@ -1,0 +1,99 @@
+"""What a group finds out about splitting its program's shares, for the decision in `protocol/splitting.py`."""
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+
+from outlast.engine.core import Engine
+from outlast.engine.step_plan import StepPlan
+from outlast.engine.tasks import Task, TaskKind
+from outlast.gradients.microbatch_stats import TOKENS
+from outlast.replication.protocol.quorum import Attempt
+from outlast.replication.protocol.splitting import SplitInfo
+from outlast.utils.memory import available_memory
+from outlast.utils.startup_notices import WHOLE_SHARES
+
+PIECE_LATENCY_US = 1000
+"""The cost of a piece that doesn't depend on its size."""
+COPY_RATE = 1e9
+"""Bytes per second at which a piece passes through host memory. It is copied several times, partly to new pages."""
+MEMORY_FRACTION = 0.25
+"""How much of the available host memory a group's pieces may take. Other groups may share the host."""
+MEMORY_INTERVAL_S = 60.0
+"""How often the available memory is read, which takes about a millisecond."""
+
+HAS_HOOKS = "a parameter has a post-accumulate-grad hook"
+IS_UNCHECKED = "the microbatches aren't checked with check=False or deterministic=False"
+DEPENDS_ON_ORDER = "a microbatch has another loss if it is computed without the one before it"
+
+
+class ShareSplitting:
+    """Reports whether this group can compute pieces of shares, and at what cost.
+
+    Args:
+        engine: The engine, with its workload attached.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._obstacle, self._has_logged = "", False
+        self._is_checked = not engine.workload.spec.is_user_program  # a trainer's microbatch gets only its samples
+        self._loss_out_of_order: tuple[int, float] | None = None
+        """The index and the loss of a microbatch that was computed before its predecessor, until they are compared."""
+        self._memory_bytes, self._memory_read_at = 0, -math.inf
+
+    def describe(self, link_rate: float) -> SplitInfo | None:
+        """Return this group's report for a quorum, given the bytes per second at which it can send to its peers."""
+        workload = self._engine.workload
+        if (num_bytes := workload.accumulator.piece_bytes) is None:
+            return None
+        if not workload.has_independent_microbatches:
+            self.reject(IS_UNCHECKED)
+        if any(p._post_accumulate_grad_hooks for p in workload.accumulator.params):
+            self.reject(HAS_HOOKS)
+        if time.monotonic() > self._memory_read_at + MEMORY_INTERVAL_S:
+            self._memory_bytes, self._memory_read_at = available_memory(), time.monotonic()
+        return SplitInfo(
+            piece_us=PIECE_LATENCY_US + round(1e6 * num_bytes * (1 / COPY_RATE + 1 / link_rate)),
+            max_pieces=int(MEMORY_FRACTION * self._memory_bytes / max(num_bytes, 1)),
+            is_checked=self._is_checked,
+            obstacle=self._obstacle,
+        )
+
+    def reject(self, obstacle: str) -> None:
+        """Keep the shares whole from now on, for this reason unless there is one already."""
+        self._obstacle = self._obstacle or obstacle
+
+    def on_plan(self, plan: Attempt) -> None:
+        """Adopt what the peers have found out. Log once why shares stay whole, if that costs time."""
+        engine = self._engine
+        self._is_checked |= plan.is_split
+        if plan.split_obstacle and not self._has_logged:
+            self._has_logged = True
+            self.reject(plan.split_obstacle)
+            engine.log(f"{WHOLE_SHARES} {plan.split_obstacle}; see `outlast docs costs`")
+            engine.shares.keep_whole()
+
+    def compute_out_of_order(self, units: Sequence[int], plan: StepPlan) -> Iterator[Task]:
+        """Yield the second microbatch of a share, if `units` has one, as a trial before the first is computed.
+
+        A script may set a variable in a share's first microbatch and use it in the next. Another group would lack that
+        value, and the check of a process's first microbatch can't notice it. Call `compare_order` after `units`.
+        """
+        shares, self._loss_out_of_order = self._engine.workload.accumulator.shares, None
+        if shares is None or len(units) < 2 or self._engine.is_validation(units[1]):
+            return
+        yield Task(index := units[1], TaskKind.RECHECK)
+        del plan.gradient_hashes[index]  # no peer computes it too
+        self._loss_out_of_order = index, plan.summaries.pop(index).loss
+
+    def compare_order(self) -> None:
+        """Compare the loss from `compute_out_of_order`, if there is one, with that of the accumulated microbatch."""
+        if self._loss_out_of_order is None:
+            return
+        (index, expected), self._loss_out_of_order = self._loss_out_of_order, None
+        counters = self._engine.workload.accumulator.ledger
+        if repr(counters.mean_loss(slice(index, index + 1))) != repr(expected):  # by repr, so that NaN equals NaN
+            self.reject(DEPENDS_ON_ORDER)
+        elif counters.slots[index, TOKENS]:  # a microbatch without targets shows nothing
+            self._is_checked = True

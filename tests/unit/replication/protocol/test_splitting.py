@@ -1,0 +1,109 @@
+"""A step's shares are split between groups only if that makes it shorter."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from outlast.gradients.shares import Shares
+from outlast.replication.protocol.splitting import SplitInfo, divide_step
+from tests.unit.replication.protocol.test_terms import any_paces, first_plan, member
+
+SECOND = 10**6
+CHEAP = SplitInfo(piece_us=1000, max_pieces=100)
+
+
+def plan_for(shares, paces, split=CHEAP, held=()):
+    held = dict(enumerate(map(frozenset, held)))
+    members = [member(i, shares, pace=p, split=split, held=held.get(i, frozenset())) for i, p in enumerate(paces)]
+    return first_plan(members, shares)
+
+
+def counts(plan):
+    return sorted(map(len, plan.assignment.values()))
+
+
+@pytest.mark.parametrize(
+    ("shares", "paces", "expected"),
+    [
+        (Shares(8, 1, 4), [SECOND] * 7, [4, 4, 4, 5, 5, 5, 5]),  # a missing host
+        (Shares(1, 1, 16), [SECOND, 0, 0, 0], [4, 4, 4, 4]),  # more hosts than shares, which haven't had work yet
+        (Shares(2, 1, 6), [SECOND, 2 * SECOND], [4, 8]),  # a slow host
+    ],
+)
+def test_groups_get_microbatches_by_their_pace(shares, paces, expected):
+    plan = plan_for(shares, paces)
+    assert plan.is_split and counts(plan) == expected
+
+
+def test_the_survivors_keep_their_shares_and_divide_only_the_missing_one():
+    by = plan_for(Shares(8, 1, 4), [SECOND] * 7).assignment
+    assert all(any({*range(first, first + 4)} <= own for first in range(0, 32, 4)) for own in by.values())
+
+
+@pytest.mark.parametrize("size", [2, 4, 64])
+def test_a_step_with_a_group_for_each_share_is_not_split_because_of_timing_noise(size):
+    plan = plan_for(Shares(4, 1, size), [SECOND + i * SECOND // 40 for i in range(4)])
+    assert not plan.is_split and counts(plan) == [size] * 4
+
+
+@pytest.mark.parametrize(
+    "split",
+    [SplitInfo(2 * SECOND, 100), SplitInfo(1000, 3), None],
+    ids=["a slow link", "too little memory", "several ranks"],
+)
+def test_shares_stay_whole_without_a_notice_if_pieces_do_not_help(split):
+    plan = plan_for(Shares(1, 1, 8), [SECOND] * 2, split)
+    assert counts(plan) == [0, 8] and not (plan.is_split or plan.split_obstacle or plan.checks_order)
+
+
+def test_the_first_step_is_whole_because_no_pace_is_known():
+    assert counts(plan_for(Shares(1, 1, 8), [0, 0])) == [0, 8]
+
+
+def test_one_groups_obstacle_keeps_the_shares_whole_and_is_named_only_if_it_costs_time():
+    def plan(shares):
+        splits = [CHEAP, replace(CHEAP, obstacle="it adds twice")]
+        return first_plan([member(i, shares, pace=SECOND, split=split) for i, split in enumerate(splits)], shares)
+
+    assert (counts(plan(Shares(1, 1, 8))), plan(Shares(1, 1, 8)).split_obstacle) == ([0, 8], "it adds twice")
+    assert not plan(Shares(2, 1, 8)).split_obstacle
+
+
+def test_a_program_is_checked_before_its_first_split_and_only_then():
+    unchecked, shares = replace(CHEAP, is_checked=False), Shares(1, 1, 8)
+    plan = plan_for(shares, [SECOND] * 2, unchecked)
+    assert plan.checks_order and counts(plan) == [0, 8]
+    assert not plan_for(Shares(2, 1, 8), [SECOND] * 2, unchecked).checks_order
+    restarted = [member(0, shares, pace=SECOND, split=unchecked), member(1, shares, pace=SECOND, split=CHEAP)]
+    assert first_plan(restarted, shares).is_split
+
+
+def test_pieces_are_kept_after_a_failure_unless_shares_must_be_whole():
+    shares, held = Shares(1, 1, 9), [range(3), range(6, 9)]
+    plan = plan_for(shares, [SECOND] * 2, held=held)
+    assert not plan.drop and all({*own} <= plan.assignment[f"g{i}:a"] for i, own in enumerate(held))
+    plan = plan_for(shares, [SECOND] * 2, replace(CHEAP, obstacle="it adds twice"), held)
+    assert plan.drop and counts(plan) == [0, 9]
+
+
+@given(st.integers(1, 5), st.integers(1, 5), any_paces, st.integers(0, 3), st.integers(0, 50), st.data())
+def test_each_microbatch_is_assigned_once_and_no_group_takes_longer_than_with_whole_shares(
+    terms, size, paces, validation_units, piece_us, data
+):
+    units = terms * size
+    owners = data.draw(st.dictionaries(st.integers(0, units - 1), st.sampled_from([*paces])))
+    claims = {name: frozenset(unit for unit in owners if owners[unit] == name) for name in paces}
+    whole, found = (
+        divide_step(units, claims, paces, validation_units, size, [info]) for info in (None, SplitInfo(piece_us, 100))
+    )
+    assert sorted(unit for own in found.assignment.values() for unit in own) == [*range(units + validation_units)]
+    assert all(held == claims[name] and held <= found.assignment[name] for name, held in found.accepted.items())
+    assert found.is_split or found == whole
+    if all(paces.values()):
+        seconds = [
+            max(len(own - each.accepted.get(name, frozenset())) * paces[name] for name, own in each.assignment.items())
+            for each in (found, whole)
+        ]
+        assert seconds[0] <= seconds[1]
