@@ -31,8 +31,9 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
+from processes import TORCHFT_HEARTBEAT_TIMEOUT_MS, free_port, lighthouse_command
 from step import BackgroundLoadMeter, Workload, start, start_process
-from torchtitan_peer import Peer, add_peer_arguments, free_port, read_step_log, require_peer
+from torchtitan_peer import Peer, add_peer_arguments, read_step_log, require_peer
 from turns import TimedTrainer, interleave_steps
 
 from outlast.events import EventTail
@@ -83,7 +84,7 @@ def start_outlast(name: str, work: Workload, directory: Path, peer: Peer | None 
 def start_peer(name: str, work: Workload, directory: Path, peer: Peer) -> TimedTrainer:
     """Start one of torchtitan's trainers. Only steps in which all groups participate are timed."""
     port, groups = free_port(), work.groups if work.mode == "ft" else 1
-    commands = [peer.lighthouse_command(port)] if work.mode == "ft" else []
+    commands = [lighthouse_command("torchft", port, TORCHFT_HEARTBEAT_TIMEOUT_MS)] if work.mode == "ft" else []
     commands += [peer.train_command(directory, group, work.ranks) for group in range(groups)]
     processes = [start_process(command, directory, peer.env(work, port)) for command in commands]
     num_read = 0

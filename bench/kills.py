@@ -1,39 +1,55 @@
 """Apply the same kill schedule to outlast and to torchtitan with torchft, on CPU.
 
     bench/peer/setup                                          # once: installs torchtitan and torchft
-    python bench/kills.py [--kills 8] [--every 15]
+    python bench/kills.py [--rounds 5] [--kills 8] [--every 15] [--jobs outlast torchft]     # about an hour
 
 Each job trains the same model on the same number of groups: first undisturbed, and then with a SIGKILL of a random
-group every --every seconds. The group's launcher restarts it immediately. torchtitan runs twice, on outlast and on
-torchft, with the same config, torchft's lighthouse and one torchrun per group, where a restart repeats all imports.
-The built-in trainer runs under `outlast launch`, which forks a replacement, so it isn't comparable with those.
-Prints one JSON line with these values for each job:
+group every --every seconds. The group's launcher restarts it immediately. The jobs are:
 
-    goodput       committed sequences per second with kills, relative to `calm`
+    outlast         torchtitan on outlast, with outlast's lighthouse and its heartbeat timeout of 0.5 s
+    torchft         torchtitan on torchft, with torchft's lighthouse and its heartbeat timeout of 5 s
+    torchft-500ms   the same, with the heartbeat timeout lowered to outlast's
+    built-in        the built-in trainer under `outlast launch`
+
+The first three have the same config and one torchrun per group, where a restart repeats all imports. `outlast launch`
+forks a replacement instead, so the last job isn't comparable with them.
+
+A round runs every job once, in new processes and with the same victims. Each round starts with another job, and has
+other victims. Prints each run's values to stderr, and then one JSON line with these values for each job:
+
+    goodput       rate / calm
+    rate          committed sequences per second with kills
     calm          committed sequences per second without kills
     longest_gap   longest time between commits with kills, in seconds
-    agree         whether the groups' weights match at the end, according to the job's own logs
+    kills         number of kills; fewer than --kills if a victim had no process
+    agree         number of rounds in which the groups' weights match at the end, according to the job's own logs
+
+All but `agree` have the `median`, `min` and `max` of the rounds.
 """
 
 import argparse
 import json
-import os
 import random
-import shutil
-import signal
-import subprocess
+import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
 
+import psutil
+from processes import (
+    OUTLAST_HEARTBEAT_TIMEOUT_MS,
+    TORCHFT_HEARTBEAT_TIMEOUT_MS,
+    results_directory,
+    start_lighthouse,
+    start_process,
+)
 from step import Workload, make_corpus, settings
-from torchtitan_peer import Peer, add_peer_arguments, free_port, read_step_log, require_peer
+from torchtitan_peer import Peer, read_step_log, require_peer
 
 from outlast.audit import audit
 from outlast.events import read_events
@@ -41,13 +57,25 @@ from outlast.events import read_events
 POLL_INTERVAL_S = 0.2
 START_TIMEOUT_S = 180.0
 WORKLOAD = Workload(mode="ft", accumulation="exact", dim=128, layers=4, steps=100_000)
+WARM_UP_STEPS = 5
+TORCHTITAN_JOBS = {
+    "outlast": ("outlast", OUTLAST_HEARTBEAT_TIMEOUT_MS),
+    "torchft": ("torchft", TORCHFT_HEARTBEAT_TIMEOUT_MS),
+    "torchft-500ms": ("torchft", OUTLAST_HEARTBEAT_TIMEOUT_MS),
+}
+"""The system of each job that runs torchtitan, and its lighthouse's heartbeat timeout."""
+JOBS = (*TORCHTITAN_JOBS, "built-in")
 
 
 class Job(Protocol):
     """A running training job."""
 
-    def pid(self, group: int) -> int:
-        """Return the process id of the group's trainer, or 0 if there is none."""
+    def trainer(self, group: int) -> psutil.Process | None:
+        """Return the process of the group's trainer, if there is one."""
+        ...
+
+    def has_committed(self, group: int) -> bool:
+        """Return whether the group has completed a step."""
         ...
 
     def commits(self) -> list[tuple[float, int]]:
@@ -59,15 +87,25 @@ class Job(Protocol):
         ...
 
 
+def torchrun_worker(torchrun_pid: int) -> psutil.Process | None:
+    """Return the only worker of a torchrun, even if the worker hasn't finished its imports."""
+    return next(iter(psutil.Process(torchrun_pid).children()), None)
+
+
 class OutlastJob:
-    """A job that outlast runs in `run_dir`, with `batch` sequences per step."""
+    """A job that outlast runs in `run_dir`, with `batch` sequences per step, and with or without torchrun."""
 
-    def __init__(self, run_dir: Path, batch: int) -> None:
-        self.run_dir, self.batch = run_dir, batch
+    def __init__(self, run_dir: Path, batch: int, torchrun_pids: Sequence[int] = ()) -> None:
+        self.run_dir, self.batch, self.torchrun_pids = run_dir, batch, torchrun_pids
 
-    def pid(self, group: int) -> int:
+    def trainer(self, group: int) -> psutil.Process | None:
+        if self.torchrun_pids:
+            return torchrun_worker(self.torchrun_pids[group])
         events = [e for e in read_events(self.run_dir) if e.get("group") == group and e["kind"] in ("start", "died")]
-        return events[-1].get("pid", 0) if events else 0
+        return psutil.Process(events[-1]["pid"]) if events[-1]["kind"] == "start" else None
+
+    def has_committed(self, group: int) -> bool:
+        return any(e["kind"] == "commit" and e.get("group") == group for e in read_events(self.run_dir))
 
     def commits(self) -> list[tuple[float, int]]:
         first: dict[int, tuple[float, int]] = {}
@@ -83,33 +121,39 @@ class OutlastJob:
 def start_built_in(work: Workload, directory: Path, stack: ExitStack) -> OutlastJob:
     """Start the built-in trainer with `outlast launch`."""
     make_corpus(directory, work.vocab)
-    job = OutlastJob(directory / "built-in", work.batch * work.groups)
+    job = OutlastJob(directory / "run", work.batch * work.groups)
     command = [sys.executable, "-m", "outlast.cli", "launch", f"--groups={work.groups}", f"--run-dir={job.run_dir}"]
     command += settings(work, directory / "corpus")
     command += ["--metrics.digest_every=1", "--fault_tolerance.min_replica_size=1"]
-    _start(command, directory / "built-in.log", {}, stack)
+    start_process(command, directory / "launch.log", {}, stack)
     return job
 
 
-def start_torchtitan(work: Workload, directory: Path, stack: ExitStack, peer: Peer, on_outlast: bool) -> Job:
-    """Start torchft's lighthouse, and one torchrun per group that restarts torchtitan's trainer."""
-    run_dir, port = directory / ("outlast" if on_outlast else "torchft"), free_port()
-    _start(peer.lighthouse_command(port), run_dir.with_suffix(".lighthouse.log"), {}, stack)
+def start_torchtitan(name: str, work: Workload, directory: Path, stack: ExitStack, peer: Peer) -> Job:
+    """Start a job's lighthouse, and one torchrun per group that restarts torchtitan's trainer."""
+    system, heartbeat_timeout_ms = TORCHTITAN_JOBS[name]
+    port = start_lighthouse(system, heartbeat_timeout_ms, directory, stack)
+    run_dir = directory / "run"
+    torchrun_pids: list[int] = []
     for group in range(work.groups):
-        command = peer.train_command(run_dir, group, max_restarts=1000, on_outlast=on_outlast)
-        _start(command, run_dir.with_suffix(f".g{group}.log"), peer.env(work, port), stack)
-    return OutlastJob(run_dir, work.batch * work.groups) if on_outlast else TorchftJob(run_dir, work.batch)
+        command = peer.train_command(run_dir, group, max_restarts=1000, on_outlast=system == "outlast")
+        torchrun_pids.append(start_process(command, directory / f"g{group}.log", peer.env(work, port), stack))
+    if system == "outlast":
+        return OutlastJob(run_dir, work.batch * work.groups, torchrun_pids)
+    return TorchftJob(run_dir, work.batch, torchrun_pids)
 
 
 class TorchftJob:
     """A job that torchtitan runs on torchft in `run_dir`, with `batch` sequences per group and step."""
 
-    def __init__(self, run_dir: Path, batch: int) -> None:
-        self.run_dir, self.batch = run_dir, batch
+    def __init__(self, run_dir: Path, batch: int, torchrun_pids: Sequence[int]) -> None:
+        self.run_dir, self.batch, self.torchrun_pids = run_dir, batch, torchrun_pids
 
-    def pid(self, group: int) -> int:
-        records = read_step_log(self.run_dir, group)
-        return records[-1]["pid"] if records else 0
+    def trainer(self, group: int) -> psutil.Process | None:
+        return torchrun_worker(self.torchrun_pids[group])
+
+    def has_committed(self, group: int) -> bool:
+        return any(record.get("step") for record in read_step_log(self.run_dir, group))
 
     def commits(self) -> list[tuple[float, int]]:
         out = [(0.0, 0)]
@@ -128,82 +172,115 @@ class TorchftJob:
         return len(set(checksums[last].values())) == 1
 
 
-def _start(command: Sequence[str], log: Path, env: dict[str, str], stack: ExitStack) -> None:
-    with log.open("wb") as out:
-        process = subprocess.Popen(command, stdout=out, stderr=out, cwd=log.parent, env=os.environ | env)
+def warm_up(job: Job, num_groups: int) -> None:
+    """Wait until all groups train, and then for a few more steps.
 
-    def terminate() -> None:
-        process.terminate()
-        try:
-            process.wait(30)
-        except subprocess.TimeoutExpired:
-            process.kill()
+    Raises:
+        TimeoutError: That takes too long.
+    """
+    deadline = time.monotonic() + START_TIMEOUT_S
 
-    stack.callback(terminate)
-
-
-def measure(job: Job, args: argparse.Namespace) -> dict[str, Any]:
-    """Measure the job's rate without kills, and then with them."""
-    rng, deadline = random.Random(args.seed), time.monotonic() + START_TIMEOUT_S
-    while len(job.commits()) < 5 or not all(job.pid(group) for group in range(args.groups)):
+    def pause() -> None:
         if time.monotonic() > deadline:
-            raise SystemExit(
-                f"bench/kills.py: fewer than 5 steps after {START_TIMEOUT_S:g} s; pass --folder to keep the logs"
-            )
+            raise TimeoutError(f"the groups haven't trained {WARM_UP_STEPS} steps after {START_TIMEOUT_S:g} s")
         time.sleep(POLL_INTERVAL_S)
+
+    while not all(job.has_committed(group) for group in range(num_groups)):
+        pause()
+    num_commits = len(job.commits())
+    while len(job.commits()) < num_commits + WARM_UP_STEPS:
+        pause()
+
+
+def commit_rate(commits: Sequence[tuple[float, int]], start: float, end: float) -> float:
+    """Return the sequences per second that were committed between two times."""
+    before, after = (max((done for t, done in commits if t <= limit), default=0) for limit in (start, end))
+    return (after - before) / (end - start)
+
+
+def measure(job: Job, args: argparse.Namespace, seed: int) -> dict[str, float]:
+    """Measure the job's rate without kills, and then with them.
+
+    Raises:
+        TimeoutError: The job doesn't train without kills.
+    """
+    warm_up(job, args.groups)
     started_at = time.time()
     time.sleep(args.calm)
-    first_kill_at, kills = time.time(), 0
+    rng, first_kill_at, kills = random.Random(seed), time.time(), 0
     for number in range(args.kills):
-        victim = job.pid(rng.randrange(args.groups))
-        try:
-            os.kill(victim, signal.SIGKILL) if victim else None
-            kills += bool(victim)
-        except ProcessLookupError:
-            pass  # not yet restarted after the previous kill
+        with suppress(psutil.NoSuchProcess):
+            if victim := job.trainer(rng.randrange(args.groups)):
+                victim.kill()
+                kills += 1
         time.sleep(max(0.0, first_kill_at + (number + 1) * args.every - time.time()))
     end = time.time()
     commits = job.commits()
-
-    def rate(since: float, to: float) -> float:
-        in_window = [done for t, done in commits if since <= t <= to]
-        return (in_window[-1] - in_window[0]) / (to - since) if in_window else 0.0
-
+    calm, rate = commit_rate(commits, started_at, first_kill_at), commit_rate(commits, first_kill_at, end)
+    if not calm:
+        raise TimeoutError(f"no step was committed in the {args.calm:g} s before the first kill")
     times = [first_kill_at, *(t for t, _ in commits if first_kill_at < t < end), end]
-    calm = rate(started_at, first_kill_at)
-    result = {"goodput": rate(first_kill_at, end) / calm, "calm": calm}
-    result["longest_gap"] = max(b - a for a, b in pairwise(times))
-    return {k: round(v, 2) for k, v in result.items()} | {"agree": job.agree(), "kills": kills}
+    return {
+        "goodput": round(rate / calm, 3),
+        "rate": round(rate, 2),
+        "calm": round(calm, 2),
+        "longest_gap": round(max(after - before for before, after in pairwise(times)), 2),
+        "kills": kills,
+        "agree": job.agree(),
+    }
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser("bench/kills.py", description=(__doc__ or "").split("\n")[0])
-    add_peer_arguments(parser)
+def summarize(rounds: Sequence[dict[str, float]]) -> dict[str, Any]:
+    """Return the median and the spread of each of a job's values, and the number of rounds in which it agreed."""
+    summary: dict[str, Any] = {}
+    for key in ("goodput", "rate", "calm", "longest_gap", "kills"):
+        values = [result[key] for result in rounds]
+        summary[key] = {"median": round(statistics.median(values), 3), "min": min(values), "max": max(values)}
+    return summary | {"agree": sum(result["agree"] for result in rounds)}
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(
+        "bench/kills.py", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=JOBS)
+    parser.add_argument("--rounds", type=int, default=5, help="number of runs of each job")
     parser.add_argument("--groups", type=int, default=2, help="number of replica groups")
-    parser.add_argument("--kills", type=int, default=8, help="number of kills")
+    parser.add_argument("--kills", type=int, default=8, help="number of kills in a run")
     parser.add_argument("--every", type=float, default=15.0, help="seconds between kills")
     parser.add_argument("--calm", type=float, default=20.0, help="seconds before the first kill")
     parser.add_argument("--seed", type=int, default=0, help="random seed for choosing the victims")
     parser.add_argument("--folder", type=Path, help="keep the runs and logs here (default: a temporary directory)")
     args = parser.parse_args()
+    if min(args.rounds, args.groups, args.kills, args.every, args.calm) <= 0:
+        parser.error("a count or time is 0 or negative: expected positive values")
     work = replace(WORKLOAD, groups=args.groups)
-    result: dict[str, Any] = {"bench": "kills"}
-    peer = None if args.skip_peer else require_peer(parser)
-    with tempfile.TemporaryDirectory(prefix="outlast-kills-") as temporary:
-        directory = (args.folder or Path(temporary)).absolute()
-        for old in (directory / "built-in", directory / "outlast", directory / "torchft"):
-            shutil.rmtree(old, ignore_errors=True)
-        directory.mkdir(parents=True, exist_ok=True)
-        with ExitStack() as stack:
-            result["built-in trainer"] = measure(start_built_in(work, directory, stack), args)
-        for name in ("outlast", "torchft"):
-            if peer:
-                with ExitStack() as stack:
-                    job = start_torchtitan(work, directory, stack, peer, on_outlast=name == "outlast")
-                    result[f"torchtitan on {name}"] = measure(job, args)
-    print(json.dumps(result | {"groups": args.groups, "every": args.every}))
-    return 0
+    results: dict[str, list[dict[str, float]]] = {name: [] for name in args.jobs}
+    names = list(results)
+    peer = require_peer(parser) if TORCHTITAN_JOBS.keys() & names else None
+    with results_directory(args.folder, "kills") as parent:
+        for number in range(args.rounds):
+            first = number % len(names)
+            for name in names[first:] + names[:first]:
+                directory = parent / f"{name}.{number}"
+                directory.mkdir()
+                try:
+                    with ExitStack() as stack:
+                        if peer and name in TORCHTITAN_JOBS:
+                            job = start_torchtitan(name, work, directory, stack, peer)
+                        else:
+                            job = start_built_in(work, directory, stack)
+                        result = measure(job, args, args.seed + number)
+                except TimeoutError as e:
+                    sys.exit(f"bench/kills.py: {name}: {e}; pass --folder to keep the logs")
+                results[name].append(result)
+                print(f"round {number + 1}, {name}: {json.dumps(result)}", file=sys.stderr)
+    summaries = {name: summarize(rounds) for name, rounds in results.items()}
+    print(
+        json.dumps({"bench": "kills", **summaries, "rounds": args.rounds, "groups": args.groups, "every": args.every})
+    )
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

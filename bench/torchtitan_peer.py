@@ -3,7 +3,6 @@
 import argparse
 import json
 import os
-import socket
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -30,11 +29,6 @@ class Peer:
 
     adapter_dir: Path
     python: Path
-
-    def lighthouse_command(self, port: int) -> list[str]:
-        """Return the command that starts torchft's lighthouse."""
-        flags = ["--min_replicas=1", "--quorum_tick_ms=100", "--join_timeout_ms=10000", f"--bind=127.0.0.1:{port}"]
-        return [str(self.python.parent / "torchft_lighthouse"), *flags]
 
     def train_command(
         self, directory: Path, group: int = 0, ranks: int = 1, max_restarts: int = 0, on_outlast: bool = False
@@ -88,9 +82,3 @@ def read_step_log(directory: Path, group: int | str = "*") -> list[dict[str, Any
     for file in (directory / "steps").glob(f"g{group}.*.jsonl"):
         records += map(json.loads, file.read_text().split("\n")[:-1])  # the last line may be incomplete
     return sorted(records, key=lambda record: record["t"])
-
-
-def free_port() -> int:
-    """Return a loopback port that is currently unused."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
