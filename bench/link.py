@@ -4,6 +4,8 @@
     python bench/link.py --microbatches 1 --variants exact --steps 5        # one measurement, in about 30 s
     python bench/link.py --rtt-ms 30 --layer-size 4096 --compute-s 0.3 --microbatches 1 --steps 30     # latency
     python bench/link.py --mbit 2000 --flow-mbit 250 --connections 1 8 --microbatches 1    # a limit per connection
+    python bench/link.py --mbit 1000 --layer-size 16777216 --microbatches 6 --compute-s 6 --slowdown 2 \\
+        --variants data-parallel whole-shares        # a gradient of 1 GB and a straggler, in about 5 minutes
 
 Two groups train in network namespaces of their own, which needs root privileges and iproute2. The model's layers sleep
 instead of computing, a third of the time in the forward pass and the rest in the backward pass, so the result doesn't
@@ -11,6 +13,7 @@ depend on this host's compute speed. Each microbatch has its own normally distri
 
     ddp              DistributedDataParallel over Gloo
     data-parallel    `outlast.run` without options, launched with `--data-parallel 2`
+    whole-shares     the same, with an empty gradient hook, which keeps outlast from splitting a share between groups
     exact            `outlast.run` with exact accumulation and `accumulate_in_backward=True`
     exact-deferred   `outlast.run` without options: gradients are freed only after each microbatch
 
@@ -51,7 +54,9 @@ from outlast.replication.transport import cross_group
 from outlast.utils.memory import retain_freed_memory
 from outlast.utils.safe_stdout import fast_exit
 
-VARIANTS = ("ddp", "data-parallel", "exact", "exact-deferred")
+VARIANTS = ("ddp", "data-parallel", "whole-shares", "exact", "exact-deferred")
+DEFAULT_VARIANTS = ("ddp", "data-parallel", "exact", "exact-deferred")
+DATA_PARALLEL_VARIANTS = ("data-parallel", "whole-shares")
 GROUPS = 2
 WARM_UP_STEPS = 2
 GRADIENT_SCALE = 1e-3
@@ -71,6 +76,7 @@ class Setting:
     layers: int
     layer_size: int
     compute_s: float
+    slowdown: float
     steps: int
     dtype: str
 
@@ -78,6 +84,10 @@ class Setting:
     def parameters(self) -> int:
         """The size of the model."""
         return self.layers * self.layer_size
+
+    def microbatch_s(self, rank: int) -> float:
+        """Return how long a microbatch takes in one of the two processes."""
+        return self.compute_s / self.microbatches * (self.slowdown if rank else 1)
 
 
 class SleepingLayer(torch.autograd.Function):
@@ -104,21 +114,20 @@ class SleepingModel(nn.Module):
     are summed for an element are still independent, which matters to lossless compression.
     """
 
-    def __init__(self, layers: int, layer_size: int, microbatch_s: float, dtype: torch.dtype) -> None:
+    def __init__(self, layers: int, layer_size: int, dtype: torch.dtype) -> None:
         super().__init__()
         self.weights = nn.ParameterList(
             torch.zeros(layer_size, dtype=dtype).view(-1, math.gcd(layer_size, 2048)) for _ in range(layers)
         )
         self.noise = GRADIENT_SCALE * torch.randn(2 * layer_size, generator=torch.Generator().manual_seed(0)).to(dtype)
-        self.layer_s = microbatch_s / layers
 
-    def forward(self, number: int) -> Tensor:
+    def forward(self, number: int, duration_s: float) -> Tensor:
         """Return the loss of a microbatch, numbered from the start of the run."""
         loss: Any = torch.ones(())
         for index, weight in enumerate(self.weights, number * len(self.weights)):
             offset = index * STRIDE % weight.numel()
             gradient = self.noise[offset : offset + weight.numel()].view_as(weight)
-            loss = SleepingLayer.apply(loss, weight, gradient, self.layer_s)
+            loss = SleepingLayer.apply(loss, weight, gradient, duration_s / len(self.weights))
         return loss
 
 
@@ -129,17 +138,26 @@ def train_ddp(setting: Setting, model: nn.Module, update: Callable[[], None], ra
     for step in range(setting.steps):
         for index in range(setting.microbatches):
             with ddp.no_sync() if index < setting.microbatches - 1 else nullcontext():
-                (ddp((step * GROUPS + rank) * setting.microbatches + index) / setting.microbatches).backward()
+                number = (step * GROUPS + rank) * setting.microbatches + index
+                (ddp(number, setting.microbatch_s(rank)) / setting.microbatches).backward()
         update()
     torch.distributed.barrier()
     fast_exit(0)  # destroying DDP's process group right after a collective can hang
 
 
 def train_outlast(
-    setting: Setting, model: nn.Module, optimizer: torch.optim.Optimizer, update: Callable[[], None], directory: Path
+    setting: Setting,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    update: Callable[[], None],
+    rank: int,
+    directory: Path,
 ) -> None:
     """Train as one replica group."""
-    microbatches = setting.microbatches * (1 if setting.variant == "data-parallel" else GROUPS)  # that flag multiplies
+    is_data_parallel = setting.variant in DATA_PARALLEL_VARIANTS
+    microbatches = setting.microbatches * (1 if is_data_parallel else GROUPS)  # that flag multiplies
+    if setting.variant == "whole-shares":
+        next(model.parameters()).register_post_accumulate_grad_hook(lambda _: None)
     cross_group.CONNECTIONS = setting.connections
     if setting.flow_mbit:  # a small host can't fill a cloud's link, so this one is scaled down from 5 Gbit/s per flow
         cross_group.FAST_RATE *= min(1, setting.flow_mbit / 5000)
@@ -148,7 +166,7 @@ def train_outlast(
     with outlast.run(run_dir, model, optimizer, steps=setting.steps, microbatches=microbatches, **options) as run:
         for step in run:
             for microbatch in step:
-                (model(microbatch.number) / microbatches).backward()
+                (model(microbatch.number, setting.microbatch_s(rank)) / microbatches).backward()
             update()
 
 
@@ -157,7 +175,7 @@ def train(setting: Setting, rank: int, interface: str, directory: Path) -> None:
     torch.set_num_threads(1)
     retain_freed_memory()  # outlast does this anyway, and it helps DDP too
     dtype = getattr(torch, setting.dtype)
-    model = SleepingModel(setting.layers, setting.layer_size, setting.compute_s / setting.microbatches, dtype)
+    model = SleepingModel(setting.layers, setting.layer_size, dtype)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 
     def update() -> None:
@@ -173,7 +191,7 @@ def train(setting: Setting, rank: int, interface: str, directory: Path) -> None:
     if setting.variant == "ddp":
         train_ddp(setting, model, update, rank, directory)
     else:
-        train_outlast(setting, model, optimizer, update, directory)
+        train_outlast(setting, model, optimizer, update, rank, directory)
 
 
 @contextmanager
@@ -205,7 +223,7 @@ def run_groups(setting: Setting) -> list[dict[str, Any]]:
                 if setting.variant != "ddp":
                     flags = f"enable replica_id={rank} min_replica_size={GROUPS} detection=wan interface={interface}"
                     flags = [f"--fault_tolerance.{f}" for f in (*flags.split(), f"lighthouse=http://{lighthouse}")]
-                    flags += [f"--data-parallel={GROUPS}"] * (setting.variant == "data-parallel")
+                    flags += [f"--data-parallel={GROUPS}"] * (setting.variant in DATA_PARALLEL_VARIANTS)
                     args = ["-m", "outlast.script", __file__, *flags, "--checkpoint.enable=false", "--"]
                 worker = json.dumps([asdict(setting), rank, interface, directory])
                 children.append(stack.enter_context(python_in(name, [*args, f"--worker={worker}"], env)))
@@ -216,7 +234,7 @@ def run_groups(setting: Setting) -> list[dict[str, Any]]:
 def wait_for(children: Sequence[subprocess.Popen[bytes]], setting: Setting) -> None:
     """Wait until all processes have succeeded, and exit if one fails or they take far too long."""
     limit_s = 120 + 5 * setting.steps * (
-        setting.compute_s + 64 * setting.parameters / (1e6 * (setting.flow_mbit or setting.mbit))
+        setting.compute_s * setting.slowdown + 64 * setting.parameters / (1e6 * (setting.flow_mbit or setting.mbit))
     )
     deadline = time.monotonic() + limit_s
     while (codes := [child.poll() for child in children]) != [0] * len(children):
@@ -267,13 +285,14 @@ def summarize(setting: Setting, measured: Measurement, ddp: Measurement | None) 
         "rtt_ms": setting.rtt_ms,
         "parameters": setting.parameters,
         "compute_s": setting.compute_s,
+        "slowdown": setting.slowdown,
     }
 
 
 def main() -> None:
     """Run the benchmark, or act as one of its training processes."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS, help="ratios need ddp")
+    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=DEFAULT_VARIANTS, help="ratios need ddp")
     parser.add_argument("--microbatches", nargs="+", type=int, default=[1, 4], help="per group and step")
     parser.add_argument("--mbit", type=int, default=500, help="the link's rate in each direction, in Mbit/s")
     parser.add_argument("--flow-mbit", type=int, default=0, help="a lower limit for each TCP connection")
@@ -282,6 +301,7 @@ def main() -> None:
     parser.add_argument("--layers", type=int, default=16, help="number of layers")
     parser.add_argument("--layer-size", type=int, default=2**21, help="parameters per layer")
     parser.add_argument("--compute-s", type=float, default=3.0, help="a group's forward and backward time per step")
+    parser.add_argument("--slowdown", type=float, default=1.0, help="multiplies the second group's --compute-s")
     parser.add_argument("--steps", type=int, default=7, help=f"number of steps, including {WARM_UP_STEPS} to warm up")
     parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32", help="of weights and gradients")
     parser.add_argument("--worker", type=json.loads, help=argparse.SUPPRESS)
@@ -301,6 +321,7 @@ def main() -> None:
             args.layers,
             args.layer_size,
             args.compute_s,
+            args.slowdown,
         )
         <= 0
     ):
@@ -313,6 +334,7 @@ def main() -> None:
         args.layers,
         args.layer_size,
         args.compute_s,
+        args.slowdown,
         args.steps,
         args.dtype,
     )
