@@ -1,8 +1,9 @@
-"""Smoke tests of the benchmarks that compare outlast with DistributedDataParallel. They assert no speeds."""
+"""Smoke tests of the benchmarks that start real runs. They assert no speeds."""
 
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from paths import ROOT
@@ -32,10 +33,27 @@ def test_the_overhead_benchmark_measures_all_processes() -> None:
     assert all(result[name][key] > 0 for name in ("ddp", "data_parallel", "exact") for key in ("overhead_ms", "cpu_ms"))
 
 
-def test_the_missing_group_benchmark_runs_with_and_without_a_spare() -> None:
+def test_the_missing_group_benchmark_runs_both_variants() -> None:
     results = run_benchmark("missing.py", "--groups=2", "--microbatches=1", "--microbatch-s=0.2")
-    assert [result["spares"] for result in results] == [0, 1] * 2
-    assert min(results[0]["after_s"], results[2]["after_s"]) >= 0.4, "one group computes both microbatches"
+    assert [result["variant"] for result in results] == ["data-parallel", "exact"]
+    assert min(result["after_s"] for result in results) >= 0.4, "one group computes both microbatches"
+
+
+def test_the_speedup_benchmark_ends_with_the_weights_of_one_group() -> None:
+    sizes = ["--data-parallel=2", "--microbatches=2", "--microbatch-s=0.1", "--steps=6"]
+    (result,) = run_benchmark("speedup.py", *sizes, "--speeds", "1", "0.5")
+    assert result["same_weights"] and result["one_s"] >= 0.4
+
+
+def test_the_preemption_benchmark_changes_only_the_weights_of_torchft(tmp_path: Path) -> None:
+    pytest.importorskip("torchft", reason="torchft isn't installed")
+    trace, plot = tmp_path / "trace.csv", tmp_path / "plot.png"
+    trace.write_text("0,add,a\n0,add,b\n60000,remove,b\n180000,add,c\n600000,remove,c\n")
+    sizes = ["--hosts=2", "--microbatches=2", "--microbatch-s=0.15", "--duration-s=10"]
+    (result,) = run_benchmark("preemptions.py", str(trace), *sizes, f"--plot={plot}")
+    assert result["compression"] == 60 and plot.exists()
+    assert result["outlast"]["same_weights"] and not result["torchft"]["same_weights"]
+    assert all(result[system]["samples"] > 0 for system in ("outlast", "torchft"))
 
 
 def test_the_rollout_benchmark_measures_all_variants() -> None:

@@ -1,0 +1,173 @@
+"""The training program of preemptions.py: one loop, written once for outlast and once for torchft."""
+
+import hashlib
+import json
+import os
+import sys
+import time
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+import torchft
+from torch import nn
+
+import outlast
+import outlast.script
+
+WIDTH = 64
+MAX_STEPS = 1_000_000
+"""More steps than a run reaches before the benchmark ends it."""
+CHECKPOINT_EVERY = 10
+"""Steps between checkpoints, from which a run resumes if it loses all hosts."""
+PROCESS_GROUP_TIMEOUT_IN_HEARTBEAT_TIMEOUTS = 20
+"""outlast's default, which torchft gets too. With its own default, a kill during a reconfiguration costs a minute."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """The settings that the hosts of a run share. `microbatches` is per host, and each microbatch has one sample."""
+
+    system: str
+    directory: str
+    num_hosts: int
+    microbatches: int
+    microbatch_s: float
+    heartbeat_timeout_ms: int
+    lighthouse_port: int = 0
+    num_initial_hosts: int = 0
+
+
+def log(job: Job, host: int, kind: str, **fields: Any) -> None:
+    """Append a record to the run's log. Its `kind` is "live", "ready" or "commit"."""
+    record = {"t": time.monotonic(), "host": host, "kind": kind, **fields}
+    with Path(job.directory, "log.jsonl").open("a") as file:
+        file.write(json.dumps(record) + "\n")
+
+
+def read_log(job: Job, kind: str) -> list[dict[str, Any]]:
+    """Return the run's records of one kind, in time order."""
+    lines = Path(job.directory, "log.jsonl").read_text().split("\n")[:-1]  # the last line may be incomplete
+    records = [record for record in map(json.loads, lines) if record["kind"] == kind]
+    return sorted(records, key=lambda record: record["t"])
+
+
+def log_commit(job: Job, host: int, model: nn.Linear, step: int, samples: int) -> None:
+    """Log a committed step, the number of samples up to it, and a hash of the weights after it."""
+    digest = hashlib.sha256(model.weight.detach().numpy().tobytes()).hexdigest()[:16]
+    log(job, host, "commit", step=step, samples=samples, digest=digest)
+
+
+def wait_for_initial_hosts(job: Job, host: int) -> None:
+    """Wait until all hosts that begin the run are ready to train, so that none misses the first step."""
+    log(job, host, "ready")
+    while len(read_log(job, "ready")) < job.num_initial_hosts:
+        time.sleep(0.05)
+
+
+def build_model() -> tuple[nn.Linear, torch.optim.Optimizer]:
+    """Return the model and its optimizer, which are the same on every host."""
+    torch.manual_seed(0)
+    model = nn.Linear(WIDTH, WIDTH, bias=False)
+    return model, torch.optim.AdamW(model.parameters())
+
+
+def compute_microbatch(job: Job, model: nn.Linear, number: int) -> None:
+    """Sleep, and add the gradient of a microbatch, numbered from the start of the run."""
+    time.sleep(job.microbatch_s)
+    inputs, targets = torch.randn(2, WIDTH, generator=torch.Generator().manual_seed(number))
+    (nn.functional.mse_loss(model(inputs), targets) / job.microbatches).backward()
+
+
+def train_outlast(job: Job, host: int) -> None:
+    """Train as one of outlast's replica groups."""
+    model, optimizer = build_model()
+    wait_for_initial_hosts(job, host)
+    with outlast.run(
+        Path(job.directory, "run"),
+        model,
+        optimizer,
+        steps=MAX_STEPS,
+        microbatches=job.microbatches,
+        checkpoint_every=CHECKPOINT_EVERY,
+    ) as run:
+        for step in run:
+            for microbatch in step:
+                compute_microbatch(job, model, microbatch.number)
+            optimizer.step()
+            optimizer.zero_grad()
+            log_commit(job, host, model, int(step), samples=int(step) * job.num_hosts * job.microbatches)
+
+
+def train_torchft(job: Job, host: int) -> None:
+    """Train as one of torchft's replica groups."""
+    model, optimizer = build_model()
+
+    def state_dict() -> dict[str, Any]:
+        return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+
+    def load_state_dict(state: dict[str, Any]) -> None:
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
+
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    timeout = timedelta(milliseconds=PROCESS_GROUP_TIMEOUT_IN_HEARTBEAT_TIMEOUTS * job.heartbeat_timeout_ms)
+    manager = torchft.Manager(
+        torchft.ProcessGroupGloo(timeout),
+        load_state_dict,
+        state_dict,
+        min_replica_size=1,
+        store_addr="127.0.0.1",
+        store_port=store.port,
+        replica_id=f"host{host}",
+        hostname="127.0.0.1",
+        init_sync=False,
+    )
+    checkpoint = Path(job.directory, "checkpoint.pt")
+    if checkpoint.exists():
+        saved = torch.load(checkpoint)
+        load_state_dict(saved)
+        manager.load_state_dict(saved["manager"])
+    wait_for_initial_hosts(job, host)
+    while manager.current_step() < MAX_STEPS:
+        first_number = (manager.current_step() * job.num_hosts + host) * job.microbatches
+        manager.start_quorum()
+        for number in range(first_number, first_number + job.microbatches):
+            compute_microbatch(job, model, number)
+        manager.allreduce(model.weight.grad).wait()
+        if manager.should_commit():
+            optimizer.step()
+            log_commit(job, host, model, manager.current_step(), samples=manager.batches_committed() * job.microbatches)
+            if manager.current_step() % CHECKPOINT_EVERY == 0 and manager.participating_rank() == 0:
+                unfinished = checkpoint.with_suffix(f".{host}.tmp")
+                torch.save(state_dict() | {"manager": manager.state_dict()}, unfinished)
+                unfinished.replace(checkpoint)
+        optimizer.zero_grad()
+
+
+def run_host(job: Job, host: int) -> None:
+    """Train as one host, in a process that has finished its imports."""
+    log(job, host, "live")
+    with Path(job.directory, f"host{host}.log").open("a") as output:
+        os.dup2(output.fileno(), sys.stdout.fileno())
+        os.dup2(output.fileno(), sys.stderr.fileno())
+    os.environ |= {
+        "RANK": "0",
+        "WORLD_SIZE": "1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "REPLICA_GROUP_ID": str(host),
+        "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{job.lighthouse_port}",
+    }
+    torch.set_num_threads(1)
+    if job.system == "torchft":
+        train_torchft(job, host)
+        return
+    flags = [f"--data-parallel={job.num_hosts}", f"--job.run_dir={job.directory}/run"]
+    flags += [f"--fault_tolerance.detection={job.heartbeat_timeout_ms / 1000}"]
+    sys.exit(outlast.script.main([__file__, *flags, "--", json.dumps(asdict(job))]))
+
+
+if __name__ == "__main__":  # as `outlast.script` runs this file
+    train_outlast(Job(**json.loads(sys.argv[1])), int(os.environ["REPLICA_GROUP_ID"]))
