@@ -46,28 +46,22 @@ spec:
       terminationGracePeriodSeconds: 40 # checkpoint.stop_grace_s plus a margin
       nodeSelector: # One node type: a pod whose CPU or GPU rounds differently is rejected.
         node.kubernetes.io/instance-type: g6.xlarge
-      initContainers:
-        # Example corpus: the image's Python standard library. Append paths to use your own text.
-        - name: prepare
-          image: outlast:0.3.0-cuda
-          imagePullPolicy: IfNotPresent
-          command: [outlast, prepare]
-          args: [--out, /scratch/corpus]
-          volumeMounts:
-            - { name: scratch, mountPath: /scratch }
       containers:
         - name: outlast
           image: outlast:0.3.0-cuda
           imagePullPolicy: IfNotPresent
           command: [outlast, launch]
           args:
-            - --config=laptop
-            - --data.path=/scratch/corpus
+            - -m # An example that is installed with outlast. Replace these two lines by your script.
+            - outlast.examples.images.train
+            - --data-parallel=4 # Sets the batch. Any number of pods trains the same weights.
             - --training.threads=2 # The CPU request. The default is the node's core count.
-            - --groups=1
             - --checkpoint.store=s3://bucket/first
             - --with-others
             # - --checkpoint.stop_grace_s=10 # On GKE's spot nodes, which give a pod only 15 s.
+            - -- # The script's own arguments follow.
+            - --images=30000
+            - --epochs=30
           workingDir: /scratch
           envFrom:
             - secretRef: { name: outlast }
@@ -78,7 +72,7 @@ spec:
             - { name: scratch, mountPath: /scratch }
             - { name: shm, mountPath: /dev/shm }
       volumes:
-        - name: scratch # The corpus and this pod's run directory.
+        - name: scratch # This pod's run directory and outputs.
           emptyDir: {}
         - name: shm # DataLoader workers and NCCL need more than a container's default 64 MB.
           emptyDir: { medium: Memory }

@@ -16,7 +16,6 @@ envs:
   STORE: null
   # The provider in `infra`, whose preemption notice the launcher polls: aws, gcp or azure.
   PROVIDER: aws
-  # The patch version is pinned because the example corpus is the source of this Python's standard library.
   PYTHON_VERSION: 3.12.16
   # Package index for torch only. If empty, pip's default index provides the CUDA build.
   TORCH_INDEX_URL: https://download.pytorch.org/whl/cpu
@@ -31,8 +30,7 @@ setup: |
   for name in configs docs examples; do [ -e "src/outlast/$name" ] || ln -s "../../$name" src/outlast/; done
   ~/outlast-env/bin/pip install -c constraints.txt --no-deps ${TORCH_INDEX_URL:+--index-url "$TORCH_INDEX_URL"} torch
   ~/outlast-env/bin/pip install -c constraints.txt ".[hf,s3]"
-  # Example corpus. Append paths to use your own text.
-  ~/outlast-env/bin/outlast prepare --out ~/corpus
 run: |
-  exec ~/outlast-env/bin/outlast launch --config laptop --data.path ~/corpus --groups 1 \
-    --checkpoint.store "$STORE" --with-others --preemption-notice "$PROVIDER"
+  # Replace the example, and its arguments after `--`, by your script. Any number of instances trains the same weights.
+  exec ~/outlast-env/bin/outlast launch -m outlast.examples.images.train --data-parallel 4 \
+    --checkpoint.store "$STORE" --with-others --preemption-notice "$PROVIDER" -- --images 30000 --epochs 30

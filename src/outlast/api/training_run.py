@@ -126,7 +126,9 @@ class Run:
         return self._engine.step
 
     def report_batch_size(self, microbatch_samples: int | None) -> None:
-        """Log the global batch size if the launcher has multiplied it, and warn if some groups have no work."""
+        """Record the global batch size, log it if the launcher has multiplied it, and warn if groups have no work."""
+        if microbatch_samples:
+            self._engine.events.emit("batch", step=self.step, global_batch_size=self.microbatches * microbatch_samples)
         if self.group == 0:
             workers = launch_context.num_groups * (1 if self._ranks.layout else self._ranks.size)
             epoch_steps = self._feed.epoch_steps if self._feed and self._loop.objects.schedulers() else 0

@@ -309,7 +309,7 @@ class ReplicatedCoordinator(Coordinator):
             engine.workload.prefetch(effect.units)
             plan.hashed_indices, plan.gradient_hashes = effect.hashed, {}
             engine.clear_gradients()  # a failed attempt may have left some
-            for task in self._splitting.compute_out_of_order(effect.units if effect.checks_order else (), plan):
+            for task in self._splitting.compute_out_of_order(effect, plan):
                 with self._timed(task, []):
                     yield task
             for index in effect.rechecks:

@@ -2,6 +2,7 @@
 
 import json
 import math
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -123,6 +124,7 @@ class QuorumClient:
         self._lighthouse, self._membership = lighthouse, links.membership
         self._heartbeat, self._timeouts, self._transport = heartbeat, timeouts, links.transport
         self._logged_step = -1
+        self._logged_hosts: dict[str, str] = {}
         self.requested_at = time.perf_counter()
 
     def request(self, effect: effects.RequestQuorum) -> QuorumResult | Failed:
@@ -135,6 +137,7 @@ class QuorumClient:
             data["gpu"] = gpu
         if (summary := workload.tracked_summary()) is not None:
             data["tracked"] = summary
+        data["host"] = socket.gethostname()
         effect = replace(effect, request=replace(own, data=data))
         with self._heartbeat.phase(timeouts.busy_member + timeouts.phase):
             wait_phase = partial(self._heartbeat.phase, timeouts.phase, timeouts.exchange)  # of the other ranks
@@ -155,6 +158,9 @@ class QuorumClient:
         self._membership.on_quorum(reply["created_ns"], peers)
         members = {p.name: [p.step, str(p.data.get("held", ""))] for p in answer.participants}
         fields = {"key": answer.key, "members": members, "seconds": seconds_since(self.requested_at)}
+        hosts = {p.name: str(p.data.get("host", "")) for p in answer.participants}
+        if hosts != self._logged_hosts:
+            fields["hosts"] = self._logged_hosts = hosts
         self._engine.events.emit("quorum", step=self._engine.step + 1, **fields)
         return answer
 

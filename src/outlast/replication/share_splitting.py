@@ -2,12 +2,13 @@
 
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.gradients.microbatch_stats import TOKENS
+from outlast.replication.protocol.effects import Compute
 from outlast.replication.protocol.quorum import Attempt
 from outlast.replication.protocol.splitting import SplitInfo
 from outlast.utils.memory import available_memory
@@ -37,6 +38,7 @@ class ShareSplitting:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._obstacle, self._has_logged = "", False
+        self._has_trained = False
         self._is_checked = not engine.workload.spec.is_user_program  # a trainer's microbatch gets only its samples
         self._loss_out_of_order: tuple[int, float] | None = None
         """The index and the loss of a microbatch that was computed before its predecessor, until they are compared."""
@@ -74,14 +76,17 @@ class ShareSplitting:
             engine.log(f"{WHOLE_SHARES} {plan.split_obstacle}; see `outlast docs costs`")
             engine.shares.keep_whole()
 
-    def compute_out_of_order(self, units: Sequence[int], plan: StepPlan) -> Iterator[Task]:
-        """Yield the second microbatch of a share, if `units` has one, as a trial before the first is computed.
+    def compute_out_of_order(self, effect: Compute, plan: StepPlan) -> Iterator[Task]:
+        """If the protocol asks for it, yield a share's second microbatch as a trial before the first is computed.
 
         A script may set a variable in a share's first microbatch and use it in the next. Another group would lack that
-        value, and the check of a process's first microbatch can't notice it. Call `compare_order` after `units`.
+        value, and the check of a process's first microbatch can't notice it. Only a process that has computed a share
+        before does this, so that such a variable exists. Call `compare_order` after the effect's microbatches.
         """
-        shares, self._loss_out_of_order = self._engine.workload.accumulator.shares, None
-        if shares is None or len(units) < 2 or self._engine.is_validation(units[1]):
+        units = [unit for unit in effect.units if not self._engine.is_validation(unit)]
+        had_trained, self._has_trained = self._has_trained, self._has_trained or bool(units)
+        self._loss_out_of_order = None
+        if not (effect.checks_order and units and had_trained):
             return
         yield Task(index := units[1], TaskKind.RECHECK)
         del plan.gradient_hashes[index]  # no peer computes it too

@@ -26,7 +26,7 @@ from s3_hosts import S3Hosts
 
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.events import read_events
-from tests.system.launch.test_deploy import DOCKERFILE, POD, PREPARE, TASK, TRAIN, build_context, copy_clone
+from tests.system.launch.test_deploy import DOCKERFILE, POD, TASK, TRAIN, build_context, copy_clone
 
 OVERSUBSCRIBED = {"OMP_WAIT_POLICY": "passive"}
 """Keeps idle threads from spinning when all simulated machines share a few cores."""
@@ -99,8 +99,6 @@ class Cluster:
         volumes = {node: self.volumes / uuid.uuid4().hex for node in nodes}
         for volume in volumes.values():
             volume.mkdir(parents=True)
-        for init in [self.start(PREPARE, node, volume, env) for node, volume in volumes.items()]:
-            assert init.end() == 0, init.output()
         return [self.start(TRAIN, node, volume, env) for node, volume in volumes.items()]
 
     def evict(self, pods: Sequence[Shell]) -> int:
@@ -124,7 +122,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield Cluster(network, tmp_path)
 
 
-def test_pods_prepare_the_corpus_and_train_together(cluster: Cluster) -> None:
+def test_pods_train_together(cluster: Cluster) -> None:
     pods = cluster.start_pods(0, 1)
     wait_for_commit(cluster.volumes, pods)
     for node, address in enumerate(cluster.network.hosts[:2]):  # as docs/clusters.md states: never on all interfaces
@@ -168,11 +166,9 @@ def run_task(home: Path, workdir: Path, store: str) -> None:
     assert any(re.search(rf"step-0*{commits(workdir)[-1]['step']}\b", file) for file in files), files
 
 
-def test_task_prepares_the_corpus_and_trains(tmp_path: Path, bucket: str) -> None:  # noqa: F811
+def test_task_trains_until_it_is_preempted(tmp_path: Path, bucket: str) -> None:  # noqa: F811
     """Use the current environment in place of the one that `setup` installs."""
     (tmp_path / "outlast-env").symlink_to(sys.prefix)
-    prepare = TASK["setup"].splitlines()[-1]
-    subprocess.run(["bash", "-c", prepare], env=os.environ | {"HOME": str(tmp_path)}, check=True)
     run_task(tmp_path, tmp_path, f"{bucket}/{tmp_path.name}")
 
 

@@ -25,7 +25,7 @@ DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
 TASK = yaml.safe_load((ROOT / "deploy/skypilot.yaml").read_text())
 POLICY, JOB = yaml.safe_load_all((ROOT / "deploy/kubernetes.yaml").read_text())
 POD = JOB["spec"]["template"]["spec"]
-(PREPARE,), (TRAIN,) = POD["initContainers"], POD["containers"]
+(TRAIN,) = POD["containers"]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
@@ -74,7 +74,7 @@ def test_network_policy_admits_only_the_pods_of_the_job() -> None:
 def test_pods_use_the_image_that_the_dockerfile_builds() -> None:
     image = f"outlast:{__version__}-cuda"
     assert f"docker build -t {image} " in DOCKERFILE
-    assert {(c["image"], c["imagePullPolicy"]) for c in (PREPARE, TRAIN)} == {(image, "IfNotPresent")}
+    assert (TRAIN["image"], TRAIN["imagePullPolicy"]) == (image, "IfNotPresent")
 
 
 def test_pods_request_a_gpu_and_find_the_driver_where_gke_mounts_it() -> None:
