@@ -203,6 +203,7 @@ class GradientManager:
             self._loaded_ranges, old = self._current_ranges(), self.accumulator
             self._build(trained)
             self.accumulator.shares, self.accumulator.adds_separately = old.shares, old.adds_separately
+            self.accumulator.allows_pieces = old.allows_pieces
         if self._loaded_ranges is not None:
             self.accumulator.ranges.load_state_dict(self._loaded_ranges)
             self._loaded_ranges = None

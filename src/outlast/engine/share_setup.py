@@ -38,6 +38,7 @@ class ShareSetup:
         self._checks_all = workload.recheck_rate() >= 1  # a microbatch can be hashed only if `p.grad` has no other
         self._initial, self._obstacle = self._choose(ft.groups) if self._is_used else (None, "")
         accumulator.shares, accumulator.adds_separately = self._initial, self._checks_all
+        accumulator.allows_pieces = ft.enable  # without peers, a trainer may choose the order of its microbatches
 
     def _choose(self, groups: int) -> tuple[Shares | None, str]:
         """Return the shares of a new run, or why it has none."""

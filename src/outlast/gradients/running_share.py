@@ -27,8 +27,9 @@ class RunningShare:
         grads: The sum of each parameter's gradients.
         factor: The factor of those sums; see `factors.py`.
         count: The number of microbatches, including padding.
-        announced_factor: If the sums are those of a later piece, as in `Piece`.
-        obstacle: Likewise.
+        announced_factor: If the sums are those of a later piece, the factor to which the all-reduce brings the share
+            before it adds them; see `Piece`. A microbatch that is added separately counts as having announced its own.
+        obstacle: Why those sums can't be used as a later piece.
     """
 
     def __init__(self, params: Sequence[Tensor], weighted: Sequence[int]) -> None:
@@ -125,7 +126,8 @@ class AutogradAddition:
 class LaterPiece(SeparateAddition):
     """A microbatch that autograd would add to a share of which this group has no running sum; see `pieces.py`.
 
-    It records what the all-reduce needs to reproduce `AutogradAddition`, or why that is impossible.
+    It starts from empty gradients too, and records what the all-reduce needs to reproduce `AutogradAddition`, or
+    why that is impossible.
 
     Args:
         share: An empty share, which receives the microbatch.

@@ -114,7 +114,8 @@ class ShareAccumulator(Accumulator):
 
     @property
     def piece_bytes(self) -> int | None:
-        can_split = self.shares and self.shares.size > 1 and self.ranks.size == 1 and not self.complete
+        has_parts = self.shares is not None and self.shares.size > 1
+        can_split = self.allows_pieces and has_parts and self.ranks.size == 1 and not self.complete
         return self._layout.num_bytes if can_split else None
 
     @contextmanager

@@ -1,7 +1,9 @@
 """Observes a microbatch whose gradients autograd adds to a share: who uses `p.grad`, and when each is complete."""
 
+import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from types import FrameType
 from typing import Any, Protocol
 
 import torch
@@ -23,6 +25,11 @@ def version_of(grad: Tensor | None) -> tuple[int, ...] | None:
         return None if grad is None else (id(grad), grad._version)
     with torch.no_grad():
         return id(grad), grad._version, grad.to_local()._version
+
+
+def _is_fsdp(frame: FrameType) -> bool:
+    """Return whether a frame belongs to FSDP2, which adds to `p.grad` in Python."""
+    return frame.f_globals.get("__name__", "").startswith("torch.distributed.fsdp.")
 
 
 class PieceObserver(Protocol):
@@ -78,7 +85,7 @@ class ShareWatcher(GradientWatcher):
             is_in_backward = torch._C._current_graph_task_id() != -1
             if on_use and not is_in_backward:
                 on_use()
-            if piece and not (is_in_backward and isinstance(t, DTensor)):  # FSDP2 adds to `p.grad` in Python
+            if piece and not (is_in_backward and _is_fsdp(sys._getframe(2))):
                 piece.on_use()
 
         def read(t: Tensor) -> Tensor | None:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cached_property
 from itertools import chain, compress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -102,6 +103,10 @@ class ReplicatedCoordinator(Coordinator):
         """The tensors of all ranks whose hashes are summed. Pipeline stages differ in them."""
         self._warned_of_long_round = False
         self._warnings = QuorumWarnings(self.name, engine.log)
+
+    @cached_property
+    def _splitting(self) -> ShareSplitting:
+        return ShareSplitting(self.engine)  # not in `__init__`, where the engine has no workload yet
 
     # The Coordinator interface ---------------------------------------------------------------------
 
@@ -707,7 +712,6 @@ class ReplicatedCoordinator(Coordinator):
         logged = {entry.machine: entry.step for entry in rollback_log.read_all(engine.run_dir)}
         logged = engine.checkpoints.loader.rollbacks if engine.config.checkpoint.enable else self.ranks.first(logged)
         protocol.load_history(self._history, self._changed_at, logged)
-        self._splitting = ShareSplitting(engine)
         protocol.split = self._splitting.describe(self.collectives.expected_rate())
         self.replica = replica = Replica(protocol, timeouts.quorum_request)
         if (step := max(engine.step, rules.floor)) < engine.total_steps:

@@ -24,8 +24,8 @@ MEMORY_INTERVAL_S = 60.0
 """How often the available memory is read, which takes about a millisecond."""
 
 HAS_HOOKS = "a parameter has a post-accumulate-grad hook"
-IS_UNCHECKED = "the microbatches aren't checked with check=False or deterministic=False"
-DEPENDS_ON_ORDER = "a microbatch has another loss if it is computed without the one before it"
+IS_UNCHECKED = "check=False or deterministic=False has turned off the check of microbatches"
+DEPENDS_ON_ORDER = "a microbatch had another loss when it was also computed without the one before it"
 
 
 class ShareSplitting:

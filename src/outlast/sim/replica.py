@@ -132,8 +132,8 @@ class SimReplica(SimGroup):
                 self.drop_gradients()
             case effects.Compute(_, hashed, rechecks):
                 w.training(self)
-                if w.scenario.recheck < 1 and (added := [unit for unit in hashed if self.is_added(unit, effect)]):
-                    w.fail("recheck", f"{self.name} must hash {sorted(added)}, which aren't alone in p.grad")
+                if self.shares and w.scenario.recheck < 1 and any(unit % self.shares.size for unit in hashed):
+                    w.fail("recheck", f"{self.name} must hash {sorted(hashed)}, but only a share's first is alone")
                 for unit in rechecks:
                     yield self.unit_s
                     self.hash_gradient(unit)
@@ -157,11 +157,6 @@ class SimReplica(SimGroup):
             case effects.ReportWaiting(reason):
                 w.log(self, f"waiting: {reason}")
         return None
-
-    def is_added(self, unit: int, effect: effects.Compute) -> bool:
-        """Return whether autograd adds a microbatch to earlier ones of its share, which the same effect computes."""
-        first = unit - unit % self.shares.size if self.shares else unit
-        return first < unit and set(range(first, unit + 1)) <= set(effect.units)
 
     def warm_up(self) -> SimCoroutine:
         """Spend the start-up time of a first microbatch, before any peer relies on this replica."""

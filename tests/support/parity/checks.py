@@ -104,6 +104,7 @@ def check_pieces(program: Program, folder: Path, reference: Recorder) -> None:
     rng, computing = random.Random(0), ShareAccumulator.computing
 
     def cutting(self: ShareAccumulator, *args, **kwargs):
+        self.allows_pieces = True
         if not self.is_trial and rng.random() < 0.6:
             self.join()
         return computing(self, *args, **kwargs)

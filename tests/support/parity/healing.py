@@ -61,6 +61,7 @@ class SolitaryGroup(ReplicatedCoordinator):
             connect=lambda effect, plan: None,
             reduce=lambda effect, plan, overlaps: engine.reduce_gradients(None, effect.seal),
             link_rate=lambda: math.inf,
+            expected_rate=lambda: math.inf,
         )
         self.server = PayloadServer("127.0.0.1", TOKEN, 60.0)
         self.recovery = Recovery(engine, self.heartbeat, self.timeouts, self.server)

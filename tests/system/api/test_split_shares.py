@@ -24,7 +24,7 @@ with outlast.run("run", model, optimizer, steps=8, microbatches=4) as run:
         optimizer.zero_grad()
 """
 PROGRAMS = {
-    "has another loss": [
+    "had another loss": [
         "if microbatch.number % 4 == 0: hidden = torch.zeros(4)",
         "(output := model(x + hidden)).square().mean().backward()",
         "hidden = output.detach()",
@@ -48,7 +48,7 @@ def test_three_groups_divide_one_share_and_a_kill_changes_no_bit(tmp_path):
     assert {event["max_groups"] for event in run.events("start")} == {6}
 
 
-@pytest.mark.parametrize("reason", ["has another loss", *in_release("adds to one gradient twice")])
+@pytest.mark.parametrize("reason", ["had another loss", *in_release("adds to one gradient twice")])
 def test_a_share_that_would_have_other_bits_stays_whole_with_one_notice(tmp_path, reason):
     (tmp_path / "train.py").write_text(SCRIPT.format(body=f"\n{' ' * 12}".join(PROGRAMS[reason])))
     for groups in (1, 2):

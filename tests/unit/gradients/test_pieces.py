@@ -15,6 +15,7 @@ from outlast.gradients.pieces import CannotSplitError, Obstacle
 from tests.unit.gradients.test_shares import (
     MICROBATCHES,
     Group,
+    Model,
     alone,
     attempt,
     bits,
@@ -26,6 +27,10 @@ from tests.unit.gradients.test_shares import (
 
 class PieceGroup(Group):
     """A group that is given single microbatches instead of terms."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self.sums.allows_pieces = True
 
     def microbatches_of(self, terms):
         return sorted(terms)
@@ -116,6 +121,16 @@ def test_a_layer_that_is_used_twice_in_one_backward_pass_can_be_split():
     body = reusing_a_layer(use_reentrant=False)
     groups = [PieceGroup(1, body) for _ in range(2)]
     assert bits(groups[1].gradients(split_in_two(groups)[1])) == bits(alone(1, body=body)[1])
+
+
+def test_without_peers_a_share_is_added_in_the_order_in_which_it_is_computed():
+    model, group = Model(torch.float32), Group(1, twice)
+    for number in reversed(range(MICROBATCHES)):
+        twice(model, number)
+        with group.sums.computing(slot=number):
+            loss = twice(group.model, number)
+        group.sums.add(number, loss, 1, factor=float(MICROBATCHES))
+    assert bits(group.gradients(group.sums.settle())) == bits([p.grad for p in model.parameters()])
 
 
 def two_passes(model, number):

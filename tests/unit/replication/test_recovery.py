@@ -55,6 +55,7 @@ class SoloCoordinator(ReplicatedCoordinator):
             disconnect=lambda: None,
             connect=lambda effect, plan: None,
             link_rate=lambda: 0,
+            expected_rate=lambda: 1e9,
             background=lambda plan: None,
             reduce=lambda effect, plan, overlaps: engine.reduce_gradients(None, effect.seal),
         )

@@ -11,11 +11,11 @@ import pytest
 from cases import by_check, in_release
 
 from outlast.replication.lighthouse.quorum import QuorumRules, decide
-from outlast.replication.protocol import divergence, quorum, splitting
+from outlast.replication.protocol import divergence, splitting
 from outlast.replication.protocol.assignment import assign_units
 from outlast.replication.protocol.effects import Failed, FetchState, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable as WorkLedger
-from outlast.replication.protocol.member_info import MemberInfo
+from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.state_machine import Action, StepStateMachine
 from outlast.sim import all_reduce, model
 from outlast.sim.faults import crash, cut, freeze, inject_fault
@@ -300,8 +300,8 @@ def splits_terms(units: int, held: Any, paces: Any, validation_units: int, term_
     return assign_units(units, held, paces, validation_units)
 
 
-def rechecks_any(active: list[MemberInfo], *args: Any, inner: Any = quorum._rechecks) -> Any:
-    return inner([replace(m, share_size=1) for m in active], *args)
+def rechecks_any(self: ProtocolRules, *args: Any, inner: Any = ProtocolRules.with_shares) -> ProtocolRules:
+    return replace(inner(self, *args), share_size=1)
 
 
 def compares_all_lineages(member: MemberInfo) -> Any:
@@ -315,7 +315,13 @@ TERM_BUGS: dict[str, tuple[str, dict[str, Any], Any, str, Any]] = {
     "pieces are added out of order": ("order", PIECES, model, "add_pieces", adds_later_pieces_in_reverse),
     "a group adds pieces as it adds terms": ("order", PIECES, SimAccumulator, "end_term", adds_pieces_like_terms),
     "a piece may add twice": ("order", {**PIECES, "adds_twice_p": 0.3}, all_reduce, "has_obstacle", lambda _: False),
-    "a share's later microbatch is rechecked": ("recheck", {"recheck": 0.3}, quorum, "_rechecks", rechecks_any),
+    "a share's later microbatch is rechecked": (
+        "recheck",
+        {"recheck": 0.3},
+        ProtocolRules,
+        "with_shares",
+        rechecks_any,
+    ),
     "other shares count as a divergence": (
         "needless",
         {"other_shares": 2, **WORLDS["calm"], "allow_exits": False},

@@ -61,6 +61,10 @@ class ProtocolRules:
         """Whether groups compare their complete states before a checkpoint, and roll back when they diverge."""
         return self.reproducible and self.checkpoints
 
+    def is_hashable(self, unit: int) -> bool:
+        """Return whether `p.grad` holds only this microbatch's gradient, whichever group accumulates it."""
+        return self.recheck >= 1 or unit % self.share_size == 0
+
     def validation_units_after(self, step: int) -> int:
         """Return the number of validation microbatches in step `step + 1`, or 0 if that step doesn't validate."""
         return self.validation_units if step % self.validation_interval == 0 else 0

@@ -369,7 +369,7 @@ def decide(
         own_units = assignment.get(me.name, frozenset())
         without_s = max(len(assignment[m.name] - m.held) * m.pace for m in active) / 1e6
         unit_s = max(m.pace for m in active) / 1e6
-        size = 1 if all(m.split and not m.split.obstacle and m.split.piece_us < m.pace for m in active) else term_size
+        size = 1 if all(m.split and m.split.pays_at(m.pace) for m in active) else term_size
         soon_s = without_s + (math.ceil(len(own_units) / size / len(active)) * size - len(own_units)) * unit_s
         kind = Replay if replay_donors else Heal
         return kind(donors, latest, lineage, away, reason, own_units, soon_s, unsharded, names)

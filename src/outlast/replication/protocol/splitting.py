@@ -3,6 +3,7 @@
 Splitting changes no bit, so each attempt decides anew, and splits only if that makes the step shorter.
 """
 
+import heapq
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice, takewhile
@@ -30,6 +31,10 @@ class SplitInfo:
     is_checked: bool = True
     obstacle: str = ""
 
+    def pays_at(self, pace: float) -> bool:
+        """Return whether a piece is possible, and takes less time to send than `pace`, the time to compute it."""
+        return not self.obstacle and self.piece_us < pace
+
 
 @dataclass(frozen=True)
 class Division:
@@ -38,7 +43,7 @@ class Division:
     Attributes:
         accepted: Member -> the microbatches that it keeps from an earlier attempt.
         assignment: Member -> all its microbatches.
-        is_split: Whether several members have parts of one share.
+        is_split: Whether any share consists of pieces.
         checks_order: Whether splitting would be faster, but the program has yet to be checked for it.
         obstacle: If splitting would be faster but is impossible, the reason.
     """
@@ -73,12 +78,20 @@ def divide_step(
     infos = [info for info in reports if info]
     if term_size == 1 or len(infos) < len(reports):
         return whole
+    if _least_us(units + validation_units, claims, paces) >= (1 - MIN_GAIN) * _compute_us(whole, paces):
+        return whole
     split = _split(units, accept_held(claims), paces, validation_units, term_size)
     if not split.is_split or not _is_worthwhile(split, whole, units, term_size, paces, infos):
         return whole
     if obstacle := max(info.obstacle for info in infos):
         return replace(whole, obstacle=obstacle)
-    return split if any(info.is_checked for info in infos) else replace(whole, checks_order=True)
+    if any(info.is_checked for info in infos):
+        return split
+    # Only a member that has computed a share can check the order, so those without a pace come last.
+    last = 1.01 * max(paces.values())
+    checking_paces = {name: pace or last for name, pace in paces.items()}
+    assignment = assign_units(units, accepted, checking_paces, validation_units, term_size)
+    return Division(accepted, assignment, checks_order=True)
 
 
 def _split(
@@ -89,15 +102,18 @@ def _split(
     free = set(range(units)).difference(*accepted.values())
     wanted = {name: len(own & free) for name, own in balanced.items()}
     assignment = {name: own - free for name, own in balanced.items()}
+    most_wanted = sorted((-count, name) for name, count in wanted.items())  # a heap
     for first in sorted(free.intersection(range(0, units, size))):
-        name = max(wanted, key=wanted.__getitem__)
+        _, name = most_wanted[0]
         piece = frozenset(takewhile(free.__contains__, range(first, first + min(size, wanted[name]))))
         assignment[name] |= piece
         wanted[name] -= len(piece)
         free -= piece
+        heapq.heapreplace(most_wanted, (-wanted[name], name))
     later = iter(sorted(free))
     assignment = {name: own.union(islice(later, wanted[name])) for name, own in assignment.items()}
-    return Division(accepted, assignment, not all(_is_whole(own, units, size) for own in assignment.values()))
+    is_whole = all(_is_whole(own, units, size) for own in (*accepted.values(), *assignment.values()))
+    return Division(accepted, assignment, is_split=not is_whole)
 
 
 def _is_worthwhile(
@@ -120,11 +136,23 @@ def _is_worthwhile(
 
 def _compute_us(division: Division, paces: Mapping[str, float]) -> float:
     """Return the time until the last member has computed its microbatches. It is 0 if no pace is known."""
-    median = median_high([pace for pace in paces.values() if pace] or [0])
+    expected = _expected_paces(paces)
     return max(
-        len(own - division.accepted.get(name, frozenset())) * (paces[name] or median)
+        len(own - division.accepted.get(name, frozenset())) * expected[name]
         for name, own in division.assignment.items()
     )
+
+
+def _least_us(num_units: int, claims: Mapping[str, frozenset[int]], paces: Mapping[str, float]) -> float:
+    """Return a lower bound for `_compute_us` of any division: the time if no member ever waited."""
+    units_per_us = sum(1 / pace for pace in _expected_paces(paces).values() if pace)
+    return (num_units - len(frozenset().union(*claims.values()))) / units_per_us if units_per_us else 0.0
+
+
+def _expected_paces(paces: Mapping[str, float]) -> dict[str, float]:
+    """Return the paces, with the median in place of unknown ones."""
+    median = median_high([pace for pace in paces.values() if pace] or [0])
+    return {name: pace or median for name, pace in paces.items()}
 
 
 def _later_pieces(own: frozenset[int], units: int, size: int) -> set[int]:

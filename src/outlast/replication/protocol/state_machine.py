@@ -350,10 +350,12 @@ class StepStateMachine:
             self.held.clear()
         me, checks = self.rules.name, self.plan.checks
         units = sorted(self.plan.assignment[me] - self.held)
-        hashed = {check.unit for check in checks if check.owner == me}
+        owned = {check.unit for check in checks if check.owner == me}
+        hashed = set(filter(self.rules.is_hashable, owned))
         if self.rules.recheck_after_heal and not self.plan.exchange and not self.gradient_hashes:
-            hashed.update(units[:1])  # for a peer that is healing now, which spares this group a second computation
-        missing = (hashed - {*units}) | {check.unit for check in checks if check.checker == me}
+            # This is for a peer that is healing now, and spares this group a second computation.
+            hashed.update([*filter(self.rules.is_hashable, units)][:1])
+        missing = (owned - hashed.intersection(units)) | {check.unit for check in checks if check.checker == me}
         rechecks = sorted(self.plan.disputed | (missing - self.gradient_hashes.keys()))
         # A chunk that is final can't be taken back, so rechecks must have passed before any is sent.
         overlaps = self.plan.exchange and len(self.plan.active) > 1 and not checks and not self.plan.is_split

@@ -7,7 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outlast.gradients.shares import Shares
+from outlast.replication.protocol.quorum import decide
 from outlast.replication.protocol.splitting import SplitInfo, divide_step
+from outlast.replication.protocol.state_machine import StepStateMachine
+from tests.unit.replication.protocol.test_protocol import make_rules
 from tests.unit.replication.protocol.test_terms import any_paces, first_plan, member
 
 SECOND = 10**6
@@ -86,6 +89,27 @@ def test_pieces_are_kept_after_a_failure_unless_shares_must_be_whole():
     assert not plan.drop and all({*own} <= plan.assignment[f"g{i}:a"] for i, own in enumerate(held))
     plan = plan_for(shares, [SECOND] * 2, replace(CHEAP, obstacle="it adds twice"), held)
     assert plan.drop and counts(plan) == [0, 9]
+
+
+def test_a_lone_survivor_keeps_its_pieces():
+    plan = plan_for(Shares(1, 1, 16), [SECOND], held=[range(8)])
+    assert not plan.drop and counts(plan) == [16]
+
+
+def test_the_order_is_checked_by_a_group_that_has_trained_before():
+    plan = plan_for(Shares(1, 1, 8), [0, 0, SECOND, 0], replace(CHEAP, is_checked=False))
+    assert plan.checks_order and len(plan.assignment["g2:a"]) == 8
+
+
+def test_a_check_after_a_heal_never_takes_a_microbatch_out_of_its_shares_sum():
+    """The owner has hashed that microbatch as a later piece, in an attempt that it then dropped."""
+    shares = Shares(1, 1, 6)
+    rules = replace(make_rules("g0:a", recheck_after_heal=True), units=6).with_shares(shares, is_exact=False)
+    owner, healed = member(0, shares, pace=1, gradient_hashes={2: (7,)}), member(1, shares, pace=9, untried=True)
+    protocol = StepStateMachine(rules, 3, gradient_hashes={2: (7,)}, plan=decide(owner, [owner, healed], rules))
+    assert [check.unit for check in protocol.plan.checks] == [2]
+    compute = protocol.on_connected()
+    assert compute.units == tuple(range(6)) and not compute.hashed and not compute.rechecks
 
 
 @given(st.integers(1, 5), st.integers(1, 5), any_paces, st.integers(0, 3), st.integers(0, 50), st.data())
