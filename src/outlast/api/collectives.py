@@ -80,7 +80,8 @@ _TRL_TRAINERS = {
     f"{name}_trainer" for name in ("sft", "dpo", "reward", "kto", "orpo", "cpo", "grpo", "rloo", "distillation")
 }
 _TRL_LOSSES = {"compute_loss", "_compute_loss", "get_batch_loss_metrics"}
-"""These methods gather only for metrics, which `outlast.hf.trl` averages over the step. That names KTO's exception."""
+"""These methods gather only for metrics, which `outlast.hf.trl` averages over the step. KTO also gathers its KL
+term there, for which `outlast.hf.trl` has a warning of its own."""
 
 Connect = Callable[[], AbstractContextManager[Any]]
 

@@ -96,8 +96,8 @@ def test_code_after_the_loop_may_outlast_the_other_groups(tmp_path: Path) -> Non
     body = """
 from outlast.config.launch_context import launch_context
 train()
-if launch_context.group == 0:
-    while "waiting for g0 to finish" not in open("out").read():
+if launch_context.group == 1:  # the leader has no time limit to begin with
+    while "waiting for g1 to finish" not in open("out").read():
         time.sleep(0.05)
     open("exported", "w").close()
 """
