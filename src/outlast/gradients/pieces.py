@@ -109,7 +109,8 @@ def gather_pieces(exchange: Exchange, own: dict[int, Piece], slots: Sequence[int
             bits[row, : len(packed)] = packed
     exchange.add(torch.from_numpy(rows.reshape(-1)))
     has_gradient = np.unpackbits(bits, axis=1, count=num_params).astype(bool).tolist()
-    return {
-        slot: Piece(tuple(has_gradient[row]), *factors[row].tolist(), obstacles[rows[row, 2]])
-        for row, slot in enumerate(slots)
-    }
+    pieces = dict[int, Piece]()
+    for row, slot in enumerate(slots):
+        factor, announced_factor = factors[row].tolist()
+        pieces[slot] = Piece(tuple(has_gradient[row]), factor, announced_factor, obstacles[rows[row, 2]])
+    return pieces

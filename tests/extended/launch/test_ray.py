@@ -264,7 +264,7 @@ def test_work_that_is_lost_with_a_node_fails_the_launch(site):
     site.network.plug(site.s3.server, "down")
     site.wait_for_commit(groups=1)
     site.process.send_signal(signal.SIGINT)
-    assert "lost" in site.end(EXIT_UNSAVED)
+    assert "are not stored" in site.end(EXIT_UNSAVED)
     site.network.plug(site.s3.server, "up")
 
     site.slow.rename(blocker := site.directory / "slow-to-save")

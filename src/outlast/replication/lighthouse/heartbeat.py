@@ -343,7 +343,8 @@ class _Watchdog:
                 late_s += min(checked_at - previous, beat + 2 * self._times.heartbeat)
                 if shared.in_microbatch:
                     self._check_microbatch(client, late_s)
-            away = shared.away.decode(errors="replace") if time.monotonic() > shared.away_from else ""
+            reason = shared.away.partition(b"\0")[0]  # the trainer may have cleared it while it was being read
+            away = reason.decode(errors="replace") if time.monotonic() > shared.away_from else ""
             if late_s > stuck:
                 leave(LATE, gone=False)  # once more, to learn whether a peer has the state
                 stuck += 0.0 if peer_has_state else self._times.phase
