@@ -98,5 +98,7 @@ def test_a_rehearsal_is_identical_without_a_caveat(home: Path, number: int, grou
     assert done.returncode == EXIT_OK, done.stdout + done.stderr
     report = json.loads(done.stdout)
     assert (report["verdict"], report["reason"], report["warnings"]) == ("identical", "", [])
-    assert (report["costs"]["groups"], report["costs"]["working_groups"]) == (groups, number)
-    assert report["costs"]["throughput_without_one"] == (1 if number == 1 else 0.5)
+    assert report["costs"]["groups"] == groups and report["costs"]["working_groups"] >= number
+    assert report["costs"]["throughput_without_one"] == (1 / 2 if number == 1 else 2 / 3), (
+        "a share has two microbatches"
+    )

@@ -155,7 +155,7 @@ def test_a_crash_during_a_stop_loses_steps_only_without_a_peer(pool: Pool) -> No
     last, other = Host(pool, "a").trains(), Host(pool, "b").trains()
     other.crash_during_stop().leaves()
     assert last.trains().crash_during_stop().end() == EXIT_UNSAVED, last.output()
-    assert f"steps 1-{last.step} are lost" in last.output()
+    assert f"steps 1-{last.step} are not stored" in last.output()
 
 
 def test_a_host_that_is_starting_or_healing_leaves_at_once(pool: Pool) -> None:

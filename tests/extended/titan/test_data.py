@@ -60,8 +60,8 @@ def launch(server, directory, case, output, *flags, groups=2):
 @pytest.mark.parametrize(
     ("version", "case", "documents"),
     [
-        ("0.3", "llama-workers-finite", 42),
-        *in_full(("0.3", "llama-dp2-workers-finite", 84), ("0.4", "llama-stream", 260)),
+        ("0.3", "llama-workers-finite", 130),
+        *in_full(("0.3", "llama-dp2-workers-finite", 260), ("0.4", "llama-stream", 260)),
     ],
 )
 def test_kills_change_no_bit_with_shards(titan, tmp_path, version, case, documents):

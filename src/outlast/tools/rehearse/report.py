@@ -179,7 +179,7 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     remedy = ". The others are spares" if costs["shares"] else ". Use more microbatches, or a script's --data-parallel"
     yield (
         "groups",
-        f"{work}; {costs['throughput_without_one']:.0%} of the throughput if one is missing{remedy * is_idle}",
+        f"{work}; up to {costs['throughput_without_one']:.0%} of the throughput if one is missing{remedy * is_idle}",
     )
 
 
