@@ -128,7 +128,7 @@ def test_directory_with_a_unique_name_is_reused_and_a_failure_after_training_is_
     monkeypatch.setenv("OUTLAST_PRELOAD", "transformers.trainer")
     script = "out = f'unique/{uuid.uuid4()}'" + TRANSFORMERS.replace("finish(layers, out)", "sys.exit('no disk')")
     code, out = launch(tmp_path, script, "--groups=2", "--chaos=kill all at step 6", "--checkpoint.interval=2")
-    assert code == EXIT_FAILED and "failed after the training loop" in out and out.count("no disk") == 1, out
+    assert code == EXIT_FAILED and "failed after the training loop" in out and out.count("outlast: no disk") == 1, out
     assert len({file.parent.resolve() for file in tmp_path.glob("unique/*/checkpoint-*")}) == 1
 
 
