@@ -69,21 +69,21 @@ class DyingExchange:
 
 def install_fault_points(cls: type[SemiSync]) -> None:
     """Patch the fault points into the semi-synchronous strategy."""
-    pseudo_gradient, average_fragment, reduce, start = (
-        cls.pseudo_gradient,
+    local_update, average_fragment, reduce, start = (
+        cls.local_update,
         FragmentExchanger.average,
         cls.reduce,
         cls.start_round,
     )
 
-    def patched_pseudo_gradient(self: SemiSync, fragment: int) -> Any:
+    def patched_local_update(self: SemiSync) -> Any:
         maybe_die(self, "before")
-        return pseudo_gradient(self, fragment)
+        return local_update(self)
 
-    def patched_average(self: FragmentExchanger, flat: torch.Tensor, segments: Any, size: Any, exchange: Any) -> Any:
+    def patched_average(self: FragmentExchanger, update: Any, exchange: Any) -> Any:
         alone = isinstance(exchange, LocalExchange)
         exchange = exchange if alone else DyingExchange(exchange, self._engine.sync)
-        mean = average_fragment(self, flat, segments, size, exchange)
+        mean = average_fragment(self, update, exchange)
         if is_due(self._engine.sync, "fails"):
             raise IncompleteStepError("injected failure of one rank's exchange")
         return mean
@@ -100,8 +100,8 @@ def install_fault_points(cls: type[SemiSync]) -> None:
             self.round += 1
         start(self)
 
-    cls.pseudo_gradient, FragmentExchanger.average, cls.reduce, cls.start_round = (
-        patched_pseudo_gradient,
+    cls.local_update, FragmentExchanger.average, cls.reduce, cls.start_round = (
+        patched_local_update,
         patched_average,
         patched_reduce,
         patched_start_round,

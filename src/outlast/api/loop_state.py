@@ -27,7 +27,7 @@ from outlast.state.checkpoint.state_dict import StoredState, group_digest, slice
 from outlast.state.export_restore import export_state, restore_flags, restore_state
 from outlast.state.fingerprint.custom_loop import script_fingerprint, stage_prefix
 from outlast.state.fingerprint.entries import omitted_settings
-from outlast.state.migration import migrate, read_outer
+from outlast.state.migration import migrate, with_outer_state
 from outlast.state.stateful_objects import StatefulObjects, numeric_leaves
 from outlast.state.storage.checkpoint_files import check_changes
 from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, incomparable_entries, is_allowed, rehashed_like
@@ -254,7 +254,7 @@ class CustomLoopState:
                 plain = apply_changes(metadata["plain"], self._captured.plain, changed)
                 stored = replace(stored, facts={**metadata, "plain": plain})
         if outer:
-            read_outer(stored, outer)
+            with_outer_state(stored, outer).read_into(outer)
         self._captured = restore_state(self.objects, stored, skipped=outer.keys())
         self._is_loaded, self.is_healed = True, not _is_checkpoint(metadata)
 

@@ -15,6 +15,7 @@ from outlast.state.stateful_objects import UserValues, display_name
 from outlast.state.tracking.ownership import differing_names
 
 if TYPE_CHECKING:
+    from outlast.semisync.step_clock import StepClock
     from outlast.semisync.strategy import SemiSync
 
 _HASHED_NUMEL = 256
@@ -27,33 +28,63 @@ class SharedWeights:
         self._engine, self._state, self._log_once = engine, state, log_once
         self._sync = None if engine.sync.is_synchronous else cast("SemiSync", engine.sync)
         self._evaluated_at = (-1, -1)
+        self._has_updated: Callable[[], bool] = lambda: False
+
+    def begin_step(self, has_updated: Callable[[], bool]) -> None:
+        """Note that a step begins. `has_updated` returns whether the script has completed its update of the weights."""
+        self._has_updated = has_updated
+
+    def begin_later_phase(self) -> None:
+        """Note that the script begins another loop over the open step's microbatches."""
+        if self._sync and self._sync.pending_update:
+            self._warn(
+                "a loop over the microbatches follows an evaluation in a round's last step, and the round overwrites "
+                "its update: evaluate at the end of the step"
+            )
 
     def expect_evaluation(self) -> None:
         """Count the last step only after the last round, so that an evaluation in it sees the final weights."""
         if self._sync and self._sync.clock:
             self._sync.clock.defers_last = True
 
+    @property
+    def ends_round(self) -> bool:
+        """Whether the open step is the last of a round, and has updated the weights."""
+        return self._sync is not None and self._sync.is_at_end_of_round and self._has_updated()
+
     @contextmanager
     def swapped_in(self, evaluates: bool = True) -> Iterator[None]:
-        """Context manager in which the model has the outer weights. After the last round, it keeps its own."""
+        """Context manager in which the model has the outer weights. After the last round, it keeps its own.
+
+        In a round's last step, the groups first exchange that round. All ranks must enter it together.
+        """
         sync = self._sync
         if not (sync and sync.clock) or sync.work.done:
             yield
             return
-        self.expect_evaluation()
+        if self._engine.ranks.first(self.ends_round):
+            sync.exchange_early()
         if evaluates:
-            self._log_once("evaluations use the last synchronized weights, whatever weights the model has")
-            (round, step), self._evaluated_at = self._evaluated_at, (sync.round, sync.clock.step)
-            if round == sync.round and step < sync.clock.step < sync.clock.total - 1:
-                self._warn(
-                    "two evaluations in one round see the same synchronized weights, which early stopping and "
-                    "ReduceLROnPlateau take for a plateau: evaluate less often, or lower fault_tolerance.sync_steps"
-                )
+            self.expect_evaluation()
+            self._note_evaluation(sync.round + (sync.pending_update is not None), sync.clock)
         with sync.use_shared_weights():
             yield
-            inner, outer = sync.outer.inner_weights, sync.outer.weights
-            if name := next((n for n in sync.outer.method_state if not inner[n].equal(outer[n].to(inner[n]))), None):
-                self._warn(f"an evaluation changed {name}, which semi-synchronous training undoes: change it in a step")
+            inner, parameters = sync.outer.inner_weights, sync.outer.method_state
+            for name, shared in sync.outer.weights_after(sync.pending_update):
+                if name in parameters and not inner[name].equal(shared.to(inner[name])):
+                    self._warn(
+                        f"an evaluation changed {name}, which semi-synchronous training undoes: change it in a step"
+                    )
+                    break
+
+    def _note_evaluation(self, num_rounds: int, clock: "StepClock") -> None:
+        self._log_once("evaluations use the last synchronized weights, whatever weights the model has")
+        (last_rounds, last_step), self._evaluated_at = self._evaluated_at, (num_rounds, clock.step)
+        if last_rounds == num_rounds and last_step < clock.step < clock.total - 1:
+            self._warn(
+                "two evaluations in one round see the same synchronized weights, which early stopping and "
+                "ReduceLROnPlateau take for a plateau: evaluate less often, or lower fault_tolerance.sync_steps"
+            )
 
     @property
     def summary(self) -> dict[str, Any] | None:

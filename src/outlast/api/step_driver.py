@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -58,6 +59,8 @@ class StepDriver:
         """The microbatch numbers that this rank has computed in the current step, by slot."""
         self._overflowed_scale: float | None = None
         """The loss scale, if it has made the current gradient overflow."""
+        self._stepped: list[torch.optim.Optimizer] = []
+        """The optimizers that have stepped in the current step's earlier phases."""
 
     def has_changed_structure(self) -> bool:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
@@ -87,6 +90,8 @@ class StepDriver:
                     raise UserError(message)
                 self._engine.log(f"warning: {message}, in a new run")
         self.runner.phase, self.runner.is_skipping, self._numbers, self.first_result = 0, False, {}, None
+        self._stepped = []
+        self._loop.shared_weights.begin_step(partial(self._has_updated, step))
         self.assign_loaded(in_step=True)
         self._loop.seed(step, TOP)
         with self._scheduling(step), self._until_update_ends:
@@ -104,6 +109,15 @@ class StepDriver:
         self._end_update(step)
         if self._feed:
             self._feed.finish_step()
+
+    def _has_updated(self, step: Step) -> bool:
+        """Return whether all optimizers have stepped in the open step, or have nothing to apply."""
+        if not step.settled:
+            return False
+        if step.skipped or self._overflowed_scale is not None:
+            return True
+        optimizers, stepped = self._loop.objects.optimizers, [*self._stepped, *self._unapplied.stepped]
+        return bool(optimizers) and all(optimizer in stepped for optimizer in optimizers)
 
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""
@@ -222,8 +236,10 @@ class StepDriver:
             numbers = [pairs[slot] for slot in sorted(pairs)]
         if not numbers:  # an idle step
             return
+        loop.shared_weights.begin_later_phase()
         self._until_update_ends.close()
         self._end_update(step)
+        self._stepped += self._unapplied.stepped
         loop.accumulator.clear()
         self._unapplied.assign_kept(loop.objects)
         is_new, step.settled, done = self._begin_phase(runner.phase + 1), False, set[int]()

@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, chain, takewhile
 from typing import Any, Literal
@@ -32,7 +32,7 @@ from outlast.audit.records import (
 from outlast.config.skipped_batches import SkippedBatches
 from outlast.errors import ConfigError
 from outlast.events import is_silent
-from outlast.state.storage.run_identity import NUMERICS_KEY, numerics_version
+from outlast.state.storage.run_identity import NUMERICS_KEY, SEMI_SYNC_METHOD, numerics_version
 
 
 class Incarnation(RecordLog):
@@ -235,6 +235,14 @@ def run_changes(run: RecordedRun) -> list[Change]:
         # each group reports a change, and repeats it whenever it resumes from the same checkpoint
         out.setdefault(f"{c.step} {c.machine if isinstance(c, Undo) else c.changes}", c)
     return list(out.values())
+
+
+def split_by_mode(run: RecordedRun) -> tuple[RecordedRun, RecordedRun]:
+    """Split a run into the processes that trained synchronously, and those that trained semi-synchronously."""
+    is_semi_sync = {x.name for x in run.incarnations if x.start and x.start.trajectory.get(SEMI_SYNC_METHOD)}
+    synchronous = tuple(x for x in run.incarnations if x.name not in is_semi_sync)
+    semi_synchronous = tuple(x for x in run.incarnations if x.name in is_semi_sync)
+    return replace(run, incarnations=synchronous), replace(run, incarnations=semi_synchronous)
 
 
 def split_at_changes(run: RecordedRun) -> list[RecordedRun]:

@@ -81,6 +81,7 @@ def find_violations(history: RoundHistory) -> list[Finding]:
         _check_data,
         _check_contributions,
         _check_fragments,
+        _check_exclusions,
         _check_digests,
     ):
         found += check(history)
@@ -221,9 +222,11 @@ def _check_work_units(history: RoundHistory) -> Iterator[Finding]:
     if history.is_truncated or total is None or not history.final_rounds:
         return
     last = history.final_rounds[-1].round
-    seen, expected = union(committed), RangeSet.from_spans([(0, total)])
-    if excess := seen.without(expected):
+    seen, expected = union(committed), RangeSet.from_spans([(history.first_unit, total)])
+    if excess := seen.without(RangeSet.from_spans([(0, total)])):
         yield Finding(last, "units", f"microbatches {excess} were committed, but the run has only {total}")
+    if repeated := seen.without(excess).without(expected):
+        yield Finding(last, "units", f"microbatches {repeated} were committed again after the synchronous steps")
     if history.finished and not history.ended_early and (missing := expected.without(seen)):
         yield Finding(last, "units", f"the run ended without training on microbatches {missing}")
 
@@ -352,6 +355,13 @@ def _check_fragments(history: RoundHistory) -> Iterator[Finding]:
             update = f"fragment {fragment}'s update from microbatches {units}"
             text = f"the run ended before {segment.incarnation.name} sent {update}"
             yield Finding(history.final_rounds[-1].round, "weights", text)
+
+
+def _check_exclusions(history: RoundHistory) -> Iterator[Finding]:
+    """Check that a finished run hasn't excluded every update of a fragment."""
+    for fragment, rounds in group_by(history.final_rounds, lambda c: c.fragment).items() if history.finished else ():
+        if any(c.excluded for c in rounds) and not any(weight for c in rounds for weight in c.weights.values()):
+            yield Finding(rounds[-1].round, "weights", f"every update of fragment {fragment} was excluded")
 
 
 def _check_digests(history: RoundHistory) -> Iterator[Finding]:

@@ -15,9 +15,10 @@ from itertools import islice
 from outlast.audit.incident_causes import Disruption
 from outlast.audit.range_set import RangeSet, union
 from outlast.audit.record_store import group_by, iter_from
-from outlast.audit.records import Checkpoint, Digest, Fragment, Heal, Plan, Retry, Round, Start, Unit
+from outlast.audit.records import Change, Checkpoint, Digest, Fragment, Heal, Plan, Retry, Round, Start, Unit
 from outlast.audit.run_model import Incarnation, RecordedRun
 from outlast.config import MAX_UNITS
+from outlast.state.storage.run_identity import SEMI_SYNC_METHOD
 
 _SHARED_FIELDS = ("work", "by", "weights", "data", "outer", "key", "lineage", "previous")
 """The large fields of a commit, which are normally equal in all groups and then stored once."""
@@ -124,6 +125,14 @@ class RoundHistory:
         batch = start.trajectory.get("training.global_batch_size") if start else None
         return start.steps * batch // self.unit_samples if start and type(batch) is int else None
 
+    @property
+    def first_unit(self) -> int:
+        """The number of those microbatches that the run has trained on synchronously, before its first round."""
+        changes = [*self.run.all(Change), *(r for r in self.run.launcher if isinstance(r, Change))]
+        switches = [c for c in changes if SEMI_SYNC_METHOD in c.changes and not c.changes[SEMI_SYNC_METHOD][0]]
+        start, total = self.current_start, self.total_units
+        return total // start.steps * max(switches, key=lambda c: c.t).step if switches and start and total else 0
+
     @cached_property
     def unit_samples(self) -> int:
         """The smallest microbatch size that any group used, in samples, as a common unit for counting work.
@@ -200,7 +209,7 @@ def round_history(run: RecordedRun) -> RoundHistory | None:
     for position, c in enumerate(run.all(Round)):
         if c.node_id not in first_commits or c.t < first_commits[c.node_id][0]:
             first_commits[c.node_id] = c.t, position, c
-    if not first_commits and not (start and start.trajectory.get("fault_tolerance.semi_sync_method")):
+    if not first_commits and not (start and start.trajectory.get(SEMI_SYNC_METHOD)):
         return None
     nodes = {c.node_id: c for _, _, c in sorted(first_commits.values())}
     by_number = group_by(nodes.values(), lambda c: c.round)

@@ -22,8 +22,8 @@ from outlast.audit.incident_causes import Disruption, find_disruptions, incarnat
 from outlast.audit.incidents import Incident, find_incidents
 from outlast.audit.numerics_versions import Versions, values_agree
 from outlast.audit.record_store import group_by
-from outlast.audit.records import Branch, Change, Checkpoint, Digest, End, Undo, Upgrade
-from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes
+from outlast.audit.records import Branch, Change, Checkpoint, Commit, Digest, End, Round, Undo, Upgrade
+from outlast.audit.run_model import RecordedRun, read_run, run_changes, split_at_changes, split_by_mode
 from outlast.audit.semisync_checks import SemiSyncStats
 from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
@@ -154,6 +154,14 @@ def audit(events: Iterable[Mapping[str, Any]]) -> Audit:
 
 def audit_run(recorded: RecordedRun) -> Audit:
     """Audit a run whose events have been parsed."""
+    synchronous, semi_synchronous = split_by_mode(recorded)
+    last_step = max((c.t for c in synchronous.all(Commit)), default=None) if semi_synchronous.incarnations else None
+    last_round = max((c.t for c in semi_synchronous.all(Round)), default=None)
+    if last_step and last_round:  # the run has changed its mode
+        if last_step > last_round:  # and was rolled back to before that
+            return audit_run(synchronous)
+        warm_up, result = audit_run(synchronous), audit_run(semi_synchronous)
+        return _with_warm_up(result, warm_up)
     if history := round_history(recorded):
         return _audit_rounds(history)
     parts = split_at_changes(recorded)
@@ -185,6 +193,20 @@ def audit_run(recorded: RecordedRun) -> Audit:
         history=history,
         digests={step: same_step[-1].sha256 for step, same_step in logged.items()},
         **_common_results(recorded, run, findings, notes, useful_s),
+    )
+
+
+def _with_warm_up(result: Audit, warm_up: Audit) -> Audit:
+    """Add the audit of a run's synchronous steps to that of the rounds that have followed them."""
+    return dataclasses.replace(
+        result,
+        lives=warm_up.lives + result.lives,
+        units_exactly_once=warm_up.units_exactly_once and result.units_exactly_once,
+        samples_exactly_once=warm_up.samples_exactly_once and result.samples_exactly_once,
+        digests_equal=warm_up.digests_equal is not False and result.digests_equal,
+        broken=(*warm_up.broken, *result.broken),
+        notes=tuple(dict.fromkeys((*warm_up.notes, *result.notes))),
+        suspect=warm_up.suspect,
     )
 
 

@@ -112,7 +112,7 @@ class FaultToleranceSettings:
     """
     codec: Literal["", "fp32", "bf16", "int8", "int4", "e3m0"] = semi_sync("")
     """Number format in which groups send their updates. Empty: fp32, or int8 with `should_quantize`. SparseLoCo
-    uses it only for vectors and buffers, and defaults to int8.
+    uses it only for vectors, and defaults to int8.
     """
     should_quantize: bool = semi_sync(False)
     """Quantize the updates that groups send; `codec` selects the format."""

@@ -39,6 +39,7 @@ from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.numerics.host_description import describe_gpu, describe_platform, gpu_differences
 from outlast.gradients.numerics.rounding import likely_kernels
+from outlast.lifecycle.commit_id import CommitId
 from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import LeavingGroup, store_last_step
 from outlast.lifecycle.last_checkpoint import LastCheckpoint
@@ -243,7 +244,8 @@ class Engine:
         if self.step < self.total_steps and not self.ranks.any(self.stop.requested):
             return True
         work = self.sync.work
-        return work is not None and work.draining and not self.ranks.any(self.stop.must_abandon_step())
+        must_exchange = work is not None and (work.draining or (work.left > 0 and self.sync.has_unsent_updates))
+        return must_exchange and not self.ranks.any(self.stop.must_abandon_step())
 
     def validates(self, step: int) -> bool:
         """Return whether the weights after `step` are due for validation, which runs as part of the next step."""
@@ -476,7 +478,10 @@ class Engine:
             self.events.emit("digest", step=self.step, sha256=self.digests[self.step], **digest_fields)
         self._note_leader()
         with self.workload.around_checkpoint(is_last):
-            if self.config.checkpoint.enable:
+            is_stopping = (
+                self.sync.work is not None and self.sync.work.stopping
+            )  # its checkpoint follows the last round
+            if self.config.checkpoint.enable and (is_last or not is_stopping):
                 self.checkpoints.maybe_save(self.step, self.is_leader(), self.checkpoint_state)
         if self.consecutive_skips >= self.config.training.max_skipped_steps:
             raise UserError(
@@ -526,7 +531,7 @@ class Engine:
             self._note_leader()
         is_finished = self.step >= self.total_steps
         group = LeavingGroup(
-            self.step,
+            CommitId(self.step, self.sync.round),
             is_finished,
             is_stopping=not is_finished and self.ranks.any(self.stop.deadline < math.inf),
             is_leader=is_leader or self.coordinator.writes_checkpoints,
@@ -538,7 +543,7 @@ class Engine:
         )
         last = LastCheckpoint(
             self.checkpoints,
-            self.step,
+            group.commit,
             group.is_leader,
             self.checkpoint_state,
             self.stop.is_expired,

@@ -143,6 +143,8 @@ class SyncStrategy:
     """Whether several groups may compute the microbatches of one step, which then must not depend on each other."""
     work: "LeaseTable | None" = None
     """The table of microbatches still to be assigned to groups. None if each step has a fixed set of them."""
+    round = 0
+    """The number of committed rounds."""
     leased: Mapping[int, int]
     """In a round, the run-wide microbatch number for each index that was assigned to this group."""
     step_shape: tuple[int, int]
@@ -153,6 +155,11 @@ class SyncStrategy:
     @property
     def has_ended_early(self) -> bool:
         """Whether the last commit ended the run early, because a group called `request_end`."""
+        return False
+
+    @property
+    def has_unsent_updates(self) -> bool:
+        """Whether this group has trained on microbatches that only further rounds add to the shared weights."""
         return False
 
     @abstractmethod

@@ -76,15 +76,19 @@ class TrainerOverrides(Trainer):
         session.after_log_save_evaluate()
 
     def _evaluated_weights(self, session: Session) -> AbstractContextManager[None]:
-        """Return a context manager in which a due evaluation and its checkpoint see the weights that groups share."""
+        """Return a context manager in which a due evaluation and its checkpoint see the weights that groups share.
+
+        So does a checkpoint without an evaluation, if it is due at the end of a round.
+        """
         assert session.run
         shared = session.run.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
-        if not (self.control.should_evaluate and launch_context.is_semi_sync):
+        evaluates = self.control.should_evaluate
+        if not (launch_context.is_semi_sync and (evaluates or (self.control.should_save and shared.ends_round))):
             return nullcontext()
         getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
-        return shared.swapped_in()
+        return shared.swapped_in(evaluates)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Write a transformers checkpoint on the leader group, and remove any that a killed leader left incomplete."""

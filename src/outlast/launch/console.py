@@ -19,6 +19,7 @@ from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
 from outlast.launch.lost_time import Interruptions, StepCommit, is_routine_retry
 from outlast.launch.throughput import StepShape, format_groups, format_hosts, format_rate
+from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.state.storage.store_outage import StoreOutage
 from outlast.utils.formatting import format_duration
 from outlast.utils.plain_text import single_line
@@ -58,8 +59,8 @@ class Progress:
         """The highest step committed during this launch, or 0."""
         self.previous_launch_step = 0
         """The highest step that was committed before the launch, and not rolled back since."""
-        self.stored_step = 0
-        """The newest checkpoint that was uploaded to the remote store or fetched from it during this launch, or 0."""
+        self.stored = NO_COMMIT
+        """The newest checkpoint that was uploaded to the remote store or fetched from it during this launch."""
         self.store = ""
         """The store that received it, which a script may have chosen itself."""
         self.steps = 0
@@ -81,6 +82,8 @@ class Progress:
         """Number of steps committed by each incarnation."""
         self.reached: dict[str, int] = {}
         """Current step of each incarnation."""
+        self.last_commits: dict[str, CommitId] = {}
+        """The same, with the round if the incarnation has committed that itself."""
         self.members: set[int] = set()
         """Groups in the latest quorum, including those on other hosts."""
         self._hosts: dict[int | None, str] = {}
@@ -123,7 +126,7 @@ class Progress:
             self._past_first_microbatch.add(event["life"])
         if kind in ("start", "commit", "heal"):
             group, incarnation = event["group"], event["life"]
-            self.reached[incarnation] = event["step"]
+            self.reached[incarnation], self.last_commits[incarnation] = event["step"], CommitId.of(event)
             if kind == "start":
                 self.incarnations[group] = incarnation
                 self.steps = known_steps(event["steps"])
@@ -144,16 +147,16 @@ class Progress:
             self._members_t = event["t"]
             self.members = {number for number in map(group_number, event["members"]) if number is not None}
         elif kind == "checkpoint" and event["action"] == "store":
-            self.stored_step = max(self.stored_step, event["step"])  # older checkpoints follow the newest
+            self.stored = max(self.stored, CommitId.of(event))  # older checkpoints follow the newest
             store = event["path"].rpartition("/checkpoints/")[0]
             self.store = re.sub(r"/trainings/\d+$", "", store)
         elif kind == "checkpoint" and event["action"] == "fetch":
-            self.stored_step = max(self.stored_step, event["step"])
+            self.stored = max(self.stored, CommitId.of(event))
         elif kind == "digest":
             self._digests[event["life"]] = event["step"], self._lineages.get(event["life"]), event["sha256"]
         elif kind == "undo":
             self._digests.clear()
-            self.stored_step = min(self.stored_step, event["step"])
+            self.stored = min(self.stored, CommitId(event["step"]))
             self.step = min(self.step, event["step"])
             self.previous_launch_step = min(self.previous_launch_step, event["step"])
             self._recent.clear()
@@ -215,9 +218,9 @@ class Progress:
     def _work_at_risk(self, now: float) -> str:
         """Return what losing this host would lose because uploads fail, or ""."""
         self._outage.close_if_over(now)
-        if self._outage.began is None or self.step <= self.stored_step:
+        if self._outage.began is None or self.step <= self.stored.step:
             return ""
-        steps = f"steps {self.stored_step + 1}-{self.step}" if self.stored_step else f"the steps up to {self.step}"
+        steps = f"steps {self.stored.step + 1}-{self.step}" if self.stored.step else f"the steps up to {self.step}"
         return f"uploads have failed for {format_duration(now - self._outage.began)}: {steps} are at risk"
 
     def _late_starters(self) -> dict[int, str]:

@@ -45,6 +45,8 @@ from outlast.utils.signals import SignalRelay
 from outlast.utils.sockets import listen, serve_store
 from outlast.utils.user_program import Program, print_program_traceback
 
+_TORCHFT_VARIABLES = ("TORCHFT_LIGHTHOUSE", "REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS")
+"""The environment variables that torchft's launchers set, and its `Manager` or its scripts read."""
 _stores: list[object] = []
 """The rendezvous store, which serves for as long as it is referenced."""
 
@@ -129,6 +131,11 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
                 raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
             if message := nondeterminism_message(e):
                 raise UserError(message) from None
+            if isinstance(e, KeyError) and str(e).strip("'") in _TORCHFT_VARIABLES and not launch_context.has_begun:
+                raise UserError(
+                    f"{program.target} reads torchft's variable {e.args[0]}, but outlast launch expects a script that "
+                    "calls outlast.run instead of creating a Manager: see `outlast docs torchft`"
+                ) from None
             if isinstance(e, RuntimeError) and "invalid device ordinal" in str(e):
                 raise UserError(
                     f"{program.target} uses a GPU that its rank doesn't have (CUDA_VISIBLE_DEVICES="

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, TypeVar
 
+from outlast.lifecycle.commit_id import CommitId
+
 T = TypeVar("T")
 
 
@@ -76,7 +78,7 @@ class UploadStatus:
         error: Why the last attempt failed, or "".
         has_given_up: Whether further attempts are pointless.
         is_foreign: Whether the store belongs to another run.
-        stored_steps: The steps of the checkpoints that the store was last seen to have.
+        stored: The checkpoints that the store was last seen to have.
     """
 
     is_pending: bool
@@ -84,7 +86,7 @@ class UploadStatus:
     error: str = ""
     has_given_up: bool = False
     is_foreign: bool = False
-    stored_steps: tuple[int, ...] = ()
+    stored: tuple[CommitId, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,7 @@ class AskPeers:
 class AwaitWrite:
     """Wait for this group's running checkpoint write, if any, until a stop's time is up.
 
-    Result: the step of the newest checkpoint that the group knows to be on disk, or None if time ran out.
+    Result: the `CommitId` of the newest checkpoint that the group knows to be on disk, or None if time ran out.
     """
 
 
@@ -163,7 +165,7 @@ class MarkDone:
 
 @dataclass(frozen=True)
 class ListStore:
-    """List the store's checkpoints. Result: the newest step, or 0 if there is none or the store doesn't answer."""
+    """List the store's checkpoints. Result: the newest one's `CommitId`, or `NO_COMMIT` without one or an answer."""
 
 
 @dataclass(frozen=True)

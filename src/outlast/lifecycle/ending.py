@@ -13,7 +13,7 @@ They keep these invariants:
 
 - A launch exits with 0 only if the groups agree on the last step, and its checkpoint and the outputs are stored.
   Only a file that a lost host never uploaded may be missing, which a warning says.
-- A launch exits with 143 only if the store has the last step, or a group that keeps training does. Without a store,
+- A launch exits with 143 only if the store has the last commit, or a group that keeps training does. Without a store,
   the run directory takes its place.
 - The store is marked as finished last of all.
 """
@@ -24,6 +24,7 @@ from enum import Enum, auto
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXIT_UNSAVED, UnsavedError
 from outlast.lifecycle import effects, takeover
+from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.lifecycle.effects import JobState, Stage
 from outlast.lifecycle.takeover import await_turn
 
@@ -44,8 +45,8 @@ class LeavingGroup:
     """A group that has left its training loop.
 
     Attributes:
-        step: The number of committed steps.
-        is_finished: Whether that is the run's last step.
+        commit: Its last commit.
+        is_finished: Whether that has completed the run's last step.
         is_stopping: Whether the group leaves an unfinished run because of a stop signal.
         is_leader: Whether it writes the checkpoints of its run directory.
         was_leader: Whether it has done so until its last commit, and so may have one that isn't uploaded.
@@ -55,7 +56,7 @@ class LeavingGroup:
         store: The store's address, or "".
     """
 
-    step: int
+    commit: CommitId
     is_finished: bool
     is_stopping: bool
     is_leader: bool
@@ -88,7 +89,7 @@ def store_last_step(group: LeavingGroup) -> Stage[Departure]:
     is_stored = True
     if group.has_checkpoints:
         is_writer = (yield from _save(group)) or group.is_leader or group.was_leader
-        is_uploaded = (yield from _upload(group, is_writer)) if group.store and group.step else True
+        is_uploaded = (yield from _upload(group, is_writer)) if group.store and group.commit.step else True
         is_stored = is_writer and is_uploaded
     marks_done = group.is_finished and group.is_leader and group.marks_done
     has_marked_done = marks_done and (yield effects.MarkDone())
@@ -97,11 +98,12 @@ def store_last_step(group: LeavingGroup) -> Stage[Departure]:
 
 def _save(group: LeavingGroup) -> Stage[bool]:
     """Wait until the last checkpoint is on disk or isn't needed. Return whether this group has tried to write it."""
-    saved_step, has_tried = 0, False
+    saved, has_tried = NO_COMMIT, False
     for delay_s in (0, *LAST_TRIES_S, None):
         if (written := (yield effects.AwaitWrite())) is None:
             break
-        if group.step in (0, saved_step := written):
+        saved = written
+        if saved == group.commit or not group.commit.step:
             return has_tried
         status = yield from await_turn(takeover.LAST_CHECKPOINT, group.is_leader, is_optional=not group.is_leader)
         if status.state is JobState.DONE:
@@ -114,9 +116,9 @@ def _save(group: LeavingGroup) -> Stage[bool]:
     may_leave = not (group.is_finished and (group.is_leader or has_tried))
     if is_superseded or (may_leave and (yield effects.AskPeers())):
         return has_tried
-    source = f"the checkpoint of step {saved_step}" if saved_step else "the beginning"
+    source = f"the checkpoint of {_describe_older(saved, group.commit)}" if saved.step else "the beginning"
     raise UnsavedError(
-        f"the checkpoint of step {group.step} couldn't be saved before exiting: restart to resume from {source}"
+        f"the checkpoint of step {group.commit.step} couldn't be saved before exiting: restart to resume from {source}"
     )
 
 
@@ -139,16 +141,16 @@ def _upload(group: LeavingGroup, is_writer: bool) -> Stage[bool]:
     if not is_writer:
         return False
     timeout = "the upload didn't finish before the deadline for exiting" if is_out_of_time else "it doesn't answer"
-    text = f"the checkpoint of step {group.step} is in {group.run_dir}, but not in {group.store}: "
+    text = f"the checkpoint of step {group.commit.step} is in {group.run_dir}, but not in {group.store}: "
     text += upload.error or timeout
     if upload.is_foreign:
         raise UnsavedError(text)
     if group.is_finished:
         raise UnsavedError(f"{text}; repeat the command on this disk to upload it")
-    stored_step = max(upload.stored_steps, default=0)
-    if group.step not in upload.stored_steps:
+    if not any(stored.includes(group.commit) for stored in upload.stored):
         if not (yield effects.AskPeers()):
-            raise UnsavedError(f"{text}; {_describe_stored(stored_step)}, so repeat the command on this disk")
+            newest = _describe_stored(max(upload.stored, default=NO_COMMIT), group.commit)
+            raise UnsavedError(f"{text}; {newest}, so repeat the command on this disk")
         yield effects.Log(f"{text}; other groups continue with its state")
     return False
 
@@ -172,8 +174,15 @@ def _await_upload(group: LeavingGroup, is_writer: bool) -> Stage[tuple[effects.U
         clock = yield effects.ReadClock()
 
 
-def _describe_stored(step: int) -> str:
-    return f"the store's newest checkpoint is of step {step}" if step else "the store has no checkpoint"
+def _describe_stored(stored: CommitId, last: CommitId) -> str:
+    if not stored.step:
+        return "the store has no checkpoint"
+    return f"the store's newest checkpoint is of {_describe_older(stored, last)}"
+
+
+def _describe_older(saved: CommitId, last: CommitId) -> str:
+    """Name a checkpoint's commit by its step, and also by its round if only that tells it from the last commit."""
+    return f"an earlier round of step {saved.step}" if saved.step == last.step else f"step {saved.step}"
 
 
 # --- Claim the rest of the script ------------------------------------------------------------------
@@ -284,8 +293,9 @@ class EndedLaunch:
         failed_in_script: The groups whose script has failed after its training loop.
         last_error: The error with which a group has failed last, or "".
         was_cut_short: Whether the group that leads the code after the training loop hasn't come to its end.
-        step: The last step that the groups held when they exited, or that the disk has. 0 without checkpoints.
-        saved_step: The step of the newest checkpoint that is known to be in the store, or without one, on disk.
+        reached: The last commit that the groups held when they exited, or that the disk has. `NO_COMMIT` without
+            checkpoints.
+        saved: The newest checkpoint that is known to be in the store, or without one, on disk.
         died: The groups that held committed steps, and ended without storing them or leaving them to others.
         has_store: Whether the run has a store.
         is_only_launcher: Whether no other launcher may be about to store the step.
@@ -300,8 +310,8 @@ class EndedLaunch:
     failed_in_script: Sequence[str] = ()
     last_error: str = ""
     was_cut_short: bool = False
-    step: int = 0
-    saved_step: int = 0
+    reached: CommitId = NO_COMMIT
+    saved: CommitId = NO_COMMIT
     died: Sequence[str] = ()
     has_store: bool = False
     is_only_launcher: bool = True
@@ -356,23 +366,28 @@ def _check_stop(launch: EndedLaunch) -> Stage[LaunchResult]:
     has_failed = launch.exits is not None and launch.exits.code == EXIT_UNSAVED
     # Groups that stop gracefully check for themselves, but each may count on another one for the upload.
     is_in_doubt = has_failed or bool(launch.died) or (launch.has_store and launch.is_only_launcher)
-    saved_step = launch.saved_step
-    if is_in_doubt and saved_step < launch.step and not (yield effects.AskPeers()):
+    saved = launch.saved
+    if is_in_doubt and saved < launch.reached and not (yield effects.AskPeers()):
         if launch.has_store:
-            saved_step = max(saved_step, (yield effects.ListStore()))
-        if lost := check_unsaved_steps(launch.step, saved_step, launch.died, launch.has_store):
+            saved = max(saved, (yield effects.ListStore()))
+        if lost := check_unsaved_steps(launch.reached, saved, launch.died, launch.has_store):
             return lost
     return launch.exits if launch.exits and has_failed else launch.cause
 
 
 def check_unsaved_steps(
-    step: int, saved_step: int, died: Sequence[str], has_store: bool = False
+    reached: CommitId, saved: CommitId, died: Sequence[str], has_store: bool = False
 ) -> LaunchResult | None:
     """Return a failed result if a stop has left steps that no checkpoint holds. See `EndedLaunch` for the arguments."""
-    if saved_step >= step:
+    if saved >= reached:
         return None
-    steps = f"steps {saved_step + 1}-{step} are" if saved_step + 1 < step else f"step {step} is"
+    if saved.step == reached.step:
+        steps = f"the updates of round {reached.round} are"
+    elif saved.step + 1 == reached.step:
+        steps = f"step {reached.step} is"
+    else:
+        steps = f"steps {saved.step + 1}-{reached.step} are"
     cause = f"{', '.join(died)} exited before writing a checkpoint" if died else "no checkpoint could be written"
     if not has_store:
         return LaunchResult(EXIT_UNSAVED, f"stopped, and {steps} lost: {cause}")
-    return LaunchResult(EXIT_UNSAVED, f"stopped, but {steps} not stored: {_describe_stored(saved_step)}")
+    return LaunchResult(EXIT_UNSAVED, f"stopped, but {steps} not stored: {_describe_stored(saved, reached)}")

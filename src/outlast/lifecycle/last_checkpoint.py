@@ -3,12 +3,13 @@
 import random
 import time
 from collections.abc import Callable
-from dataclasses import astuple
+from dataclasses import asdict
 from functools import cache
 from typing import Any
 
 from outlast.events import last_commit
 from outlast.lifecycle import effects
+from outlast.lifecycle.commit_id import CommitId
 from outlast.lifecycle.effects import JobState, JobStatus, UploadStatus
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
 from outlast.state.storage import checkpoint_files
@@ -23,7 +24,7 @@ class LastCheckpoint:
 
     Args:
         checkpoints: The run's checkpoints.
-        step: The number of committed steps.
+        commit: The group's last commit.
         is_leader: Whether this group writes the checkpoints of its run directory.
         get_state: Returns the state to save.
         is_out_of_time: Returns whether the grace period of a stop is over on this rank.
@@ -34,17 +35,17 @@ class LastCheckpoint:
     def __init__(
         self,
         checkpoints: CheckpointManager,
-        step: int,
+        commit: CommitId,
         is_leader: bool,
         get_state: Callable[[], StateSnapshot],
         is_out_of_time: Callable[[], bool],
         relies_on_peers: Callable[[], bool],
         mark_done: Callable[[], bool],
     ) -> None:
-        self._checkpoints, self._ranks, self._step = checkpoints, checkpoints.ranks, step
+        self._checkpoints, self._ranks, self._step = checkpoints, checkpoints.ranks, commit.step
         self._get_state, self._is_out_of_time, self._mark_done = get_state, is_out_of_time, mark_done
         self._relies_on_peers = cache(relies_on_peers)
-        self._writers = _OtherWriters(checkpoints, step, is_leader)
+        self._writers = _OtherWriters(checkpoints, commit, is_leader)
         self._has_claimed = False
 
     def perform(self, effect: effects.Effect) -> Any:
@@ -67,7 +68,7 @@ class LastCheckpoint:
             case effects.AskPeers():
                 return ranks.first(self._relies_on_peers())
             case effects.AwaitWrite():
-                return checkpoints.saved_step if checkpoints.await_write(self._is_out_of_time) else None
+                return checkpoints.schedule.last_saved if checkpoints.await_write(self._is_out_of_time) else None
             case effects.StartWrite():
                 self._has_claimed = False
                 checkpoints.start_write(self._step, self._get_state, is_last=True)
@@ -75,7 +76,8 @@ class LastCheckpoint:
                 if checkpoints.store:
                     checkpoints.store.expedite("checkpoints" if has_checkpoint else "events")
             case effects.PollUpload():
-                return UploadStatus(*ranks.first(astuple(self._upload_status())))
+                fields = ranks.first(asdict(self._upload_status()))
+                return UploadStatus(**{**fields, "stored": tuple(map(CommitId._make, fields["stored"]))})
             case effects.ReportOutage():
                 checkpoints.peers().on_store_outage()
             case effects.MarkDone():
@@ -93,15 +95,16 @@ class LastCheckpoint:
             error=store.error,
             has_given_up=store.retries_exhausted,
             is_foreign=store.is_foreign,
-            stored_steps=tuple(store.stored_steps),
+            stored=tuple(store.stored),
         )
 
 
 class _OtherWriters:
     """Watches a run directory for other groups that write a step's checkpoint, or that train beyond the step."""
 
-    def __init__(self, checkpoints: CheckpointManager, step: int, is_leader: bool) -> None:
-        self._loader, self._run_dir, self._step = checkpoints.loader, checkpoints.run_dir, step
+    def __init__(self, checkpoints: CheckpointManager, commit: CommitId, is_leader: bool) -> None:
+        self._loader, self._run_dir = checkpoints.loader, checkpoints.run_dir
+        self._commit, self._step = commit, commit.step
         self._is_leader, self._has_begun = is_leader, False
         self._committed: int | None = None
         self._progress, self._progressed_at = 0, time.monotonic()
@@ -115,9 +118,16 @@ class _OtherWriters:
             self._progress, self._progressed_at = progress, time.monotonic()
         self._has_begun |= has_unfinished_write(checkpoint_files.checkpoint_path(self._run_dir, self._step))
         steps = checkpoint_files.checkpoint_steps(self._run_dir)
-        if committed > self._committed or any(s >= self._step and self._loader.is_on_disk(s) for s in steps):
+        if committed > self._committed or any(map(self._has_commit, steps)):
             return JobState.DONE
         is_writing = progress > 0 and time.monotonic() - self._progressed_at < STALLED_S
         if is_writing and (self._has_begun or self._is_leader):
             return JobState.HELD
         return JobState.ABANDONED if self._has_begun else JobState.OPEN
+
+    def _has_commit(self, step: int) -> bool:
+        """Return whether a step's checkpoint is on disk, and holds the group's last commit or a later one."""
+        if step < self._step or not self._loader.is_on_disk(step):
+            return False
+        is_ambiguous = step == self._step and self._commit.round > 0
+        return not is_ambiguous or checkpoint_files.read_commit_id(self._run_dir, step) >= self._commit

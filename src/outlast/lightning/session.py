@@ -96,12 +96,8 @@ class Session:
         )
         record_program()
         self._run.expect_evaluations(self._next_validation)
-        if launch_context.is_semi_sync and trainer.enable_validation:
-            (shared := self._run.shared_weights).expect_evaluation()
-            # A checkpoint has the weights that its metrics describe.
-            for owner, name in ((loop.epoch_loop.val_loop, "run"), (trainer, "save_checkpoint")):
-                method = shared.swapped_in(evaluates=name == "run")(getattr(owner, name))
-                cleanup.enter_context(replaced(owner, name, method))
+        if launch_context.is_semi_sync:
+            self._use_shared_weights(cleanup)
         self.attributes.attach(self._run.tracker)
         self._run.watch_data(data.source, data.loaders)
         cleanup.callback(self._run.tracker.close)
@@ -205,6 +201,23 @@ class Session:
     def _num_counted(self) -> int:
         """The number of optimizer steps that Lightning has counted in this run."""
         return self._trainer.global_step - self._first_step
+
+    def _use_shared_weights(self, cleanup: ExitStack) -> None:
+        """Make validations see the weights that semi-synchronous groups share.
+
+        So do checkpoints, if they come with a validation's metrics or at the end of a round.
+        """
+        trainer, shared, validation = self._trainer, self._run.shared_weights, self._loop.epoch_loop.val_loop
+        validates, save_checkpoint = trainer.enable_validation, trainer.save_checkpoint
+
+        def save_shared_weights(*args: Any, **kwargs: Any) -> None:
+            with shared.swapped_in(evaluates=False) if validates or shared.ends_round else nullcontext():
+                save_checkpoint(*args, **kwargs)
+
+        cleanup.enter_context(replaced(trainer, "save_checkpoint", save_shared_weights))
+        if validates:
+            shared.expect_evaluation()
+            cleanup.enter_context(replaced(validation, "run", shared.swapped_in()(validation.run)))
 
     def _make_extra_steps(self) -> None:
         """Run the extra optimizer steps that semi-synchronous training needs, for example while a group is absent.

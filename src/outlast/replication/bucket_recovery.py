@@ -234,6 +234,8 @@ class BucketRecovery(StateLoader):
                 break
             pause(waited_s, self._check)
         record: Mapping[str, Any] = self._store.get_message(name, self._check)
+        if not self._sync.can_replay(record):
+            raise TransferError("an earlier version of outlast has logged this round in another format")
         parts = {f"{i}.{j}": Part(*part) for j, each in enumerate(record["parts"]) for i, part in enumerate(each)}
         contents = in_parallel(partial(self._store.get_part, part, self._check) for part in parts.values())
         tensors = {

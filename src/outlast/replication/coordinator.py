@@ -63,6 +63,8 @@ T = TypeVar("T")
 
 MAX_VALUES = 50
 """How many plain values of the state a quorum request quotes, for error messages. It has short hashes of the others."""
+CHANGE_STATE = (effects.Compute, effects.ApplyUpdate, effects.DropGradients, effects.FetchState, effects.ReplayRound)
+"""The effects that change the training state of a semi-synchronous group."""
 
 
 class ReplicatedCoordinator(Coordinator):
@@ -89,6 +91,8 @@ class ReplicatedCoordinator(Coordinator):
         """A peer's state that arrived in the middle of a step, and is loaded after it."""
         self._result: Any = None
         """The outcome of `effect`, which is sent to the protocol next."""
+        self._deferred: effects.Effect | None = None
+        """An effect that the protocol has requested during an inner step, and that is performed after it."""
         self._overlaps = False
         """Whether the current attempt's all-reduce may start during a backward pass, here or on a peer."""
         self._is_warm = False
@@ -438,13 +442,7 @@ class ReplicatedCoordinator(Coordinator):
         """Yield this group's local steps of a semi-synchronous round, or commit the round once it is all-reduced."""
         effect = self.effect
         if isinstance(effect, effects.Compute):
-            self.collectives.round_began_at = time.monotonic()
-            computed_before, began_at = sync.num_computed, time.perf_counter()
-            round_size = sum(map(len, self._plan.assignment.values()))
-            yield from sync.inner_steps(effect.units, lambda task: self._timed(task, []), round_size)
-            computed = sync.num_computed - computed_before
-            mean_us = computed and 1e6 * (time.perf_counter() - began_at) / computed  # including the updates
-            self._result = effects.Computed(effect.units[:computed], (mean_us,) * computed)
+            yield from self._inner_steps(sync, effect)
             return
         assert isinstance(effect, effects.ApplyUpdate)
         self.recovery.before_round(cast("RoundTotals", self.totals).fragment_mean)
@@ -454,10 +452,43 @@ class ReplicatedCoordinator(Coordinator):
         sync.commit(
             self.totals, by=by, machines=self._plan.machines, **fields, sent_bytes=sent, received_bytes=received
         )
+        del self.totals  # the mean is as large as the fragment
         self.recovery.keep_round(self._protocol.step - 1, self._previous_lineage)
         self._warn_of_long_round()
         seconds, self._step_began_at = seconds_since(self._step_began_at), 0.0
         self._result = effects.UpdateApplied(seconds, self.recovery.first_kept_step, sync.work)
+
+    def _inner_steps(self, sync: "SemiSync", effect: effects.Compute) -> Iterator[StepPlan]:
+        """Yield this group's inner steps, and report them to the protocol."""
+        self.collectives.round_began_at = time.monotonic()
+        computed_before, began_at = sync.num_computed, time.perf_counter()
+
+        def result() -> effects.Computed:
+            computed = sync.num_computed - computed_before
+            mean_us = computed and 1e6 * (time.perf_counter() - began_at) / computed  # including the updates
+            return effects.Computed(effect.units[:computed], (mean_us,) * computed)
+
+        round_size = sum(map(len, self._plan.assignment.values()))
+        yield from sync.inner_steps(
+            effect.units, lambda task: self._timed(task, []), round_size, lambda: self._exchange_within_step(result())
+        )
+        self._result = result()
+
+    def _exchange_within_step(self, computed: effects.Computed) -> "RoundTotals | None":
+        """Advance the protocol while a round's last step is open, as far as that leaves the training state unchanged.
+
+        Return the round's totals if its commit comes next.
+        """
+        self._result = computed
+        while effect := self._next_effect():
+            if isinstance(effect, effects.Compute) and not effect.units:  # a retry only repeats the exchange
+                self.collectives.round_began_at, self._result = time.monotonic(), effects.Computed((), ())
+            elif isinstance(effect, CHANGE_STATE):
+                self._deferred = effect
+                return cast("RoundTotals", self.totals) if isinstance(effect, effects.ApplyUpdate) else None
+            else:
+                self._result = self.perform(effect)
+        return None
 
     def _warn_of_long_round(self) -> None:
         """Warn once if a semi-synchronous round takes longer than torchft's lighthouse waits for a busy group.
@@ -482,16 +513,7 @@ class ReplicatedCoordinator(Coordinator):
 
         Within a step the state must not change, so a peer's state is fetched now and loaded after the step.
         """
-        while True:
-            self.engine.note_nondeterminism(self._protocol.rules.nondeterminism, self._protocol.has_found_rounding)
-            self._protocol.record_nondeterminism(self.engine.nondeterminism)
-            try:
-                self.effect = effect = self._effects.send(self._result)
-            except StopIteration:
-                return False
-            except UserError as e:  # the protocol has rejected this group
-                e.args = (f"{e}{self.engine.gpu_difference}",)
-                raise
+        while effect := self._next_effect():
             if isinstance(effect, effects.FetchState | effects.FetchUpdate):  # the peers have committed the step
                 self.engine.release_events()
             if isinstance(effect, effects.Compute | effects.ApplyUpdate):
@@ -507,6 +529,23 @@ class ReplicatedCoordinator(Coordinator):
                 self._result = ""  # the top of a script's loop body may have changed the state
             else:
                 self._result = self.perform(effect)
+        return False
+
+    def _next_effect(self) -> effects.Effect | None:
+        """Send the last effect's result to the protocol, and return its next request, or None if it has ended."""
+        if self._deferred:
+            self.effect, self._deferred = self._deferred, None
+            return self.effect
+        self.engine.note_nondeterminism(self._protocol.rules.nondeterminism, self._protocol.has_found_rounding)
+        self._protocol.record_nondeterminism(self.engine.nondeterminism)
+        try:
+            self.effect = self._effects.send(self._result)
+        except StopIteration:
+            return None
+        except UserError as e:  # the protocol has rejected this group
+            e.args = (f"{e}{self.engine.gpu_difference}",)
+            raise
+        return self.effect
 
     def perform(self, effect: effects.Effect) -> Any:
         """Perform a protocol request that doesn't need the training loop, such as a quorum, and return its result."""

@@ -56,7 +56,8 @@ class Recovery(StateLoader):
         # A user program that misses an update would otherwise need a full heal in the middle of its loop body.
         self._keeps_last_update = has_custom_update(engine)
         self._buffer = engine.checkpoints.writer.buffer
-        self._buffer.reserve(shard_bytes(engine.tensors()))
+        if engine.sync.is_synchronous:  # a round is long enough to hide the page faults of a first copy
+            self._buffer.reserve(shard_bytes(engine.tensors()))
         last_update = HostBuffer(self._ranks.device) if self._keeps_last_update else None
         self._cache = SnapshotCache(server, self._buffer, timeouts.phase, last_update, not engine.sync.is_synchronous)
         self._has_updated = self._keeps_update = False

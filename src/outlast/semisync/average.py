@@ -13,7 +13,7 @@ from outlast.gradients.accumulator import Exchange, Wait
 from outlast.replication.transport.bucket import BucketExchange, Contribution
 from outlast.replication.transport.bucket_store import PART_BYTES
 from outlast.semisync.codec import Codec, Segments
-from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers
+from outlast.semisync.outliers import UpdateSize, Verdict
 
 CHUNK_NUMEL = 1 << 21
 """The number of elements exchanged at a time. Chunks in flight need memory in addition to the fragment."""
@@ -68,17 +68,27 @@ def average_(
 
 def average_in_bucket_(
     flat: Tensor,
+    exact_data: bytes,
     size: UpdateSize,
-    recent: Sequence[float],
+    judge: Callable[[Sequence[UpdateSize]], Verdict],
     segments: Segments,
     exchange: BucketExchange,
     residual: Tensor | None = None,
-) -> tuple[list[Contribution], Verdict]:
+) -> tuple[list[Contribution], Verdict, list[bytes]]:
     """Like `average_`, but through a bucket: upload this group's encoding once, and download those of the others.
 
+    Args:
+        flat: As in `average_`. If all weights are 0, it is set to 0.
+        exact_data: This group's serialized `exact_values`, which are uploaded with it.
+        size: The size of this group's update.
+        judge: Returns the groups' weights, given the sizes of their updates.
+        segments: The wire formats.
+        exchange: The connection to the other groups.
+        residual: As in `average_`.
+
     Returns:
-        All groups' contributions, in parts of `part_sizes` elements, and the result of `exclude_outliers`. If all
-        weights are 0, so is `flat`.
+        All groups' contributions, the result of `judge`, and the `exact_data` of each group that has a weight. A
+        contribution has parts of `part_sizes` elements, followed by those of its `exact_data`.
     """
     chunks, own = _split(segments, _blocks_per_part), list[Tensor]()
 
@@ -86,25 +96,30 @@ def average_in_bucket_(
         for span, codec in chunks:
             own.append(encoded := _encode(flat, span, codec, residual))
             yield encoded.cpu().numpy().tobytes()
+        for start in range(0, len(exact_data), PART_BYTES):
+            yield exact_data[start : start + PART_BYTES]
 
-    published = exchange.publish(size.tokens, encode() if size.tokens else (), (size.norm, size.outer_norm))
-    verdict = exclude_outliers([UpdateSize(each.weight, *each.norms) for each in published], recent)
+    published = exchange.publish(size.tokens, encode() if size.tokens else (), size[1:])
+    verdict = judge([UpdateSize._make((each.weight, *each.norms)) for each in published])
     contributions = [Contribution(weight, each.parts) for weight, each in zip(verdict.weights, published, strict=True)]
     counted = {rank: each for rank, each in enumerate(contributions) if each.weight}
+    all_exact_data = [b""] * exchange.size
     if not counted:
         flat.zero_()
-        return contributions, verdict
+        return contributions, verdict, all_exact_data
     peers = [each for rank, each in counted.items() if rank != exchange.rank]
     downloads = exchange.download(each.parts[i] for i in range(len(chunks)) for each in peers)
     for i, (span, codec) in enumerate(chunks):
-        chunk = flat[span]
         sent = [
             own[i] if rank == exchange.rank else torch.frombuffer(bytearray(next(downloads)), dtype=torch.uint8)
             for rank in counted
         ]
         weights = [each.weight for each in counted.values()]
-        chunk.copy_(_mean([data.to(flat.device) for data in sent], len(chunk), weights, codec))
-    return contributions, verdict
+        _mean([data.to(flat.device) for data in sent], weights, codec, out=flat[span])
+    for rank, each in counted.items():
+        is_own = rank == exchange.rank
+        all_exact_data[rank] = exact_data if is_own else b"".join(exchange.download(each.parts[len(chunks) :]))
+    return contributions, verdict, all_exact_data
 
 
 def part_sizes(segments: Segments) -> list[int]:
@@ -127,11 +142,12 @@ def _split(segments: Segments, num_blocks: Callable[[Codec], int]) -> list[tuple
 
 def decode_mean(chunks: Sequence[EncodedChunk], weights: Sequence[int], segments: Segments) -> Tensor:
     """Recompute the result of `average_` from the chunks that it recorded, and the nonzero weights."""
-    ends, start, means = list(itertools.accumulate(numel for numel, _ in segments)), 0, list[Tensor]()
+    ends, start = list(itertools.accumulate(numel for numel, _ in segments)), 0
+    mean = torch.empty(ends[-1], device=chunks[0][1][0].device)
     for numel, encoded in chunks:
-        means.append(_mean(encoded, numel, weights, segments[bisect.bisect(ends, start)][1]))
+        _mean(encoded, weights, segments[bisect.bisect(ends, start)][1], out=mean[start : start + numel])
         start += numel
-    return torch.cat(means)
+    return mean
 
 
 def _start_all_gather(
@@ -149,9 +165,9 @@ def _start_all_gather(
 
     def finish() -> Wait:
         wait()
-        chunk.copy_(_mean(received, len(chunk), weights, codec))
-        if record is not None:
-            record.append((len(chunk), list(itertools.compress(received, weights))))
+        if record is not None:  # copies, because this group's encoding may be a view of the chunk
+            record.append((len(chunk), [data.clone() for data in itertools.compress(received, weights)]))
+        _mean(received, weights, codec, out=chunk)
         return lambda: None
 
     return finish
@@ -175,28 +191,31 @@ def _start_reduce_scatter(
 
     def finish() -> Wait:
         wait()
-        mean = _mean(received, len(shards[rank]), weights, codec)
-        shards[rank].copy_(mean)
-        return exchange.swap([mean] * size, shards)
+        _mean(received, weights, codec, out=shards[rank])
+        return exchange.swap([shards[rank]] * size, shards)
 
     return finish
 
 
-def _mean(sent: Sequence[Tensor], numel: int, weights: Sequence[int], codec: Codec) -> Tensor:
-    """Decode the groups' encoded tensors and return their weighted mean, bitwise identical on any hardware.
+def _mean(sent: Sequence[Tensor], weights: Sequence[int], codec: Codec, out: Tensor) -> None:
+    """Decode the groups' encoded tensors, and write their weighted mean to `out`, bitwise identical on any hardware.
 
     With a sparse codec, each element's mean is over the groups that sent it. Groups mostly send different elements, so
     a mean over all would shrink the update by their number.
     """
-    total = torch.zeros(numel, dtype=torch.float64, device=sent[0].device)
-    total_weight = torch.zeros_like(total) if codec.is_sparse else total.new_tensor(sum(weights))
-    for data, weight in zip(sent, weights, strict=True):
-        if weight:
-            values = codec.decode(data, numel).double()
-            total.add_(values.mul_(weight))
-            if codec.is_sparse:
-                total_weight.add_(values.ne_(0).mul_(weight))
-    return total.div_(total_weight.clamp_(min=1)).float()
+    step = codec.cpu_chunk if out.is_cpu else max(len(out), 1)
+    for start in range(0, len(out), step):
+        part = out[start : start + step]
+        span = slice(codec.num_bytes(start), codec.num_bytes(start + len(part)))
+        total = torch.zeros_like(part, dtype=torch.float64)
+        total_weight = torch.zeros_like(total) if codec.is_sparse else total.new_tensor(sum(weights))
+        for data, weight in zip(sent, weights, strict=True):
+            if weight:
+                values = codec.decode(data[span], len(part)).double()
+                total.add_(values.mul_(weight))
+                if codec.is_sparse:
+                    total_weight.add_(values.ne_(0).mul_(weight))
+        part.copy_(total.div_(total_weight.clamp_(min=1)))
 
 
 def _encode(flat: Tensor, span: slice, codec: Codec, residual: Tensor | None) -> Tensor:

@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from outlast.gradients.numerics.tensor_hash import flat_bytes
+
 SCALE_BYTES = 2
 """Scales are bf16, which has fp32's range and represents a block's largest element to 0.2%. On normally distributed
 values, int4 then has an error of 11%, against 13 to 14% with a power-of-two scale at the same size."""
@@ -61,7 +63,7 @@ class Codec:
                 whole block, so replace non-finite values by zeros first.
 
         Returns:
-            A new uint8 tensor of `num_bytes(len(x))` elements, on the same device.
+            A uint8 tensor of `num_bytes(len(x))` elements, on the same device. It may share memory with `x`.
         """
         assert x.dtype == torch.float32 and x.dim() == 1, (x.dtype, x.shape)
         chunk = self.cpu_chunk if x.is_cpu else _GPU_CHUNK
@@ -71,7 +73,7 @@ class Codec:
         return data
 
     def decode(self, data: Tensor, numel: int) -> Tensor:
-        """Decode bytes from `encode` into a new fp32 tensor of `numel` elements."""
+        """Decode bytes from `encode` into an fp32 tensor of `numel` elements, which may share memory with them."""
         assert data.dtype == torch.uint8 and data.shape == (self.num_bytes(numel),), (data.dtype, data.shape, numel)
         chunk = self.cpu_chunk if data.is_cpu else _GPU_CHUNK
         x = torch.empty(numel, dtype=torch.float32, device=data.device)
@@ -81,11 +83,22 @@ class Codec:
 
     def _encode(self, x: Tensor) -> Tensor:
         """Encode a chunk of fp32 elements as bytes. The result may end in padding."""
-        return x.view(torch.uint8)
+        raise NotImplementedError
 
     def _decode(self, data: Tensor) -> Tensor:
         """Decode a chunk of bytes into floating-point elements. The result may end in padding."""
-        return data.view(torch.float32)
+        raise NotImplementedError
+
+
+class _FP32(Codec):
+    """The codec that changes nothing. Its results are views of its arguments."""
+
+    def encode(self, x: Tensor) -> Tensor:
+        return flat_bytes(x)
+
+    def decode(self, data: Tensor, numel: int) -> Tensor:
+        is_aligned = data.data_ptr() % 4 == 0 and data.storage_offset() % 4 == 0
+        return flat_bytes(data if is_aligned else _aligned_copy(data)).view(torch.float32)
 
 
 class _BF16(Codec):
@@ -153,7 +166,7 @@ Segments = Sequence[tuple[int, Codec]]
 CODECS: dict[str, Codec] = {
     codec.name: codec
     for codec in (
-        Codec("fp32", 32),
+        _FP32("fp32", 32),
         _BF16("bf16", 16),
         _ScaledInt("int8", 8, max_value=127),
         _ScaledInt("int4", 4, max_value=7),

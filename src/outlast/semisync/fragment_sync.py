@@ -4,9 +4,11 @@ If all groups have the same number of ranks, each rank exchanges its shards with
 is gathered. Otherwise the shards don't line up, and rank 0 exchanges the whole fragment for its group.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 import torch
@@ -17,8 +19,10 @@ from outlast.engine.core import Engine
 from outlast.gradients.accumulator import Exchange, IncompleteStepError
 from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.replication.transport.bucket import BucketExchange, Contribution
+from outlast.semisync import exact_values
 from outlast.semisync.average import EncodedChunk, average_, average_in_bucket_, part_sizes
 from outlast.semisync.codec import Segments
+from outlast.semisync.exact_values import Values
 from outlast.semisync.outer_state import OuterState
 from outlast.semisync.outliers import UpdateSize, Verdict, exclude_outliers
 
@@ -26,21 +30,42 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
+class LocalUpdate:
+    """What this rank sends of the changes that its group has made to one fragment.
+
+    Attributes:
+        fragment: The index of the fragment.
+        flat: The pseudo-gradient. The exchange overwrites it.
+        segments: Its codecs.
+        values: The changed tensors that are exchanged by value.
+        size: Decides the update's weight in the mean.
+    """
+
+    fragment: int
+    flat: Tensor
+    segments: Segments
+    values: Values
+    size: UpdateSize
+
+
+@dataclass(frozen=True)
 class FragmentMean:
     """The weighted mean of the groups' pseudo-gradients for one fragment (a subset of the model's weights).
 
     Attributes:
-        values: This rank's shards of the mean, flat, float32.
+        flat: This rank's shards of the mean, float32.
+        values: This rank's shards of the shared values of the tensors that are exchanged by value.
         verdict: Each group's weight, in tokens, and which groups were excluded.
         local_weight: This group's weight.
         hash: A hash of the mean, equal on all groups.
         residual: The codec's rounding error on this group's contribution, if error feedback is enabled.
-        encoded: The compressed contributions behind `values`, if they were recorded for a lagging group.
+        encoded: The compressed contributions behind `flat`, if they were recorded for a lagging group.
         contributions: The groups' objects, if the exchange went through a bucket.
         part_sizes: The number of elements in each part of such a contribution.
     """
 
-    values: Tensor
+    flat: Tensor
+    values: Values
     verdict: Verdict
     local_weight: int
     hash: int
@@ -70,7 +95,6 @@ class FragmentExchanger:
 
     def __init__(self, engine: Engine, outer: OuterState) -> None:
         self._engine, self._ranks, self._outer = engine, engine.ranks, outer
-        self._fragment = 0
         self.records = False
         """Whether to keep the compressed contributions to each mean, for a lagging group."""
 
@@ -78,47 +102,63 @@ class FragmentExchanger:
     def _via_rank_zero(self) -> bool:
         return self._engine.coordinator.num_exchanging_ranks < self._ranks.size
 
-    def prepare(self, fragment: int, shards: Tensor) -> tuple[Tensor, Segments]:
-        """Return the tensor that this rank sends to peers and its codecs, given its shards of a pseudo-gradient.
+    def prepare(self, fragment: int, tokens: int) -> LocalUpdate:
+        """Return this rank's update of a fragment, given the number of tokens that it has been trained on.
 
-        If groups have different numbers of ranks, the shards are gathered on rank 0.
+        An update that isn't finite is empty, and counts no tokens. If groups have different numbers of ranks, the
+        shards are gathered on rank 0. All ranks must call this.
         """
-        self._fragment, gathers = fragment, self._via_rank_zero
-        return self._outer.gather(fragment, shards) if gathers else shards, self._outer.segments(fragment, gathers)
+        outer, gathers = self._outer, self._via_rank_zero
+        flat, flat_norms = outer.pseudo_gradient(fragment)
+        values, value_norms = outer.changed_values(fragment)
+        largest = max(((norm, name) for name, norm in (flat_norms | value_norms).items()), default=(0.0, ""))
+        by_rank = self._ranks.all([*largest, outer.norm(fragment)])
+        norm, name, _ = max(by_rank)
+        if norm == math.inf:
+            flat, tokens = flat.zero_(), 0
+        if not tokens:
+            values = {}
+        size = UpdateSize(tokens, norm, max(each[2] for each in by_rank), outer.names.index(name) if name else 0)
+        if gathers:
+            flat, values = outer.gather(fragment, flat), outer.gather_values(values)
+        return LocalUpdate(fragment, flat, outer.segments(fragment, gathers), values, size)
 
-    def start(self, flat: Tensor, segments: Segments, size: UpdateSize) -> Future[FragmentMean] | None:
-        """Start averaging a pseudo-gradient with the peers in the background; return None if none is connected.
+    def start(self, update: LocalUpdate) -> Future[FragmentMean] | None:
+        """Start averaging an update with the peers in the background; return None if none is connected.
 
         Either all ranks get a future or none does.
         """
-        future = self._engine.coordinator.submit(lambda exchange: self.average(flat, segments, size, exchange))
+        future = self._engine.coordinator.submit(partial(self.average, update))
         if self._via_rank_zero and self._ranks.first(future is not None) and future is None:
             future = Future[FragmentMean]()  # its result is read only if the quorum changes meanwhile
             future.set_exception(IncompleteStepError("only rank 0 exchanged the fragment"))
         return future
 
-    def average(self, flat: Tensor, segments: Segments, size: UpdateSize, exchange: Exchange) -> FragmentMean:
-        """Replace a flat pseudo-gradient by its mean over all groups, weighted by their token counts.
+    def average(self, update: LocalUpdate, exchange: Exchange) -> FragmentMean:
+        """Return the mean of all groups' updates, weighted by their token counts.
 
         Outliers get no weight. It changes no training state, so it can overlap with inner steps.
         """
-        recent = self._outer.recent_norms[self._fragment]
+        flat, segments, exact_data = update.flat, update.segments, exact_values.serialize(update.values)
+        judge = partial(exclude_outliers, recent=self._outer.recent_norms[update.fragment], names=self._outer.names)
+        residual = torch.empty_like(flat) if self._outer.residuals and update.size.tokens else None
+        stored, encoded = list[Contribution](), list[EncodedChunk]()
         if isinstance(exchange, BucketExchange):
-            residual = torch.empty_like(flat) if self._outer.residuals and size.tokens else None
-            stored, verdict = average_in_bucket_(flat, size, recent, segments, exchange, residual)
-            weight = verdict.weights[exchange.rank]
-            return FragmentMean(flat, verdict, weight, _hash(flat), residual, (), stored, part_sizes(segments))
-        gathered = torch.zeros(exchange.size, len(size), dtype=torch.float64, device="cpu")
-        gathered[exchange.rank] = gathered.new_tensor(size)
-        exchange.add(gathered.view(torch.int64).view(-1))  # one row per group, so summing their bits gathers them
-        verdict = exclude_outliers([UpdateSize(int(tokens), *norms) for tokens, *norms in gathered.tolist()], recent)
-        weights, residual, encoded = verdict.weights, None, list[EncodedChunk]()
-        if any(weights):
-            residual = torch.empty_like(flat) if self._outer.residuals else None
-            average_(flat, weights, segments, exchange, residual, encoded if self.records else None)
+            stored, verdict, sent = average_in_bucket_(
+                flat, exact_data, update.size, judge, segments, exchange, residual
+            )
         else:
-            flat.zero_()  # no group has trained, but with α > 0 their weights may still differ from the outer ones
-        return FragmentMean(flat, verdict, weights[exchange.rank], _hash(flat), residual, encoded)
+            sizes, num_bytes = _gather_sizes(exchange, update.size, len(exact_data))
+            verdict = judge(sizes)
+            if any(verdict.weights):
+                average_(flat, verdict.weights, segments, exchange, residual, encoded if self.records else None)
+            else:
+                flat.zero_()  # no group has trained, but with α > 0 their weights may still differ from the outer ones
+            num_bytes = [count if weight else 0 for count, weight in zip(num_bytes, verdict.weights, strict=True)]
+            sent = exact_values.all_gather(exact_data, num_bytes, exchange, flat.device)
+        values, weight = exact_values.combine(sent, verdict.weights), verdict.weights[exchange.rank]
+        mean_hash = _hash([flat, *values.values()])
+        return FragmentMean(flat, values, verdict, weight, mean_hash, residual, encoded, stored, part_sizes(segments))
 
     def finish(
         self,
@@ -164,17 +204,28 @@ class FragmentExchanger:
         """Distribute a fragment's mean pseudo-gradient from rank 0, and return this rank's shards of it."""
         header = (mean.verdict, mean.local_weight, mean.hash, mean.residual is not None) if mean else ((), 0, 0, False)
         verdict, local_weight, mean_hash, has_residual = self._ranks.first(header)
-        values = self._outer.scatter(fragment, mean.values if mean else None)
+        flat = self._outer.scatter(fragment, mean.flat if mean else None)
+        values = self._outer.scatter_values(mean.values if mean else {})
         residual = self._outer.scatter(fragment, mean.residual if mean else None) if has_residual else None
         stored = (mean.contributions, mean.part_sizes) if mean else ((), ())
-        return FragmentMean(values, Verdict._make(verdict), local_weight, mean_hash, residual, (), *stored)
+        return FragmentMean(flat, values, Verdict._make(verdict), local_weight, mean_hash, residual, (), *stored)
 
 
-def _hash(flat: Tensor) -> int:
+def _hash(tensors: Sequence[Tensor]) -> int:
     h = xxhash.xxh3_64()
-    for chunk in byte_chunks(flat):
-        h.update(chunk)
+    for t in tensors:
+        for chunk in byte_chunks(t):
+            h.update(chunk)
     return h.intdigest() >> 1
+
+
+def _gather_sizes(exchange: Exchange, size: UpdateSize, num_bytes: int) -> tuple[list[UpdateSize], list[int]]:
+    """Return the size of each group's update, and the bytes of the tensors that it sends by value."""
+    rows = torch.zeros(exchange.size, len(size) + 1, dtype=torch.float64, device="cpu")
+    rows[exchange.rank] = rows.new_tensor([*size, num_bytes])
+    exchange.add(rows.view(torch.int64).view(-1))  # one row per group, so summing their bits gathers them
+    sizes = [UpdateSize(int(tokens), norm, outer, int(tensor)) for tokens, norm, outer, tensor, _ in rows.tolist()]
+    return sizes, rows[:, -1].long().tolist()
 
 
 def _gather_and_sum(exchange: Exchange, gathered: Sequence[int], summed: Sequence[int]) -> list[list[int]]:

@@ -20,7 +20,7 @@ class Method:
     """
 
     state: ClassVar[tuple[str, ...]] = ()
-    """Names of the per-weight state: zero-initialized float32 tensors, checkpointed and healed with the weight."""
+    """Names of the per-weight state: zero-initialized tensors, checkpointed and healed with the weight."""
     matrix_codec: Codec | None = None
     """The codec of parameters with two or more dimensions, if not `fault_tolerance.codec`. Enables error feedback."""
     error_decay = 1.0
@@ -37,7 +37,7 @@ class Method:
         `addcmul`, which may round once or twice, division by a Python scalar on a GPU, and functions such as exp.
 
         Args:
-            outer: The outer weights, which all groups share; float32.
+            outer: The outer weights, which all groups share; float32, or float64 if the parameter is.
             gradient: The groups' mean of outer minus inner weights, shaped like `outer`. It may be overwritten.
             state: This weight's state tensors, by name.
         """

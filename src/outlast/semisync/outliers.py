@@ -6,6 +6,7 @@ in a model of any size.
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
 
@@ -20,11 +21,15 @@ MIN_RELATIVE_NORM = 0.01
 
 
 class UpdateSize(NamedTuple):
-    """A group's token count for a fragment, and the norms of its pseudo-gradient and of the outer weights."""
+    """A group's token count for a fragment, and the norms of its pseudo-gradient and of the outer weights.
+
+    `tensor` is the index of the name of the tensor that has changed most.
+    """
 
     tokens: int
     norm: float
     outer_norm: float
+    tensor: int = 0
 
 
 class Verdict(NamedTuple):
@@ -35,16 +40,42 @@ class Verdict(NamedTuple):
     recent: Sequence[float] = ()
 
 
-def exclude_outliers(updates: Sequence[UpdateSize], recent: Sequence[float]) -> Verdict:
+@dataclass(frozen=True)
+class ExclusionStreak:
+    """The latest exchanges of a fragment, if no update was accepted in them. Field names are checkpoint keys.
+
+    Attributes:
+        length: In how many of them an update was excluded.
+        has_accepted: Whether any earlier exchange has updated the fragment.
+        reason: Why the last update was excluded.
+    """
+
+    length: int = 0
+    has_accepted: bool = False
+    reason: str = ""
+
+    def after(self, verdict: Verdict) -> "ExclusionStreak":
+        """Return the streak after another exchange of the fragment."""
+        if any(verdict.weights):
+            return ExclusionStreak(has_accepted=True)
+        reason = next(filter(None, verdict.reasons), "")
+        return ExclusionStreak(self.length + 1, self.has_accepted, reason) if reason else self
+
+    def is_fatal(self, limit: int, is_finished: bool) -> bool:
+        """Return whether the run must fail: the streak has reached a limit, or the fragment would end untrained."""
+        return self.length >= limit or (is_finished and self.length > 0 and not self.has_accepted)
+
+
+def exclude_outliers(updates: Sequence[UpdateSize], recent: Sequence[float], names: Sequence[str]) -> Verdict:
     """Exclude the updates that aren't finite, or are far larger than both the recent ones and those of the peers.
 
     A rising learning rate enlarges the peers' updates too. If no peer has trained half as much, the much larger norm of
-    the weights takes their place.
+    the weights takes their place. `names` are those of the tensors, for the reasons.
     """
     ratio = EARLY_RATIO if len(recent) < EARLY_ROUNDS else MAX_RATIO
     outer_norm = min(update.outer_norm for update in updates)
     weights, reasons, accepted, exceeded = list[int](), list[str](), list[float](), list[float]()
-    for tokens, norm, _ in updates:
+    for tokens, norm, _, tensor in updates:
         similar = [each.norm for each in updates if 2 * each.tokens >= tokens and 0 < each.norm < math.inf]
         if len(similar) > 1:
             limit = ratio * max(median_low(similar), MIN_RELATIVE_NORM * outer_norm, *recent)
@@ -52,9 +83,9 @@ def exclude_outliers(updates: Sequence[UpdateSize], recent: Sequence[float]) -> 
             limit = ratio * max(outer_norm, *recent) if recent else math.inf
         reason = ""
         if not math.isfinite(norm):
-            reason = "its weights aren't finite"
+            reason = f"its {names[tensor]} isn't finite"
         elif tokens and norm > limit:
-            reason = f"it changes a weight by {norm:.3g}, expected at most {limit:.3g}"
+            reason = f"it changes {names[tensor]} by {norm:.3g}, expected at most {limit:.3g}"
             exceeded.append(limit)
         elif tokens and norm:
             accepted.append(norm)

@@ -12,13 +12,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from fractions import Fraction
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from outlast.engine.core import Engine
@@ -32,11 +31,11 @@ from outlast.gradients.accumulator import Exchange, Totals
 from outlast.gradients.exchange import LocalExchange
 from outlast.replication.protocol.leases import LeaseTable
 from outlast.replication.transport.bucket import BucketExchange
-from outlast.semisync.average import decode_mean
-from outlast.semisync.codec import Segments
-from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean
-from outlast.semisync.outer_state import OuterState
-from outlast.semisync.outliers import UpdateSize
+from outlast.semisync import update_replay
+from outlast.semisync.fragment_sync import FragmentExchanger, FragmentMean, LocalUpdate
+from outlast.semisync.outer_state import OuterState, OuterUpdate
+from outlast.semisync.outliers import ExclusionStreak
+from outlast.semisync.startup_lines import startup_lines
 from outlast.semisync.step_clock import StepClock
 
 TaskWrapper = Callable[[Task], AbstractContextManager[Any]]
@@ -59,6 +58,10 @@ class RoundTotals(Totals):
     all_stopping: bool
     any_ending: bool
     position: int
+
+
+EarlyExchange = Callable[[], RoundTotals | None]
+"""Exchanges the current round without committing it. Returns None if the round won't be committed as it stands."""
 
 
 class SemiSync(SyncStrategy):
@@ -108,7 +111,14 @@ class SemiSync(SyncStrategy):
         self._is_ending = False
         self._unsent_tokens = [0] * ft.num_fragments
         """Tokens trained on since each fragment was last exchanged."""
+        self._exclusions = [ExclusionStreak()] * ft.num_fragments
         self._overlapped: Future[FragmentMean] | None = None
+        self._uncounted: tuple[int, StepPlan] | None = None
+        """The number of microbatches and the plan of the open inner step, until the round's counters include it."""
+        self._exchange_early: EarlyExchange | None = None
+        """Set while the loop is in the step with which the round ends."""
+        self.pending_update: OuterUpdate | None = None
+        """The current round's outer update, if `exchange_early` has agreed on it. The commit applies it."""
         self._last_loss = math.nan
         self._committed_at = time.perf_counter()
         self.start_round()
@@ -120,14 +130,20 @@ class SemiSync(SyncStrategy):
         self.num_computed = self._loss_tokens = self._data_hash = 0
         self._loss_sum = self._compute_s = self._began_at = 0.0
         self.leased: dict[int, int] = {}
+        self.pending_update = None
 
     def local_steps(self) -> Iterator[StepPlan]:
         """Yield one round's inner steps for a group that has no peers, then apply the outer update."""
-        yield from self.inner_steps(sorted(self.work.assign({}, [""])[""]))
-        self.commit(self.reduce(None, 0))
+        exchange = cache(partial(self.reduce, None, 0))
+        yield from self.inner_steps(sorted(self.work.assign({}, [""])[""]), exchange=exchange)
+        self.commit(exchange())
 
     def inner_steps(
-        self, indices: Sequence[int], around: TaskWrapper = lambda _: nullcontext(), round_size: int = 0
+        self,
+        indices: Sequence[int],
+        around: TaskWrapper = lambda _: nullcontext(),
+        round_size: int = 0,
+        exchange: EarlyExchange | None = None,
     ) -> Iterator[StepPlan]:
         """Yield this group's local optimizer steps for a round; after a failed exchange, only the remaining ones.
 
@@ -135,6 +151,7 @@ class SemiSync(SyncStrategy):
             indices: The part of the lease that is assigned to this group.
             around: Returns a context manager that encloses a task.
             round_size: The number of microbatches that all groups were assigned. Default: as many for each.
+            exchange: Performs `exchange_early`. It is called at most once.
         """
         engine, clock, delay = self._engine, self.clock, self._engine.config.fault_tolerance.fragment_sync_delay
         self._began_at, self._is_ending = time.monotonic(), self._ranks.any(self._is_ending)
@@ -148,17 +165,47 @@ class SemiSync(SyncStrategy):
         for count, step in enumerate(steps, 1):
             tasks = partial(self._tasks, step, around)
             progress = self._progress(Fraction(round_size * (self.num_computed + len(step)), num_leased))
+            reached, exchange_at_end = math.floor(progress), exchange if count == len(steps) else None
             if clock:
-                plan = clock.inner_step(tasks, math.floor(progress))
+                plan = clock.inner_step(tasks, reached)
             else:
                 plan = StepPlan(tasks, max(1, math.ceil(progress)), is_inner=True)
-            yield plan
-            self._count_inner_step(len(step), plan)
+            self._uncounted = len(step), plan
+            yield from self._open(plan, reached, exchange_at_end)
+            self._count_inner_step()
+            if clock:
+                clock.complete(plan)
             if delay and count == len(steps) - delay and self._overlapped is None:
-                self._overlapped = self.exchanger.start(*self.pseudo_gradient(self.fragment))
-            yield from self._idle_steps(math.floor(progress))
+                self._overlapped = self.exchanger.start(self.local_update())
+            for idle in self._idle_steps(reached):
+                yield from self._open(idle, reached, exchange_at_end)
             if self._ranks.any(self._must_end_round()):
                 break
+
+    def _open(self, plan: StepPlan, reached: int, exchange: EarlyExchange | None) -> Iterator[StepPlan]:
+        """Yield a step. If it brings the loop to `reached` steps, `exchange_early` may call `exchange` during it."""
+        self._exchange_early = exchange if plan.number == reached and not plan.is_extra else None
+        try:
+            yield plan
+        finally:
+            self._exchange_early = None
+
+    @property
+    def is_at_end_of_round(self) -> bool:
+        """Whether the open step is the last that the loop counts before the round's exchange."""
+        return self._exchange_early is not None or self.pending_update is not None
+
+    def exchange_early(self) -> None:
+        """Exchange the round now if the open step is its last, and set `pending_update`. All ranks must call this.
+
+        The step must have updated the weights already. The round is committed after the step, like any other, so that a
+        checkpoint holds all that the script does in it.
+        """
+        exchange, self._exchange_early = self._exchange_early, None
+        if exchange:
+            self._count_inner_step()
+            if totals := exchange():
+                self.pending_update = self._outer_update(totals.fragment_mean)
 
     def _idle_steps(self, reached: int) -> Iterator[StepPlan]:
         """Yield idle steps until a user's loop has counted `reached` steps, unless the run is ending early."""
@@ -194,12 +241,14 @@ class SemiSync(SyncStrategy):
         passes = (indices[i : i + self._per_slot] for i in range(0, len(indices), self._per_slot))
         return [Task(each[rank]) if rank < len(each) else Task(each[0], TaskKind.PADDING) for each in passes]
 
-    def _count_inner_step(self, microbatches: int, plan: StepPlan) -> None:
+    def _count_inner_step(self) -> None:
+        """Add the open inner step to the round's counters, unless that is done."""
+        if self._uncounted is None:
+            return
+        (microbatches, plan), self._uncounted = self._uncounted, None
         totals = plan.totals
         assert totals is not None
         self.num_computed += microbatches
-        if self.clock:
-            self.clock.complete(plan)
         if not plan.skipped and math.isfinite(totals.loss):
             self._loss_sum += totals.loss * totals.tokens
             self._loss_tokens += totals.tokens
@@ -238,18 +287,22 @@ class SemiSync(SyncStrategy):
         """The index of the fragment (subset of the weights) that the groups synchronize in the current round."""
         return self.round % len(self.outer.fragments)
 
-    def pseudo_gradient(self, fragment: int) -> tuple[Tensor, Segments, UpdateSize]:
-        """Return a fragment's flat pseudo-gradient, its codecs, and the size that decides its weight in the mean.
+    @property
+    def has_unsent_updates(self) -> bool:
+        return any(self._unsent_tokens)
 
-        If the pseudo-gradient isn't finite, it and its token count are zero.
-        """
-        flat = self.outer.pseudo_gradient(fragment)
-        norm, outer_norm = self.outer.norms(fragment, flat)
-        is_finite = math.isfinite(norm)
-        size = UpdateSize(self._unsent_tokens[fragment] if is_finite else 0, norm, outer_norm)
-        fields = {"round": self.round + 1, "fragment": fragment, "tokens": size.tokens, "finite": is_finite}
-        self._engine.events.emit("fragment", step=self._engine.step + 1, **fields)
-        return *self.exchanger.prepare(fragment, flat if is_finite else flat.zero_()), size
+    def local_update(self) -> LocalUpdate:
+        """Return what this rank sends for the current round's fragment, and emit the `fragment` event."""
+        update = self.exchanger.prepare(self.fragment, self._unsent_tokens[self.fragment])
+        self._engine.events.emit(
+            "fragment",
+            step=self._engine.step + 1,
+            round=self.round + 1,
+            fragment=self.fragment,
+            tokens=update.size.tokens,
+            finite=math.isfinite(update.size.norm),
+        )
+        return update
 
     def reduce(self, peers: Exchange | None, seal: int) -> RoundTotals:
         """Average this round's pseudo-gradient over the groups, and gather their losses and microbatch counts.
@@ -276,14 +329,14 @@ class SemiSync(SyncStrategy):
             if overlapped:
                 average = overlapped.result
             else:
-                average = partial(self.exchanger.average, *self.pseudo_gradient(self.fragment), exchange)
+                average = partial(self.exchanger.average, self.local_update(), exchange)
             result = self.exchanger.finish(self.fragment, average, exchange, self.num_computed, summands)
         mean, (tokens, data_hash, seals, num_stopping, num_ending, *losses) = result.fragment_mean, result.sums
         return RoundTotals(
             loss=float(np.array(losses, np.int64).view(np.float64).sum()) / tokens if tokens else math.nan,
             tokens=tokens,
             data=data_hash % 2**HASH_BITS,
-            grad=mean.values,
+            grad=mean.flat,
             bad_units=(),
             seal=seals,
             hash=f"{mean.hash:016x} {' '.join(map(str, [*mean.verdict.weights, *result.completed]))}",
@@ -310,6 +363,9 @@ class SemiSync(SyncStrategy):
             by: Each group's leased indices, as ranges, in the order of the exchange. Default: only this group.
             machines: Each group's host.
             fields: Additional fields of the event.
+
+        Raises:
+            UserError: A fragment gets no update, because all are excluded.
         """
         assert isinstance(totals, RoundTotals)
         engine, mean, fragment = self._engine, totals.fragment_mean, self.fragment
@@ -326,6 +382,8 @@ class SemiSync(SyncStrategy):
             engine.events.emit("excluded", step=step, **event)
             engine.log(f"warning: {describe_exclusion(event)}")
             fields["excluded"] = excluded
+        self._exclusions[fragment] = self._exclusions[fragment].after(mean.verdict)
+        self._check_exclusions(is_finished=work.done)
         engine.events.emit(
             "commit",
             step=step,
@@ -344,7 +402,7 @@ class SemiSync(SyncStrategy):
             **fields,
         )
         self._committed_at = time.perf_counter()
-        self._outer_step(fragment, mean)
+        self._outer_step(mean)
         if excluded and names[self._ranks.first(totals.position)] in excluded:
             self._reset_to_outer_weights()
         self.last_commit_samples = len(microbatches) * self._microbatch_samples
@@ -358,9 +416,33 @@ class SemiSync(SyncStrategy):
             metrics["sent_bytes"] = fields["sent_bytes"]
         engine.commit_round(step, metrics, totals, seconds)
 
-    def _outer_step(self, fragment: int, mean: FragmentMean) -> None:
-        if any(mean.verdict.weights):
-            self.outer.apply_update(fragment, mean.values, self.round, self.work)
+    def _check_exclusions(self, is_finished: bool) -> None:
+        limit = self._engine.config.training.max_skipped_steps
+        for fragment, streak in enumerate(self._exclusions):
+            if streak.is_fatal(limit, is_finished):
+                weights = f"fragment {fragment}" if len(self._exclusions) > 1 else "the model"
+                rounds = f"{streak.length} rounds in a row (training.max_skipped_steps)"
+                raise UserError(
+                    f"all updates of {weights} were excluded, in {rounds if streak.length >= limit else 'every round'}"
+                    f", the last because {streak.reason}: lower the learning rate, or check the data"
+                )
+
+    @property
+    def _skips_outer_step(self) -> bool:
+        """Whether this round would send only discarded steps, so that only momentum would move the weights."""
+        is_last_closing_round = not self.work.left and self.work.closed == len(self.outer.fragments) - 1
+        return is_last_closing_round and self._engine.config.fault_tolerance.discards_delayed_steps
+
+    def _outer_update(self, mean: FragmentMean) -> OuterUpdate | None:
+        """Return the update that the current round's mean makes to the outer weights, if any."""
+        if not any(mean.verdict.weights) or self._skips_outer_step:
+            return None
+        return OuterUpdate(self.fragment, self.round, mean.flat, mean.values)
+
+    def _outer_step(self, mean: FragmentMean) -> None:
+        fragment = self.fragment
+        if update := self._outer_update(mean):
+            self.outer.apply_update(update)
         if mean.residual is not None and mean.local_weight:  # without weight, this group's part wasn't counted
             self.outer.keep_residual(fragment, mean.residual, self.round)
         self._unsent_tokens[fragment] -= mean.local_weight
@@ -370,38 +452,20 @@ class SemiSync(SyncStrategy):
     def has_ended_early(self) -> bool:
         return self.work.done and self.work.last_step > 0
 
+    # Replays ---------------------------------------------------------------------------------------
+
     def pack_update(self, mean: FragmentMean, gathers: bool) -> tuple[dict[str, Tensor], dict[str, Any]]:
-        """Return the tensors and metadata from which a group that has missed the current round restores its mean.
-
-        A rejoining group catches up only if an update crosses the link faster than its peers make the next one. So it
-        is sent as the groups' compressed pseudo-gradients whenever those are smaller than their float32 mean.
-
-        If `gathers` is set, rank 0 gets the unsharded mean, and all ranks must call this.
-        """
-        metadata: dict[str, Any] = {"weights": [weight for weight in mean.verdict.weights if weight]}
-        if not metadata["weights"]:
-            return {}, metadata
-        if gathers or not mean.encoded:
-            return {"mean": self.outer.gather(self.fragment, mean.values) if gathers else mean.values}, metadata
-        tensors = {f"{i}.{j}": part for i, (_, parts) in enumerate(mean.encoded) for j, part in enumerate(parts)}
-        return tensors, metadata | {"chunks": [numel for numel, _ in mean.encoded]}
-
-    def unpack_update(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], is_gathered: bool) -> Tensor:
-        """Return the flat mean pseudo-gradient that `pack_update` packed, bit for bit, on the ranks' device."""
-        device, weights = self._ranks.device, metadata["weights"]
-        if "chunks" not in metadata:
-            return tensors["mean"].to(device)
-        if not metadata["chunks"]:  # a pipeline stage may have no part in a fragment
-            return torch.empty(0, device=device)
-        encoded = [
-            (numel, [tensors[f"{i}.{j}"].to(device) for j in range(len(weights))])
-            for i, numel in enumerate(metadata["chunks"])
-        ]
-        return decode_mean(encoded, weights, self.outer.segments(self.fragment, is_gathered))
+        """Return the current round's mean for a group that has missed it; see `update_replay.pack_update`."""
+        return update_replay.pack_update(self.outer, self.fragment, mean, gathers)
 
     def replay_metadata(self) -> dict[str, Any]:
         """Return the state after the round that was just committed, for a group that replays that round."""
-        return {**self._engine.coordinator.metadata(), **self.metadata(), "result": self.outer.hash()}
+        result = {"result": self.outer.hash(), "exact_values": True}
+        return {**self._engine.coordinator.metadata(), **self.metadata(), **result}
+
+    def can_replay(self, metadata: Mapping[str, Any]) -> bool:
+        """Return whether a logged round fits the outer state. Up to version 0.3, its mean included all tensors."""
+        return "exact_values" in metadata or not self.outer.has_exact_values
 
     def replay(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], scatters: bool) -> None:
         """Apply the next round's outer update, which the peers committed without this group.
@@ -414,14 +478,9 @@ class SemiSync(SyncStrategy):
         Raises:
             StorageError: The update gives other weights here than on the peer.
         """
-        mean = None
-        if metadata["weights"] and not (scatters and self._ranks.rank):
-            mean = self.unpack_update(tensors, metadata, scatters)
-        if metadata["weights"] and scatters:
-            mean = self.outer.scatter(self.fragment, mean)
         self._engine.discard()
-        if mean is not None:
-            self.outer.apply_update(self.fragment, mean, self.round, self.work)
+        if metadata["weights"] and not self._skips_outer_step:
+            self.outer.apply_update(self._unpack_update(tensors, metadata, scatters))
         self.load_metadata({**metadata, **self._clock_metadata()})  # the loop's schedulers haven't advanced
         if self.has_ended_early:
             self._engine.end_run()
@@ -432,19 +491,31 @@ class SemiSync(SyncStrategy):
                 "if this recurs after the restart, test the hardware with `outlast check`"
             )
 
+    def _unpack_update(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, Any], scatters: bool) -> OuterUpdate:
+        outer, fragment = self.outer, self.fragment
+        mean, values = None, {}
+        if not scatters or self._ranks.rank == 0:
+            mean, values = update_replay.unpack_update(outer, fragment, tensors, metadata, is_gathered=scatters)
+        if scatters:
+            mean, values = outer.scatter(fragment, mean), outer.scatter_values(values)
+        assert mean is not None
+        return OuterUpdate(fragment, self.round, mean, values)
+
     # State -----------------------------------------------------------------------------------------
 
     def outer_tensors(self) -> dict[str, Tensor]:
         return self.outer.state()
 
     def use_shared_weights(self) -> AbstractContextManager[Any]:
-        return self.outer.swapped_into_model()
+        return self.outer.swapped_into_model(self.pending_update)
 
     def check_trained(self, names: list[str]) -> None:
         self.outer.check_trained(names)
 
     def metadata(self) -> dict[str, Any]:
         progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
+        if any(streak.length for streak in self._exclusions):
+            progress["exclusions"] = [asdict(streak) for streak in self._exclusions]
         return progress | self.outer.metadata() | self._clock_metadata()
 
     def _clock_metadata(self) -> dict[str, int]:
@@ -456,6 +527,19 @@ class SemiSync(SyncStrategy):
         Raises:
             UserError: The loaded state belongs to a run with an incompatible microbatch size.
         """
+        if "ledger" in metadata:
+            self._load_progress(metadata)
+            self.outer.load_metadata(metadata)
+        else:
+            self._continue_synchronous_run(metadata)
+        self._engine.jump_to(self.work.step)
+        self._is_new = True
+        if self.clock:
+            self.clock.step = int(metadata.get("loop_step", self.work.step))  # missing in older checkpoints
+            self.clock.defers_last |= metadata.get("defers_last", False)
+        self._reset_to_outer_weights()
+
+    def _load_progress(self, metadata: Mapping[str, Any]) -> None:
         stored_samples = int(metadata["unit_samples"])
         if stored_samples % self._microbatch_samples:
             raise UserError(
@@ -464,19 +548,23 @@ class SemiSync(SyncStrategy):
             )
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
         self.round = int(metadata["round"])
-        self._engine.jump_to(self.work.step)
-        self._is_new = True
-        if self.clock:
-            self.clock.step = int(metadata.get("loop_step", self.work.step))  # missing in older checkpoints
-            self.clock.defers_last |= metadata.get("defers_last", False)
-        self.outer.load_metadata(metadata)
-        self._reset_to_outer_weights()
+        self._exclusions = [ExclusionStreak(has_accepted=i < self.round) for i in range(len(self._exclusions))]
+        for fragment, fields in enumerate(metadata.get("exclusions", ())[: len(self._exclusions)]):
+            self._exclusions[fragment] = ExclusionStreak(**fields)
+
+    def _continue_synchronous_run(self, metadata: Mapping[str, Any]) -> None:
+        """Begin the first round with the samples that follow a synchronous checkpoint's."""
+        step = metadata["step"]
+        last_step = step if metadata.get("ends") else 0
+        fresh = step * self._global_microbatches
+        self.work = replace(self.work, fresh=fresh, closed=self.work.closing, last_step=last_step)
+        self.outer.begin_after(step)
 
     def on_resume(self) -> None:
         """Clear the checkpoint's stop request, and its early end if the run was reopened."""
         is_reopened = self.has_ended_early and self._engine.step < self._engine.total_steps
         self.work = replace(self.work, stopping=False, last_step=0 if is_reopened else self.work.last_step)
-        for line in self.outer.startup_lines():
+        for line in startup_lines(self.outer, self._engine.config.fault_tolerance):
             self._engine.log(line)
 
     def discard(self) -> None:

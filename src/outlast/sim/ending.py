@@ -13,10 +13,12 @@ from typing import Any, Literal
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, EXIT_UNSAVED, UnsavedError
 from outlast.lifecycle import effects, ending, takeover
+from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.lifecycle.effects import JobState, JobStatus, Stage
 
-STEP = 10
-"""The step with which the groups leave."""
+LAST_COMMIT = CommitId(step=10, round=4)
+"""The commit with which the groups leave."""
+EARLIER_ROUND = CommitId(step=10, round=3)
 GRACE_S = 25.0
 WRITE_S, UPLOAD_S, SCRIPT_S, RESTART_S = 1.0, 2.0, 15.0, 2.0
 """The durations of writing a checkpoint, uploading it, running the rest of the script and restarting a group."""
@@ -46,6 +48,7 @@ class EndingScenario:
         is_finished: Whether the last step is trained. Otherwise all hosts have received a stop signal.
         is_exclusive: Whether only one group may run the rest of the script.
         has_training_peer: Whether a further host keeps training a stopped run.
+        has_earlier_round: Whether the disks and the store have a checkpoint of the last step from an earlier round.
     """
 
     hosts: int = 1
@@ -54,6 +57,7 @@ class EndingScenario:
     is_finished: bool = True
     is_exclusive: bool = True
     has_training_peer: bool = False
+    has_earlier_round: bool = False
 
 
 @dataclass(frozen=True)
@@ -165,7 +169,7 @@ class EndingWorld:
         else:  # the groups leave at once, so a leader that is lost now isn't replaced
             is_leader = writes = number == 0 and not scenario.has_training_peer
         store = "store" if scenario.has_store else ""
-        group = ending.LeavingGroup(STEP, scenario.is_finished, not scenario.is_finished, writes, store=store)
+        group = ending.LeavingGroup(LAST_COMMIT, scenario.is_finished, not scenario.is_finished, writes, store=store)
         if (yield from ending.store_last_step(group)).has_marked_done:
             host.final_leader = number if is_leader else None
         if not scenario.is_finished:
@@ -196,8 +200,8 @@ class EndingWorld:
             ending.LaunchResult(EXIT_STOPPED, "stopped") if is_stopping else exits,
             exits,
             was_cut_short=has_leader and not (host.has_model or self._is_published),
-            step=STEP,
-            saved_step=0 if self.scenario.has_store else STEP * host.has_checkpoint,
+            reached=LAST_COMMIT,
+            saved=self._newest(host.has_checkpoint and not self.scenario.has_store),
             died=[f"g{group.number}" for group in host.groups if group.code not in (EXIT_OK, EXIT_STOPPED)],
             has_store=self.scenario.has_store,
             is_only_launcher=not self._is_pool,
@@ -260,6 +264,12 @@ class EndingWorld:
     def _is_store_up(self) -> bool:
         return self.now >= self._outage_until
 
+    def _newest(self, has_last_commit: bool) -> CommitId:
+        """Return the newest checkpoint of a disk or of the store."""
+        if has_last_commit:
+            return LAST_COMMIT
+        return EARLIER_ROUND if self.scenario.has_earlier_round else NO_COMMIT
+
     def _complete_transfers(self) -> None:
         for process in (each for each in self._processes if each.code is None):
             if process.written_at is not None and self.now >= process.written_at:
@@ -297,25 +307,25 @@ class EndingWorld:
                 was_done, host.is_done = host.is_done, True
                 return not was_done
             case effects.ListStore():
-                return STEP if self._has_checkpoint and self._is_store_up else 0
+                return self._newest(self._has_checkpoint) if self._is_store_up else NO_COMMIT
             case effects.CopyOutputs() | effects.Publish():
                 return self._store_outputs(process, effect)
             case effects.Log() | effects.ReportOutage():
                 pass
         return None
 
-    def _await_write(self, process: _Process) -> int | None:
+    def _await_write(self, process: _Process) -> CommitId | None:
         if process.written_at is None:
-            return 0
+            return self._newest(has_last_commit=False)
         if process.written_at > process.host.stop_deadline:
             return None
         process.wake_at = process.written_at
-        return STEP
+        return LAST_COMMIT
 
     def _upload_status(self, process: _Process) -> effects.UploadStatus:
         is_pending, error = process.uploaded_at is not None, "" if self._is_store_up else "the store is down"
         has_given_up = bool(error) and not self._is_pool and self.now > process.upload_began_at + RETRIES_S
-        stored = (STEP,) if self._has_checkpoint else ()
+        stored = (self._newest(self._has_checkpoint),)
         return effects.UploadStatus(is_pending, is_pending and not error, error, has_given_up, False, stored)
 
     def _inspect(self, process: _Process, job: effects.Job) -> JobStatus:
@@ -397,6 +407,7 @@ def ending_scenarios() -> Iterator[EndingScenario]:
             yield EndingScenario(hosts, groups, has_store, is_exclusive=True)
             yield EndingScenario(hosts, groups, has_store, is_exclusive=False)
             yield EndingScenario(hosts, groups, has_store, is_finished=False)
+            yield EndingScenario(hosts, groups, has_store, is_finished=False, has_earlier_round=True)
     yield EndingScenario(is_finished=False, has_training_peer=True)
 
 

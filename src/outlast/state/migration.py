@@ -55,17 +55,27 @@ def _matching_keys(stored: Mapping[str, Any], live: Mapping[str, Any]) -> dict[s
     return keys
 
 
-def read_outer(stored: StoredState, outer: Mapping[str, Tensor]) -> None:
-    """Load the stored outer weights and outer optimizer state of semi-synchronous training into `outer`.
+def with_outer_state(stored: StoredState, outer: Mapping[str, Tensor]) -> StoredState:
+    """Return a view of a stored state from which semi-synchronous training can read its `outer` tensors.
 
-    Earlier versions didn't average parameters and running statistics outside the first model. Those have no outer
-    optimizer state, and are stored in the model's dtype, or not at all.
+    The stored dtypes may differ: a synchronous run stores the model's, and up to version 0.3 all outer weights were
+    float32. The outer optimizer's state may be missing, or be another method's. A tensor that an unchanged model
+    doesn't store in a synchronous run, or that the first release didn't average, keeps its value.
     """
-    layout, is_migrated = stored.layout(), stored.facts["layout"].get("migrated")
-    targets = {} if is_migrated else dict(outer)
-    targets |= {name: t.to(layout[name][1]) for name, t in outer.items() if name in layout}
-    stored.read_into(targets)
-    with torch.no_grad():
-        for name, t in targets.items():
-            if t is not outer[name]:
-                outer[name].copy_(t)
+    if not outer:
+        return stored
+    layout = stored.layout()
+    may_lack_weights = "ledger" not in stored.facts or stored.facts.get("layout", {}).get("migrated")
+    absent = {name for name in outer.keys() - layout.keys() if may_lack_weights or name.startswith("outer.")}
+
+    def read_into(tensors: Mapping[str, Tensor]) -> None:
+        targets = {name: t for name, t in tensors.items() if name not in absent}
+        targets |= {name: t.to(layout[name][1]) for name, t in targets.items() if name in outer and name in layout}
+        stored.read_into(targets)
+        with torch.no_grad():
+            for name, t in targets.items():
+                if t is not tensors[name]:
+                    tensors[name].copy_(t)
+
+    used = {name: entry for name, entry in layout.items() if name in outer or not name.startswith("outer.")}
+    return replace(stored, layout=lambda: used, read_into=read_into)

@@ -89,6 +89,8 @@ class Session:
         self._start = StartingPoint(trainer, self._run_dir, Ranks(RankEnv.from_env(), self._core.device, timeout))
         self._step: Step | None = None
         self._initial_step = self._initial_tokens = 0
+        self._extra_step_logs: dict[int, Callable[[], None]] = {}
+        """Logs the metrics of the last extra step, by its number. An idle step of that number has none of its own."""
 
     def train(self, original: Callable[[], None]) -> None:
         """Run torchtitan's `train` inside the run, and then let the leader write torchtitan's last checkpoint."""
@@ -219,6 +221,8 @@ class Session:
                 train_step(internals.placeholder_batches())
         except _NoUpdate:
             internals.optimization(t).lr_schedulers.step()
+            if log := self._extra_step_logs.pop(step, None):
+                log()
         self._loop.statistics.clear()
         self._set_progress(step)
 
@@ -242,13 +246,18 @@ class Session:
         """Log the mean loss over all of the step's targets."""
         step, processor = self._step, self._trainer.metrics_processor
         assert step
+
+        def log_step() -> None:
+            if not processor.data_loading_times:  # this group had no microbatch
+                processor.data_loading_times.append(0.0)
+            if (getattr(processor, "step_last_log", None) or 0) >= number:  # it has gone back to an earlier state
+                processor.step_last_log = number - 1
+            log(number, step.loss, *args, **kwargs)
+
         if step.is_extra:
-            return
-        if not processor.data_loading_times:  # this group had no microbatch
-            processor.data_loading_times.append(0.0)
-        if (getattr(processor, "step_last_log", None) or 0) >= number:  # it has gone back to an earlier state
-            processor.step_last_log = number - 1
-        log(number, step.loss, *args, **kwargs)
+            self._extra_step_logs = {int(step): log_step}
+        else:
+            log_step()
 
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         step = self._step

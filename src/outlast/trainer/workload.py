@@ -16,6 +16,7 @@ from outlast.gradients.interface import Accumulator, Totals
 from outlast.state.checkpoint.manager import StateSnapshot
 from outlast.state.checkpoint.numerics_version import NUMERICS
 from outlast.state.checkpoint.state_dict import StoredState, group_digest
+from outlast.state.migration import with_outer_state
 from outlast.trainer.code_check import CodeCheck
 from outlast.trainer.config import Config, trajectory_fields
 from outlast.trainer.config.stored import refresh_config
@@ -55,7 +56,7 @@ class TrainerState:
 
     def load(self, stored: StoredState) -> None:
         self._code_check.check(stored.facts, stored.source)
-        self.optimizer.load(stored, self._trainer.room())
+        self.optimizer.load(with_outer_state(stored, self._engine.sync.outer_tensors()), self._trainer.room())
 
     def metadata(self) -> dict[str, Any]:
         losses, ranges = self._trainer.evaluator.losses, self._trainer.sums.ranges.state_dict()

@@ -140,10 +140,28 @@ def test_a_short_program_is_rejected(home: Path) -> None:
     assert done.returncode == 2 and "the program ends after step 3" in done.stderr
 
 
-def test_semi_synchronous_training_is_inconclusive(home: Path) -> None:
+def test_semi_synchronous_training_is_consistent(home: Path) -> None:
     flags = ["--fault_tolerance.semi_sync_method=diloco", "--fault_tolerance.sync_steps=2"]
-    report = rehearse(home, LOOP, "--steps=6", *flags, "--", home, code=2)
-    assert all(report["faults"].values()) and "isn't reproducible" in report["reason"]
+    report = rehearse(home, LOOP, "--steps=6", *flags, "--", home)
+    assert report["verdict"] == "consistent" and all(report["faults"].values())
+
+
+@pytest.mark.parametrize(("lr", "code", "verdict"), [(0.1, 0, "consistent"), (0.0, 1, "failed")])
+def test_fragments_survive_the_stop_and_weights_must_change(home: Path, lr: float, code: int, verdict: str) -> None:
+    script = home / "fragments.py"
+    script.write_text(f"""import torch, outlast
+model = torch.nn.ModuleList(torch.nn.Linear(2, 2) for _ in range(2))
+optimizer = torch.optim.SGD(model.parameters(), {lr})
+with outlast.run("run", model, optimizer, steps=100) as run:
+    for step in run:
+        for _ in step:
+            model[1](model[0](torch.randn(4, 2))).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+""")
+    flags = ["semi_sync_method=local_sgd", "sync_steps=4", "num_fragments=2"]
+    report = rehearse(home, script, "--data-parallel=2", *(f"--fault_tolerance.{flag}" for flag in flags), code=code)
+    assert report["verdict"] == verdict and ("No round has changed" in report["reason"]) == bool(code)
 
 
 def test_the_built_in_trainer_with_sharded_groups(home: Path) -> None:

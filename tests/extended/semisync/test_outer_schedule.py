@@ -12,6 +12,7 @@ from torch import Tensor
 
 from outlast.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule
 from outlast.semisync.outer_state import OuterState
+from outlast.semisync.startup_lines import startup_lines
 from outlast.trainer.testing import InProcessGroups
 
 INNER_LR = 0.125
@@ -64,8 +65,12 @@ def assert_matches(groups: InProcessGroups, expected: list[Tensor]) -> None:
                 torch.testing.assert_close(state.weights[name], value.expand_as(state.weights[name]))
 
 
+def lines_of(outer: OuterState) -> list[str]:
+    return [*startup_lines(outer, outer._settings)]
+
+
 def warnings(groups: InProcessGroups) -> list[str]:
-    return [line for line in outer_state(groups).startup_lines() if line.startswith("warning:")]
+    return [line for line in lines_of(outer_state(groups)) if line.startswith("warning:")]
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
@@ -86,7 +91,7 @@ def test_the_choice_is_kept_with_more_steps_and_groups(tmp_path: Path) -> None:
     start(tmp_path, 12).train()
     resumed = outer_state(start(tmp_path, 2000, group_size=4))
     assert resumed.schedule == automatic_schedule(6, 2) != automatic_schedule(1000, 4)
-    assert "stored with the run" in resumed.startup_lines()[1]
+    assert "stored with the run" in lines_of(resumed)[1]
     assert outer_state(start(tmp_path, 2000, {"lr": 0.3})).schedule is None
 
 
@@ -121,7 +126,7 @@ def test_explicit_values_are_used_with_a_warning_if_they_are_poor(tmp_path: Path
     groups = start(tmp_path / "short", 20, {"lr": 0.7})
     groups.train()
     assert_matches(groups, reference(20, 1, 2, 0, OuterSchedule(0.7, 0.9)))
-    assert "remove the [outer_optimizer] settings" in warnings(groups)[0]
+    assert "set outer_optimizer.lr=None" in warnings(groups)[0]
     assert not warnings(start(tmp_path / "long", 2000, {"lr": 0.7}))
     assert not warnings(start(tmp_path / "mild", 20, {"lr": 1.0, "momentum": 0.3}))
 

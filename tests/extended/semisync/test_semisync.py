@@ -190,7 +190,7 @@ def test_frozen_tied_bfloat16_and_buffer_tensors(tmp_path: Path) -> None:
                 trainer.latest_weights[name].float() for trainer in groups.trainers if isinstance(trainer, Recording)
             ]
             rounding = 2**-8 if start[name].dtype == torch.bfloat16 else 1e-6
-            torch.testing.assert_close(t, torch.stack(latest_weights).mean(0), rtol=rounding, atol=rounding)
+            torch.testing.assert_close(t.float(), torch.stack(latest_weights).mean(0), rtol=rounding, atol=rounding)
             assert all(
                 torch.equal(trainer.rounds.outer.inner_weights[name], t.to(start[name].dtype))
                 for trainer in groups.trainers

@@ -4,6 +4,7 @@ import pytest
 
 from outlast.launch import restart_policy
 from outlast.launch.restart_policy import Failure, FailureStreak
+from outlast.lifecycle.commit_id import CommitId
 from outlast.lifecycle.ending import check_unsaved_steps
 
 
@@ -114,6 +115,8 @@ def test_root_cause_is_a_rejection_then_a_signal_then_the_first_failure() -> Non
 
 
 def test_shutdown_reports_steps_that_were_not_checkpointed():
-    lost = check_unsaved_steps(22, 20, ["g0"])
+    lost = check_unsaved_steps(CommitId(22), CommitId(20), ["g0"])
     assert lost and lost.code == 3 and "steps 21-22 are lost: g0 exited" in lost.reason
-    assert check_unsaved_steps(22, 22, ["g0"]) is None, "another group saved them"
+    assert check_unsaved_steps(CommitId(22), CommitId(22), ["g0"]) is None, "another group saved them"
+    lost = check_unsaved_steps(CommitId(22, round=9), CommitId(22, round=6), ["g0"])
+    assert lost and lost.code == 3 and "the updates of round 9 are lost" in lost.reason

@@ -29,7 +29,7 @@ def test_only_outliers_lose_their_weight(case: str) -> None:
     tokens, norms, recent, expected = CASES[case]
     recent = recent * 3
     assert (
-        exclude_outliers([UpdateSize(*each, 1.0) for each in zip(tokens, norms, strict=True)], recent).weights
+        exclude_outliers([UpdateSize(*each, 1.0) for each in zip(tokens, norms, strict=True)], recent, ["w"]).weights
         == expected
     )
 
@@ -38,7 +38,7 @@ def test_only_outliers_lose_their_weight(case: str) -> None:
 def test_repeated_outliers_raise_the_limit_only_if_nothing_else_is_accepted(peers: list, expected: list) -> None:
     recent = [0.1] * 3
     for weight in expected:
-        weights, _, recent = exclude_outliers([UpdateSize(8, 500.0, 1.0), *peers], recent)
+        weights, _, recent = exclude_outliers([UpdateSize(8, 500.0, 1.0), *peers], recent, ["w"])
         assert weights[0] == weight
 
 

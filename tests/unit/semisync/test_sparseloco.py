@@ -1,5 +1,6 @@
 """SparseLoCo with several groups in one process, compared with the paper's algorithm in plain PyTorch."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ from torch import Tensor, nn
 
 from outlast.errors import ConfigError
 from outlast.semisync import average
+from outlast.semisync.startup_lines import startup_lines
+from outlast.semisync.update_replay import unpack_update
 from outlast.trainer.config import Config, trajectory_fields
 from outlast.trainer.testing import InProcessGroups, ThreadExchange, ThreadWorld
 
@@ -85,17 +88,17 @@ def test_eight_groups_gather_the_encodings_and_replay_them_bitwise(
     """With int8 alone, they would reduce-scatter and replay in float32."""
     monkeypatch.setattr(average, "CHUNK_NUMEL", 64)
     sync = InProcessGroups(sparse_config(tmp_path, 1), DriftingTrainer).trainers[0].rounds
-    flat, segments, size = sync.pseudo_gradient(0)
+    update = sync.local_update()
     sync.exchanger.records = True
 
     def exchange_round(exchange: ThreadExchange) -> Any:
-        own = drift(flat.shape, exchange.rank, 0)
-        return sync.exchanger.average(own, segments, size._replace(tokens=exchange.rank), exchange), exchange.sent_bytes
+        flat, size = drift(update.flat.shape, exchange.rank, 0), update.size._replace(tokens=exchange.rank)
+        return sync.exchanger.average(replace(update, flat=flat, size=size), exchange), exchange.sent_bytes
 
     mean, sent_bytes = ThreadWorld(8).run(exchange_round)[0]
     tensors, metadata = sync.pack_update(mean, gathers=False)
     assert sent_bytes == sum(t.nbytes for t in tensors.values()) == 7 * (4 * 105 + 4 * 66)
-    assert torch.equal(sync.unpack_update(tensors, metadata, is_gathered=False), mean.values)
+    assert torch.equal(unpack_update(sync.outer, 0, tensors, metadata, is_gathered=False)[0], mean.flat)
 
 
 def test_its_settings_are_only_in_the_fingerprints_of_its_runs(tmp_path: Path) -> None:
@@ -120,16 +123,8 @@ def test_settings_that_cannot_apply_are_rejected(
         tiny_config(tmp_path, fault_tolerance=settings, outer_optimizer=outer_optimizer)
 
 
-def test_a_short_run_and_a_large_persistent_buffer_get_warnings(tmp_path: Path) -> None:
-    class Masked(DriftingTrainer):
-        def build_model(self) -> nn.Module:
-            model = super().build_model()
-            model.register_buffer("mask", torch.ones(512, 512))
-            return model
-
-    plain, masked = (
-        InProcessGroups(sparse_config(tmp_path / cls.__name__, 1), cls).trainers[0].rounds.outer.startup_lines()
-        for cls in (DriftingTrainer, Masked)
-    )
-    assert plain[-2].endswith("from round 2; 0.041 bytes per parameter") and "only 6 rounds" in plain[-1]
-    assert "take 0.3 MB of each update; the largest is mask" in masked[-1]
+def test_a_short_run_gets_a_warning(tmp_path: Path) -> None:
+    config = sparse_config(tmp_path, 1)
+    outer = InProcessGroups(config, DriftingTrainer).trainers[0].rounds.outer
+    *_, setting, warning = startup_lines(outer, config.fault_tolerance)
+    assert setting.endswith("from round 2; 0.041 bytes per parameter") and "only 6 rounds" in warning

@@ -87,6 +87,11 @@ class Replica:
         """Whether this round excludes this group's update, or this step leaves it without the leader's state."""
         self._had_peers = False
         """Whether peers took part in the last commit, and so can verify this group's state."""
+        self._must_announce_stop = False
+        """Whether a stop request needs another round, in which the groups learn whether all are stopping.
+
+        Only then do they exchange the fragments that lack their latest inner steps.
+        """
 
     def run(self) -> EffectGenerator:
         """Run the protocol until this group exits, yielding each I/O request (effect) and receiving its result.
@@ -148,7 +153,7 @@ class Replica:
 
     def _should_continue(self, status: effects.Status) -> bool:
         """Return whether to start another step."""
-        return not status.stopping or (self._draining and not status.out_of_time)
+        return not status.stopping or ((self._draining or self._must_announce_stop) and not status.out_of_time)
 
     def _may_stop(self, status: effects.Status) -> bool:
         """Return whether this group was asked to stop and has no unfinished work, or no time to finish it."""
@@ -158,6 +163,7 @@ class Replica:
         """Drop the accumulated gradients, leaving their microbatches to the peers."""
         yield effects.DropGradients()
         self.protocol.on_gradients_dropped()
+        self._must_announce_stop = False
 
     def _leave(self) -> EffectGenerator:
         """Stop without finishing the current step."""
@@ -313,6 +319,7 @@ class Replica:
             status = yield effects.PollStatus()
             if status.done and not self.at_end:
                 yield from self._leave()
+            self._must_announce_stop = self.protocol.work.closing > 0 and not status.stopping
         result: effects.AllReduced | effects.CannotSplit | Failed = yield action
         if isinstance(result, Failed):
             return (yield from self._retry(result))
@@ -340,6 +347,7 @@ class Replica:
         applied: effects.UpdateApplied = yield action
         p.work, p.cached_from = applied.work, applied.cached_from
         self._has_committed = True
+        self._must_announce_stop &= not (p.work and p.work.stopping)  # the request came during the all-reduce
         p.needs_snapshot, self._must_heal = self._must_heal, False
         self._recent_step_s.append(applied.took_s)
         p.measured_step_us = round(1e6 * median_low(self._recent_step_s))

@@ -206,7 +206,7 @@ class CheckpointLoader:
 
     def newest_until(self, steps: Collection[int]) -> tuple[int, ...]:
         """Return the steps of the newest usable checkpoint at or before each of `steps`, on disk or in the store."""
-        stored = self._store.stored_steps if self._store else frozenset[int]()
+        stored = {commit.step for commit in self._store.stored} if self._store else set[int]()
         known = sorted({*checkpoint_files.checkpoint_steps(self._run_dir), *stored}, reverse=True)
 
         @cache

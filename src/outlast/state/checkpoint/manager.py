@@ -103,7 +103,7 @@ class CheckpointManager:
     @property
     def saved_step(self) -> int:
         """Step of the newest checkpoint on disk that this group knows of. Accurate while the group is the leader."""
-        return self.schedule.saved_step
+        return self.schedule.last_saved.step
 
     @property
     def cost(self) -> CheckpointCost:
@@ -224,7 +224,7 @@ class CheckpointManager:
             return
         is_due = self.ranks.rank == 0 and self.interim.is_due(
             self.cost,
-            schedule.saved_step,
+            self.saved_step,
             next_step=min(schedule.next_step, self._config().total_steps),
             is_uploading=bool(self.store and self.store.in_use),
             awaits_verification=self.peers().awaits_verification,
@@ -318,12 +318,13 @@ class CheckpointManager:
 
     def _finish_write(self) -> None:
         """Update the schedule with the outcome of a write that has ended on all ranks."""
-        step, why = self.writer.collect()
+        commit, why = self.writer.collect()
         if not why:
-            self.schedule = self.schedule.saved(step)
+            self.schedule = self.schedule.saved(commit)
             if self.ranks.rank == 0:
                 self._on_saved()
             return
+        step = commit.step
         self.schedule = self.schedule.failed(step)
         newest = f"the newest is from step {self.saved_step}" if self.saved_step else "there is none yet"
         self.log(

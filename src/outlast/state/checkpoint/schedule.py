@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, replace
 
+from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
+
 
 def passes_multiple(before: int, step: int, every: int) -> bool:
     """Return whether the steps in `(before, step]` include a multiple of `every`. Always false if `every` is 0."""
@@ -15,7 +17,7 @@ class CheckpointSchedule:
     Attributes:
         interval: Steps between the checkpoints by step.
         is_leader: Whether this group writes the checkpoints. The other attributes are accurate only then.
-        saved_step: The step of the newest checkpoint on disk.
+        last_saved: The newest checkpoint on disk. Its round is known only if this group has written it.
         next_step: The step of the next checkpoint by step.
         interim_step: The last step at which an interim checkpoint was due.
         failures: The number of consecutive failed writes.
@@ -23,7 +25,7 @@ class CheckpointSchedule:
 
     interval: int
     is_leader: bool = False
-    saved_step: int = 0
+    last_saved: CommitId = NO_COMMIT
     next_step: int = 0
     interim_step: int = 0
     failures: int = 0
@@ -34,15 +36,15 @@ class CheckpointSchedule:
 
     def taken_over(self, saved_step: int) -> "CheckpointSchedule":
         """Return the schedule of a new leader, which continues from the newest checkpoint on disk."""
-        return replace(self, is_leader=True, saved_step=saved_step).started(saved_step)
+        return replace(self, is_leader=True, last_saved=CommitId(saved_step)).started(saved_step)
 
     def started(self, step: int) -> "CheckpointSchedule":
         """Return the schedule after a step's checkpoint has been started."""
         return replace(self, next_step=(step // self.interval + 1) * self.interval)
 
-    def saved(self, step: int) -> "CheckpointSchedule":
-        """Return the schedule after a step's checkpoint has been written."""
-        return replace(self, saved_step=step, failures=0)
+    def saved(self, commit: CommitId) -> "CheckpointSchedule":
+        """Return the schedule after a commit's checkpoint has been written."""
+        return replace(self, last_saved=commit, failures=0)
 
     def failed(self, step: int) -> "CheckpointSchedule":
         """Return the schedule after a step's checkpoint has failed. The retries back off exponentially."""

@@ -16,6 +16,7 @@ from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, StorageError, UserError
 from outlast.events import event_files, rollback_log, seconds_since
+from outlast.lifecycle.commit_id import CommitId
 from outlast.state.outputs import hooks
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore, valid_checkpoints
@@ -71,10 +72,10 @@ class StoreSync:
         """The run fingerprint (the settings that affect the weights), which identifies a run without checkpoints."""
         self.in_use: set[int] = set()
         """Steps of the local checkpoints that are being uploaded, which must not be pruned."""
-        self.stored_steps = frozenset[int]()
-        """Steps of the valid checkpoints that the remote store had when it was last listed."""
+        self.stored = frozenset[CommitId]()
+        """The valid checkpoints that the remote store had when it was last listed."""
         self.newest_step = 0
-        """The highest of those steps that a restart would resume from, or 0."""
+        """The highest of their steps that a restart would resume from, or 0."""
         self.error = ""
         """The error message of the last upload attempt, or "" if it succeeded."""
         self.is_foreign = False
@@ -211,23 +212,29 @@ class StoreSync:
         for step in self._superseded(steps, stored):
             self.store.remove(step)
         replaced = self._superseded({*local, *stored}, local | stored)
-        step = max(local.keys() - stored.keys() - replaced, default=None)
+        step = max(_newer_steps(local, stored) - replaced, default=None)
         if step is None:
             return False
+        commit = CommitId.of(local[step])
         directory, started = checkpoint_files.checkpoint_path(self.run_dir, step), time.perf_counter()
         self.in_use.add(step)
         try:
-            if step > max(stored, default=0):  # otherwise another host has stored later logs
+            if step >= max(stored, default=0):  # otherwise another host has stored later logs
                 hooks.before_checkpoint_upload(is_urgent=self._is_expedited)
             size, self.upload_s = self.store.send(directory, step), seconds_since(started)
-            self.stored_steps |= {step}
-            self._emit_event("store", step, path=self.store.checkpoint_url(step), bytes=size, seconds=self.upload_s)
-        except FileNotFoundError:
-            if directory.exists():  # otherwise it was pruned just before it was marked as in use
+            self.stored |= {commit}
+            self._emit_transfer("store", commit, bytes=size, seconds=self.upload_s)
+        except Exception:  # each storage backend has its own exception types
+            if checkpoint_files.read_commit_id(self.run_dir, step) == commit:  # otherwise it was pruned or replaced
                 raise
         finally:
             self.in_use.discard(step)
         return True
+
+    def _emit_transfer(self, action: str, commit: CommitId, **fields: Any) -> None:
+        if commit.round:
+            fields["round"] = commit.round
+        self._emit_event(action, commit.step, path=self.store.checkpoint_url(commit.step), **fields)
 
     def _superseded(self, steps: Collection[int], valid: Mapping[int, Metadata]) -> set[int]:
         """Return the steps of the checkpoints that the retention policy drops from the remote store.
@@ -277,7 +284,8 @@ class StoreSync:
         self._claim.acquire(identity, stored)
         rollbacks = self.store.log_rollbacks(rollback_log.read_all(self.run_dir))
         valid = valid_checkpoints(steps, rollbacks)
-        self.stored_steps, newest, self._listed_at = frozenset(valid), max(valid, default=0), time.monotonic()
+        self.stored, self._listed_at = frozenset(map(CommitId.of, valid.values())), time.monotonic()
+        newest = max(valid, default=0)
         self.newest_step = newest if newest > self._unusable_step and not fork_between(valid[newest], identity) else 0
         return rollbacks
 
@@ -298,7 +306,7 @@ class StoreSync:
         try:
             if self._reachable:
                 self._acquire(self.store.steps())
-                if not self.stored_steps:  # so that other runs see its launcher's heartbeats before the first step
+                if not self.stored:  # so that other runs see its launcher's heartbeats before the first step
                     upload_events(self.run_dir, self.store.address)
         except ForeignStoreError:
             raise
@@ -398,7 +406,8 @@ class StoreSync:
         for step, problem in [*self.store.unreadable.items()]:
             if step > max([newest, *stored]):
                 self._report_damaged(step, problem)
-        return sorted((step for step in stored if step > newest), reverse=True)
+        intact = {step: metadata for step, metadata in local.items() if step <= newest}
+        return sorted((step for step in _newer_steps(stored, intact) if step >= newest), reverse=True)
 
     def _download_first(self, steps: Sequence[int], validate: Validator) -> None:
         for step in steps:
@@ -408,7 +417,8 @@ class StoreSync:
                 with suppress(FileNotFoundError):
                     losses = RemoteFS(self.store.address).read(checkpoint_files.NEXT_LOSSES, 1 << 20)
                     write_atomic(self.run_dir / checkpoint_files.NEXT_LOSSES, losses.decode(errors="replace"))
-                self._emit_event("fetch", step, path=url, seconds=seconds_since(started))
+                commit = checkpoint_files.read_commit_id(self.run_dir, step)
+                self._emit_transfer("fetch", commit, seconds=seconds_since(started))
                 self._log(f"downloaded the checkpoint of step {step} from {self.store.address}")
                 return
             self._report_damaged(step, "; ".join(found))
@@ -416,3 +426,12 @@ class StoreSync:
     def _report_damaged(self, step: int, problem: str) -> None:
         self._log(f"skipping the damaged checkpoint of step {step}: {problem}")
         self._emit_event("skip", step, path=self.store.checkpoint_url(step), why=problem)
+
+
+def _newer_steps(source: Mapping[int, Metadata], target: Mapping[int, Metadata]) -> set[int]:
+    """Return the steps of the checkpoints in `source` that `target` lacks, or has only from an earlier round."""
+    return {
+        step
+        for step, metadata in source.items()
+        if step not in target or CommitId.of(metadata) > CommitId.of(target[step])
+    }

@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from outlast.config import Settings, kept_toml
 from outlast.errors import StorageError, UserError
 from outlast.events import seconds_since
+from outlast.lifecycle.commit_id import CommitId
 from outlast.parallel import Ranks, first_line
 from outlast.parallel.devices import set_thread_device
 from outlast.state.checkpoint.host_buffer import HostBuffer
@@ -86,15 +87,15 @@ class CheckpointWriter:
             write.run()
         self.pause_s = time.perf_counter() - started - (self.buffer.growth_s - growth_s)
 
-    def collect(self) -> tuple[int, str]:
-        """Return the step of the write that has ended on all ranks, and the error of any rank or ""."""
+    def collect(self) -> tuple[CommitId, str]:
+        """Return the commit of the write that has ended on all ranks, and the error of any rank or ""."""
         write, self.running = self.running, None
         assert write
         if error := self._ranks.error(write.error):
             self._writer_ranks = self._ranks.apart()  # a collective that has failed leaves its process group broken
         else:
             self.num_bytes, self.write_s = write.num_bytes, write.duration_s
-        return write.step, error
+        return CommitId(write.step, write.metadata.get("round", 0)), error
 
 
 class WriterThread(Thread):

@@ -3,6 +3,8 @@
 A checkpoint is `RUN/checkpoints/step-00000050/`: tensors, `state.json`, the run's `config.toml`, and a `manifest.json`
 that lists each file with its size and SHA-256. It is written atomically: under a hidden name, synced, then renamed. On
 a mounted bucket an incomplete checkpoint has no manifest instead (see `outlast.utils.atomic_fs`).
+
+A step has one checkpoint. In semi-synchronous training, that of a later round with the same step replaces it.
 """
 
 import contextlib
@@ -19,10 +21,12 @@ from outlast.config import remedies
 from outlast.config.settings import CheckpointSettings
 from outlast.errors import ConfigError, DataError, UserError
 from outlast.events import rollback_log
+from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.state.storage.run_identity import (
     HARDWARE_ENTRIES,
     MIXED_HARDWARE,
     NUMERICS_KEY,
+    SEMI_SYNC_METHOD,
     Metadata,
     describe_differences,
     differences,
@@ -30,6 +34,7 @@ from outlast.state.storage.run_identity import (
     is_allowed,
     is_fixed,
     numerics_version,
+    primary_changes,
 )
 from outlast.utils import bounded_json
 from outlast.utils.atomic_fs import install_dir, refresh, remove, staging_dir, sweep, sync, unique_suffix, write_atomic
@@ -81,6 +86,12 @@ def read_metadata(run_dir: str | Path, step: int) -> dict[str, Any] | None:
         return read_metadata_in(checkpoint_path(run_dir, step))
     except (OSError, ValueError):
         return None
+
+
+def read_commit_id(run_dir: str | Path, step: int) -> CommitId:
+    """Return the commit that a step's checkpoint holds, or `NO_COMMIT` if its metadata can't be read."""
+    metadata = read_metadata(run_dir, step)
+    return NO_COMMIT if metadata is None else CommitId(step, metadata.get("round", 0))
 
 
 def read_metadata_in(directory: Path) -> dict[str, Any]:
@@ -140,6 +151,12 @@ def parse_metadata(data: bytes, manifest: Mapping[str, Any]) -> dict[str, Any]:
 def newest_unverified_step(run_dir: str | Path) -> int:
     """Return the step of the newest checkpoint directory without verifying it, or 0 if there is none."""
     return max(checkpoint_steps(run_dir), default=0)
+
+
+def newest_unverified_commit(run_dir: str | Path) -> CommitId:
+    """Return `newest_unverified_step` with its round, as far as that can be read."""
+    step = newest_unverified_step(run_dir)
+    return CommitId(step, read_commit_id(run_dir, step).round)
 
 
 def find_corruption(run_dir: str | Path, step: int, part: tuple[int, int] | None = (0, 1)) -> list[str]:
@@ -378,11 +395,17 @@ def check_changes(
     out = differences(stored, current)
     if numerics_version(stored) > numerics_version(current) and (not out or NUMERICS_KEY in allowed):
         out[NUMERICS_KEY] = [stored[NUMERICS_KEY], current.get(NUMERICS_KEY)]
-    if rejected := [key for key in out if not is_allowed(key, allowed)]:
+    if SEMI_SYNC_METHOD in out and not current.get(SEMI_SYNC_METHOD):
+        raise UserError(
+            f"{where} was trained with {describe_differences({SEMI_SYNC_METHOD: out[SEMI_SYNC_METHOD]})}, and "
+            "semi-synchronous training can't continue synchronously: use the same method, or start a new run from its "
+            f"weights in another {location_setting or 'run directory'}"
+        )
+    if rejected := [key for key in primary_changes(out) if not is_allowed(key, allowed)]:
         remedy, change = location_setting or "--job.run_dir", f"--allow-change {shlex.quote(','.join(rejected))}"
         if not flags:
             remedy = location_setting or "run directory"
-            change = remedies.allow_change(map(display_name, out))
+            change = remedies.allow_change(map(display_name, primary_changes(out)))
         if not flags or not any(map(is_fixed, rejected)):
             remedy += f"; to resume with the change: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:

@@ -18,6 +18,7 @@ from typing import Any
 
 from outlast.events import rollback_log
 from outlast.events.rollback_log import Rollback
+from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_files import MANIFEST
 from outlast.state.storage.remote_fs import RemoteFS
@@ -29,7 +30,17 @@ from outlast.utils.atomic_fs import install_dir, staging_dir
 Files = dict[str, int]
 """File name -> size in bytes."""
 
-_SUMMARY_KEYS = ("step", "trajectory", "changes", "barred", "trusted", "retained", "losses", checkpoint_files.INTERIM)
+_SUMMARY_KEYS = (
+    "step",
+    "round",
+    "trajectory",
+    "changes",
+    "barred",
+    "trusted",
+    "retained",
+    "losses",
+    checkpoint_files.INTERIM,
+)
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""
 
 _DOWNLOADED = ".downloaded"
@@ -66,6 +77,10 @@ class CheckpointStore:
     def valid_steps(self) -> list[int]:
         """Return the steps of the complete checkpoints that were not rolled back, newest first."""
         return sorted(valid_checkpoints(self.steps(), self.rollbacks()), reverse=True)
+
+    def newest_commit(self) -> CommitId:
+        """Return the commit of the newest checkpoint among `valid_steps`, or `NO_COMMIT`."""
+        return max(map(CommitId.of, valid_checkpoints(self.steps(), self.rollbacks()).values()), default=NO_COMMIT)
 
     def _read_metadata(self, step: int, names: Files) -> Metadata | None:
         if step in self.damaged or MANIFEST not in names:
@@ -133,10 +148,13 @@ class CheckpointStore:
     def send(self, directory: Path, step: int) -> int:
         """Upload a checkpoint and return its size in bytes. The manifest, which marks it as complete, goes last.
 
+        A checkpoint that the store has of that step stays intact until the new manifest replaces its own.
+
         Raises:
-            FileNotFoundError: The local checkpoint was deleted meanwhile, among other causes.
+            FileNotFoundError: The local checkpoint was deleted or replaced meanwhile, among other causes.
         """
-        files = checkpoint_files.read_manifest(directory)["files"]
+        manifest = checkpoint_files.read_manifest(directory)
+        files, replaced = manifest["files"], self._listed_files(step)
         shutil.rmtree(directory.with_name(_DOWNLOADED), ignore_errors=True)  # the run has gone on without them
         prefix, sizes = _prefix(step), {_stored_name(name, entry): entry["bytes"] for name, entry in files.items()}
         uploaded = {} if step in self.damaged else self._files().get(step, {})  # skip files that were already uploaded
@@ -153,9 +171,24 @@ class CheckpointStore:
                 f"{self.checkpoint_url(step)}/{truncated[0]} has {uploaded.get(truncated[0], 0)} bytes after it was "
                 f"written, expected {sizes[truncated[0]]}: the upload was truncated"
             )
-        self._remote.put(directory / MANIFEST, prefix / MANIFEST)
+        manifest_data = (directory / MANIFEST).read_bytes()
+        if bounded_json.loads(manifest_data) != manifest:
+            raise FileNotFoundError(f"{directory} was replaced during its upload")
+        self._remote.publish(prefix / MANIFEST, manifest_data)
         self.damaged.discard(step)
+        for name in replaced - sizes.keys():
+            self._remote.remove(prefix / name)
         return sum(sizes.values())
+
+    def _listed_files(self, step: int) -> set[str]:
+        """Return the names of the files in a step's stored checkpoint, if `steps` has last seen a complete one."""
+        if step in self.damaged or step not in self._seen:
+            return set()
+        try:
+            files = bounded_json.loads(self._remote.read(_prefix(step) / MANIFEST))["files"]
+        except FileNotFoundError:
+            return set()
+        return {_stored_name(name, entry) for name, entry in files.items()}
 
     def matches_local(self, directory: Path, step: int) -> bool:
         """Return whether a local directory holds an intact copy of the stored checkpoint."""

@@ -24,6 +24,7 @@ ON_GPU = ".v2"
 """The suffix of those entries' values if they come from the hash function for GPUs, which 0.2.0 didn't use for them."""
 FUSED_RANKS = "ranks a group, on which optimizers with fused=True depend"
 MIXED_HARDWARE = "fault_tolerance.mixed_hardware"
+SEMI_SYNC_METHOD = "fault_tolerance.semi_sync_method"
 HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 """The entries that a run with mixed hardware omits. The same seed draws other numbers on another type of device."""
 BATCH_KEYS = ("data", "the first batch", "the last batch")
@@ -39,7 +40,6 @@ UNSAID: dict[str, Any] = {
 }
 """Settings that are recorded in a run fingerprint only when used, with the value that absence implies."""
 _DISPLAY_NAMES = {"units": "microbatches", INITIAL_STATE: "initial_state", FROZEN: "frozen_parameters"}
-_SEMI_SYNC = "fault_tolerance.semi_sync_method"
 _FIRST_RELEASE = (0, 1, 0)
 
 
@@ -136,7 +136,7 @@ def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str
             if key in old and key in new and not is_waived:
                 new[key] = old[key] if value is None else value
     out = {key: [old[key], value] for key, value in new.items() if old.get(key, value) != value and key != NUMERICS_KEY}
-    was_semi_sync = bool(old.get(_SEMI_SYNC))
+    was_semi_sync = bool(old.get(SEMI_SYNC_METHOD))
     if _is_script(old) and numerics_version(old) == _FIRST_RELEASE:
         was_semi_sync = INITIAL_STATE not in old
         if any(key.startswith("Given.") for key in old):  # an integration: its digests covered a wrapper of the model
@@ -146,8 +146,14 @@ def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str
         for key, values in released.items():
             if old.get(key) not in values:
                 out[key] = [old.get(key), new.get(key, min(values))]
-    if was_semi_sync != bool(new.get(_SEMI_SYNC)):
-        return {_SEMI_SYNC: [old.get(_SEMI_SYNC, "semi-sync" if was_semi_sync else None), new.get(_SEMI_SYNC)], **out}
+    if was_semi_sync != bool(new.get(SEMI_SYNC_METHOD)):
+        return {
+            SEMI_SYNC_METHOD: [
+                old.get(SEMI_SYNC_METHOD, "semi-sync" if was_semi_sync else None),
+                new.get(SEMI_SYNC_METHOD),
+            ],
+            **out,
+        }
     return out
 
 
@@ -158,8 +164,23 @@ def display_name(key: str) -> str:
 
 def is_fixed(key: str) -> bool:
     """Return whether a setting can never change on resume, because it determines tensor shapes or the data position."""
-    fixed = {"training.global_batch_size", "job.trainer", _SEMI_SYNC, "lora.rank", "lora.modules"}
+    fixed = {"training.global_batch_size", "job.trainer", "lora.rank", "lora.modules"}
     return key in fixed or key.startswith("model.")
+
+
+def primary_changes(changes: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:
+    """Return the changes of a fingerprint, without those that a change to semi-synchronous training brings with it.
+
+    Such a run gains the settings of its method, and loses the entries in which its hosts may differ.
+    """
+    old_method, new_method = changes.get(SEMI_SYNC_METHOD, ("", ""))
+    if old_method or not new_method:
+        return dict(changes)
+    return {
+        key: (old, new)
+        for key, (old, new) in changes.items()
+        if key == SEMI_SYNC_METHOD or (new is not None and not key.startswith(("fault_tolerance.", "outer_optimizer.")))
+    }
 
 
 def is_allowed(key: str, allow_change: Collection[str]) -> bool:
@@ -185,7 +206,10 @@ def describe_differences(found: Mapping[str, list[Any]], limit: int = 3) -> str:
 
 def describe_changes(changes: Mapping[str, Sequence[Any]]) -> str:
     """Format deliberate changes of a fingerprint, given the old and the new value of each key."""
-    texts = ((display_name(key), *(_format_value(key, value) for value in values)) for key, values in changes.items())
+    texts = (
+        (display_name(key), *(_format_value(key, value) for value in values))
+        for key, values in primary_changes(changes).items()
+    )
     return ", ".join(f"{name} from {old} to {new}" for name, old, new in texts)
 
 

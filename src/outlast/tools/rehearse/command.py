@@ -27,7 +27,13 @@ from outlast.utils.user_program import Program, split_program
 
 MIN_STEPS = 6
 """Two steps before the kill, so that the optimizer has a state, two up to the stop, and two after the resume."""
-_EXIT_CODES = {"identical": EXIT_OK, "different": EXIT_FAILED, "failed": EXIT_FAILED, "inconclusive": EXIT_REFUSED}
+_EXIT_CODES = {
+    "identical": EXIT_OK,
+    "consistent": EXIT_OK,
+    "different": EXIT_FAILED,
+    "failed": EXIT_FAILED,
+    "inconclusive": EXIT_REFUSED,
+}
 _MULTI_HOST = ("with-others", "lighthouse", "bucket", "nodes-per-group", "ray", "ray-resources")
 _SIZES = ("data-parallel", "batch-multiplier", "ranks-per-group")
 _ORIGINAL = {"different": "The port doesn't train like", "inconclusive": "The port can't be compared with"}
@@ -40,7 +46,8 @@ _TRAINER_OVERRIDES = ("--job.callbacks=", "--metrics.backends=", "--metrics.enab
 _USAGE = "outlast rehearse [SCRIPT.py | -m MODULE] [OPTIONS] [LAUNCH OPTIONS] [-- ARGS]"
 _DESCRIPTION = """Run a program's first steps twice on this host: undisturbed, and with a kill, a heal, a stop and a
 resume. It takes the options of `outlast launch`, and runs in a sandbox that discards its files and denies uploads."""
-_EPILOG = "Exit code: 0 if the weights are identical, 1 if they differ or a run fails, 2 if they can't be compared."
+_EPILOG = """Exit code: 0 if the weights are identical, or in semi-synchronous training consistent; 1 if they differ
+or a run fails; 2 if they can't be compared."""
 
 
 def rehearse_command(args: Sequence[str]) -> int:
@@ -79,7 +86,7 @@ def rehearse_command(args: Sequence[str]) -> int:
                 request = replace(request, last_step=MIN_STEPS, epoch_batches=0, recorded_samples=2 * samples)
                 scripts = _Scripts(given.original, words, options, arguments, given.verbose)
                 report["original"] = asdict(verdict := _compare(request, scripts))
-                if report["verdict"] == "identical" != verdict.verdict:
+                if _EXIT_CODES[report["verdict"]] == EXIT_OK and verdict.verdict != "identical":
                     report |= report["original"] | {"reason": f"{_ORIGINAL[verdict.verdict]} {given.original}"}
         except KeyboardInterrupt:
             interrupted = Verdict("inconclusive", 0, reason="The rehearsal was interrupted")

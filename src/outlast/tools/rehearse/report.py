@@ -23,6 +23,7 @@ _COVERED = SURVIVE_APPLIED, DEFAULT_SEED, IDLE_GROUPS, "also saving "
 """The lines that concern only the rehearsal, or that other rows of the report cover."""
 _HEADLINES = {
     "identical": "IDENTICAL: the weights of all {step} steps are bitwise identical with and without faults",
+    "consistent": "CONSISTENT: in {step} rounds, the weights changed, the groups agreed, and the stop lost nothing",
     "different": "DIFFERENT in step {step}: {names}",
     "failed": "FAILED in step {step}",
     "inconclusive": "INCONCLUSIVE",

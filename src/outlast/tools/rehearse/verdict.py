@@ -13,8 +13,8 @@ _UNSEEDED = (
     "clock and directory listings out of its data and updates"
 )
 _SEMI_SYNC = (
-    "The run survived the faults and its groups agree, but semi-synchronous training isn't reproducible, so the two "
-    "runs can't be compared. The costs are per round"
+    "Semi-synchronous training isn't reproducible across faults, so the two runs aren't compared. Below, a step is a "
+    "round"
 )
 _FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
@@ -29,12 +29,13 @@ class Verdict:
 
     Attributes:
         verdict: `failed` if the run with faults couldn't continue, `inconclusive` if the runs prove nothing.
+            Semi-synchronous training is at best `consistent`.
         step: The number of steps that are identical, or the first one that differs or fails.
         differing: The names of the state that differs in that step.
         reason: The cause, and what to do about it.
     """
 
-    verdict: Literal["identical", "different", "failed", "inconclusive"]
+    verdict: Literal["identical", "consistent", "different", "failed", "inconclusive"]
     step: int
     differing: tuple[str, ...] = ()
     reason: str = ""
@@ -95,6 +96,28 @@ def _differences(plain: Events, disturbed: Events) -> Iterator[tuple[int, list[s
             yield event["step"], names
 
 
+def _judge_rounds(plain: Events, disturbed: Events, num_rounds: int) -> Verdict:
+    """Check that semi-synchronous groups train their weights and agree on them, and that the stop has lost nothing."""
+    for events in (plain, disturbed):
+        first_states = dict[int, Mapping[str, Any]]()
+        for event in select(events, STATE):
+            first = first_states.setdefault(event["step"], event)
+            if event["digest"] != first["digest"]:
+                names = [name for name, value in event["parts"].items() if first["parts"].get(name, value) != value]
+                return Verdict("different", event["step"], tuple(names), "The groups have different outer weights")
+    if len({event["digest"] for event in select(plain, STATE)}) == 1:
+        reason = "No round has changed the weights: check that the optimizer steps, and see any warnings below"
+        return Verdict("failed", num_rounds, reason=reason)
+    resumed_at = select(disturbed, "launch")[-1]["t"]
+    stopped, resumed = audit(e for e in disturbed if e["t"] < resumed_at), audit(disturbed)
+    assert stopped.rounds and resumed.rounds
+    num_stopped = len(stopped.rounds.history)
+    is_continued = resumed.rounds.history[:num_stopped] == stopped.rounds.history
+    if not is_continued or resumed.rounds.never_sent != stopped.rounds.never_sent:
+        return Verdict("failed", num_stopped, reason="The stop has lost updates that the groups had trained")
+    return Verdict("consistent", num_rounds, reason=_SEMI_SYNC)
+
+
 def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     """Compare a run without faults to one with them.
 
@@ -122,7 +145,7 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     if broken := (*first.broken, *second.broken):
         return Verdict("failed", steps, reason=broken[0])
     if first.rounds:
-        return Verdict("inconclusive", steps, reason=_SEMI_SYNC)
+        return _judge_rounds(plain, disturbed, steps)
     if first.committed_steps != second.committed_steps:
         return Verdict("failed", steps, reason=f"The run without faults went on to step {first.committed_steps}")
     return Verdict("identical", steps, reason=caveat)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from outlast.replication.transport.bucket_store import BucketStore
 from outlast.replication.transport.cross_group import TransportError
 from outlast.semisync import average
 from outlast.semisync.codec import CODECS
+from outlast.semisync.outliers import UpdateSize, exclude_outliers
 from outlast.trainer.config import FaultTolerance
 
 TIMEOUTS = Timeouts.from_config(FaultTolerance(semi_sync_method="diloco"))
@@ -49,9 +51,10 @@ def test_all_groups_get_the_same_weighted_mean(tmp_path: Path, monkeypatch: pyte
 
     def run(rank: int) -> tuple[torch.Tensor, torch.Tensor]:
         exchange, flat, counter = exchange_of(join(stores[rank], rank, 3)), values[rank].clone(), torch.tensor([rank])
-        average.average_in_bucket_(
-            flat, average.UpdateSize(weights[rank], 1.0, 1.0), (), [(len(flat), CODECS[codec])], exchange
-        )
+        size, judge = UpdateSize(weights[rank], 1.0, 1.0), partial(exclude_outliers, recent=(), names=["w"])
+        segments, exact_data = [(len(flat), CODECS[codec])], bytes([rank]) * 450
+        *_, sent = average.average_in_bucket_(flat, exact_data, size, judge, segments, exchange)
+        assert sent == [b"\0" * 450, b"", b"\2" * 450]
         exchange.add(counter)
         return flat, counter
 

@@ -1,0 +1,86 @@
+"""The diffs of docs/torchft.md: each port ends with the weights that its original has on the installed torchft."""
+
+import os
+import shlex
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+from forked import Forked, outlast
+from manual import code_block, command
+
+pytest.importorskip("torchft")
+
+ON_LOOPBACK = """import functools, socket, torch, torchft
+socket.gethostname = lambda: "127.0.0.1"
+store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+addresses = {"hostname": "127.0.0.1", "store_addr": "127.0.0.1", "store_port": store.port}
+torchft.Manager = functools.partial(torchft.Manager, **addresses)
+"""
+"""Stands in for torchrun's store, and keeps torchft from announcing this host's name."""
+
+
+def write_script(directory: Path, marker: str, omitted: str, prefix: str = "") -> None:
+    """Write one side of a diff to `train.py`, without the lines that begin with `omitted`."""
+    lines = (line[1:] for line in code_block("torchft", marker).splitlines() if not line.startswith(omitted))
+    directory.mkdir(exist_ok=True)
+    (directory / "train.py").write_text(prefix + "\n".join(lines) + "\n")
+
+
+def start_lighthouse(directory: Path, stack: ExitStack) -> str:
+    """Start the lighthouse of the page's first terminal on a free port, and return its address."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    words = shlex.split(command("torchft", "outlast lighthouse").replace("127.0.0.1:29510", address))[1:]
+    log = directory / "lighthouse.log"
+    server = Forked(["-m", "outlast.cli", *words, "--min-replicas=2"], log, None, os.environ, directory)
+    stack.callback(server.kill)
+    return address
+
+
+def train_with_torchft(directory: Path) -> None:
+    with ExitStack() as stack:
+        env = os.environ | {"RANK": "0", "WORLD_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        env["TORCHFT_LIGHTHOUSE"] = f"http://{start_lighthouse(directory, stack)}"
+        groups = []
+        for group in "01":
+            groups.append(
+                subprocess.Popen([sys.executable, "train.py"], cwd=directory, env=env | {"REPLICA_GROUP_ID": group})
+            )
+            stack.callback(groups[-1].kill)
+        assert [process.wait(240) for process in groups] == [0, 0]
+
+
+@pytest.mark.parametrize("name", ["ddp", "diloco"])
+def test_a_port_has_the_weights_of_its_original(tmp_path: Path, name: str) -> None:
+    original, port = tmp_path / "original", tmp_path / "port"
+    write_script(original, f'"runs/{name}"', omitted="+", prefix=ON_LOOPBACK)
+    write_script(port, f'"runs/{name}"', omitted="-")
+    train_with_torchft(original)
+    done = outlast(*shlex.split(command("torchft", f"--run-dir runs/{name}"))[1:], "--page=off", cwd=port)
+    assert done.returncode == 0, done.stdout + done.stderr
+    torch.testing.assert_close(torch.load(port / "model.pt"), torch.load(original / "model.pt"))
+
+
+def test_three_terminals(tmp_path: Path) -> None:
+    write_script(tmp_path, '"runs/ddp"', omitted="-")
+    with ExitStack() as stack:
+        address, launchers = start_lighthouse(tmp_path, stack), []
+        for name in ("first", "second"):
+            words = shlex.split(command("torchft", f"runs/{name}").replace("127.0.0.1:29510", address))[1:]
+            log = tmp_path / f"{name}.log"
+            launchers.append(Forked(["-m", "outlast.cli", *words, "--page=off"], log, None, os.environ, tmp_path))
+            stack.callback(launchers[-1].kill)
+        assert [each.wait(240) for each in launchers] == [0, 0], log.read_text()
+    assert (tmp_path / "model.pt").exists() and "groups 2" in log.read_text(), log.read_text()
+
+
+def test_an_unchanged_script_is_pointed_to_the_page(tmp_path: Path) -> None:
+    write_script(tmp_path, '"runs/ddp"', omitted="+")
+    done = outlast("launch", "train.py", "--groups=1", "--page=off", cwd=tmp_path)
+    output = done.stdout + done.stderr
+    assert done.returncode == 2 and "`outlast docs torchft`" in output and "Traceback" not in output, output
