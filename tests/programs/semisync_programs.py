@@ -17,6 +17,7 @@ from torch import nn
 
 import outlast
 from outlast.config.launch_context import launch_context
+from outlast.events import read_events
 from outlast.trainer import Trainer
 
 STEPS, SYNC_STEPS, MICROBATCHES = 24, 4, 2
@@ -25,6 +26,8 @@ EPOCH_BATCHES = 20
 VOCABULARY, TARGETS = 32, 16
 END_STEP = 10
 """The step in which one group stops early."""
+WARM_UP_STEPS = 4
+"""The step after which a synchronous run is asked to stop."""
 KILL_STEPS = {"kill": 7, "kill all": 7, "kill in the last round": STEPS - 1}
 FAULT = os.environ.get("FAULT", "")
 EVALUATES = bool(os.environ.get("EVALUATES"))
@@ -73,6 +76,10 @@ def trace(**fields):
         file.write(json.dumps(fields) + "\n")
 
 
+def launcher_pid():
+    return next(event["pid"] for event in read_events("run") if event["kind"] == "launch")
+
+
 class Probe:
     """Logs each update, and injects the fault."""
 
@@ -94,6 +101,10 @@ class Probe:
         if is_victim and self.updates == KILL_STEPS.get(FAULT):
             Path(f"killed-{self.group}").touch()
             os.kill(os.getpid(), signal.SIGKILL)
+        if FAULT == "warm-up" and self.group == 0 and self.updates == WARM_UP_STEPS:
+            os.kill(launcher_pid(), signal.SIGTERM)
+        if FAULT == "warm-up" and self.updates >= WARM_UP_STEPS:
+            time.sleep(0.5)  # so that the stop arrives before the run's end
         if self.is_restarted:
             Path("rejoined").touch()
         awaits_peer = FAULT == "kill" and Path("killed-1").exists() and not Path("rejoined").exists()

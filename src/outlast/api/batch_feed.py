@@ -112,6 +112,19 @@ class BatchFeed:
         self._epoch, self._index, self._records = state["epoch"], state["index"], None
         self._is_selected = False
 
+    def check_continues_after(self, step: int) -> None:
+        """Check that semi-synchronous training begins with the batch that follows a synchronous checkpoint's.
+
+        Raises:
+            DataError: The position in the data doesn't follow from the step.
+        """
+        if (self._epoch, self._index) != (expected := self.position(step + 1)):
+            raise DataError(
+                f"after step {step}, the run is at batch {self._index} of epoch {self._epoch}, because it has left an "
+                f"epoch early or changed its batch. Semi-synchronous training would continue at batch {expected[1]} of "
+                f"epoch {expected[0]}: continue synchronously, or start a new run from the weights"
+            )
+
     # Steps -----------------------------------------------------------------------------------------
 
     def position(self, step: int) -> tuple[int, int]:

@@ -98,6 +98,8 @@ class ResumeVerifier:
 
     def load_metadata(self, metadata: Mapping[str, Any], is_checkpoint: bool) -> None:
         """Adopt a loaded state's identity, and look up its record. All ranks call this together."""
+        if not self._engine.sync.is_synchronous:  # the checkpoint may be that of a synchronous warm-up
+            return
         self._state_id, self.expected = metadata.get("state_id", ""), metadata.get("expected")
         if is_checkpoint:
             self.expected = self._engine.ranks.first(self._read().get(self._state_id))

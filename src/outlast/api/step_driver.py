@@ -26,6 +26,7 @@ from outlast.errors import UserError
 from outlast.events import HASH_BITS
 from outlast.gradients.accumulator import Totals
 from outlast.gradients.numerics.microbatch_check import combine_hashes
+from outlast.state.unapplied_gradients import parameter_ids
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 
 TOP, TAIL, EVALUATION, END, EPOCH, ITEM = -2, -1, -3, -4, -5, -6
@@ -116,8 +117,8 @@ class StepDriver:
             return False
         if step.skipped or self._overflowed_scale is not None:
             return True
-        optimizers, stepped = self._loop.objects.optimizers, [*self._stepped, *self._unapplied.stepped]
-        return bool(optimizers) and all(optimizer in stepped for optimizer in optimizers)
+        optimized = parameter_ids(self._loop.objects.optimizers)  # of a wrapper, only the inner optimizer steps
+        return bool(optimized) and optimized <= parameter_ids([*self._stepped, *self._unapplied.stepped])
 
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""

@@ -266,7 +266,9 @@ class Run:
             until_exit.enter_context(self._loop.side_effects.cleanup)
             if not self.front_end.has_fixed_loop:  # a framework may restore a finished run's values after it
                 until_exit.callback(self._loop.tracker.close)
-            engine.resume()
+            saved = engine.resume()
+            if self._feed and saved and not (engine.sync.is_synchronous or engine.sync.round):
+                self._feed.check_continues_after(saved.step)
             self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
             self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.is_replay
             engine.check_disk_space(engine.tensors())

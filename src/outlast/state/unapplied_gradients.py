@@ -160,8 +160,8 @@ class UnappliedGradients:
     def collect(self, objects: StatefulObjects, is_skipped: bool) -> None:
         """Save, at the end of a step, the gradients of parameters whose optimizer didn't step, for the next step."""
         idle = [optimizer for optimizer in objects.optimizers if optimizer not in self.stepped]
-        waiting = _param_ids(idle) - _param_ids(self.stepped) if idle else set[int]()
-        zeroed = _param_ids([o for o in objects.optimizers if o not in idle and _has_only_zeros(o)])
+        waiting = parameter_ids(idle) - parameter_ids(self.stepped) if idle else set[int]()
+        zeroed = parameter_ids([o for o in objects.optimizers if o not in idle and _has_only_zeros(o)])
         stepped = [o for o in objects.optimizers if o not in idle and self._watches_top]
         applied = {id(p) for o in stepped for g in o.param_groups for p in g["params"] if _is_dense(p.grad)} - zeroed
         params = objects.parameters() if waiting or zeroed or applied else {}
@@ -172,7 +172,8 @@ class UnappliedGradients:
         self._grads = {n: p.grad.detach().clone() for n, p in params.items() if id(p) in waiting and p.grad is not None}
 
 
-def _param_ids(optimizers: Collection[torch.optim.Optimizer]) -> set[int]:
+def parameter_ids(optimizers: Collection[torch.optim.Optimizer]) -> set[int]:
+    """Return the `id` of each parameter of some optimizers."""
     return {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
 
 

@@ -90,7 +90,7 @@ class TrainingData:
         self._run = run
         run.add_microbatch_hook(self)
         if self._is_semi_sync and self._layout is None:
-            self._layout = RoundLayout(self._shards, *run.leased_microbatches)
+            self._layout = RoundLayout(self._shards, *run.leased_microbatches, start=run.step * self._microbatches)
 
     def exporting(self) -> AbstractContextManager[None]:
         """Return a context manager in which torchtitan's checkpoints hold the run's position, if one loader can."""

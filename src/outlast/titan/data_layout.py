@@ -11,15 +11,17 @@ class RoundLayout:
         shards: The number of shards.
         lease: The number of microbatches that a group trains on in a full round.
         total: The number of microbatches that the run had when it began. Its last round may be short.
+        start: The number of microbatches before the first round, which synchronous steps took evenly from all shards.
     """
 
     shards: int
     lease: int
     total: int
+    start: int = 0
 
     def locate(self, number: int) -> tuple[int, int]:
         """Return a microbatch's shard, and its index in that shard."""
-        per_shard = self.total // self.shards
+        number, per_shard = number - self.start, (self.total - self.start) // self.shards
         in_full_rounds = per_shard - per_shard % self.lease
         if number >= per_shard * self.shards:  # the run was extended
             first, lease = per_shard, self.lease
@@ -29,7 +31,7 @@ class RoundLayout:
             first, lease = 0, self.lease
         leases, offset = divmod(number - first * self.shards, lease)
         rounds, shard = divmod(leases, self.shards)
-        return shard, first + rounds * lease + offset
+        return shard, self.start // self.shards + first + rounds * lease + offset
 
 
 class ReadingShare:

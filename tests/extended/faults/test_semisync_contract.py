@@ -34,14 +34,15 @@ CASES = [
 ]
 
 
-def launch(directory: Path, front_end: str, method: str, fault: str, *more: str, **env: str) -> str:
-    """Train on two groups, and return the output."""
+def launch(directory: Path, front_end: str, method: str, fault: str, *more: str, code: int = 0, **env: str) -> str:
+    """Train on two groups, synchronously if `method` is empty, and return the output."""
     flags = ["--groups=2", "--page=off", "--run-dir=run", f"--fault_tolerance.semi_sync_method={method}"]
-    flags += [
-        f"--fault_tolerance.sync_steps={SYNC_STEPS}",
-        *["--fault_tolerance.sync_seconds=0.5"] * (fault == "straggler"),
-    ]
-    flags += [f"--outer_optimizer.lr={OUTER[method]['lr']}"] * (method != "local_sgd")
+    if method:
+        flags.append(f"--fault_tolerance.sync_steps={SYNC_STEPS}")
+    if method and method != "local_sgd":
+        flags.append(f"--outer_optimizer.lr={OUTER[method]['lr']}")
+    if fault == "straggler":
+        flags.append("--fault_tolerance.sync_seconds=0.5")
     flags += more
     if front_end == "built-in":
         batch = {"training__steps": STEPS, "training__global_batch_size": MICROBATCHES, "training__max_norm": 1e9}
@@ -50,13 +51,20 @@ def launch(directory: Path, front_end: str, method: str, fault: str, *more: str,
     else:
         words = [programs.__file__, *flags, "--", front_end]
     done = outlast("launch", *words, cwd=directory, FAULT=fault, **env)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
-def plain_training(rounds: list[dict[str, list[tuple[int, float]]]], method: str) -> torch.Tensor:
+def plain_training(
+    rounds: list[dict[str, list[tuple[int, float]]]], method: str, synchronous_steps: int = 0
+) -> torch.Tensor:
     """Return the weights after these rounds, which list each group's inner steps as (microbatch, learning rate)."""
     shared, errors = Bigram(), {}
+    for step in range(synchronous_steps):
+        for number in range(step * MICROBATCHES, (step + 1) * MICROBATCHES):
+            (shared(tokens(number))["loss"] / MICROBATCHES).backward()
+        torch.optim.SGD(shared.parameters(), RATES[step]).step()
+        shared.zero_grad()
     outer_optimizer = torch.optim.SGD(shared.parameters(), **OUTER[method])
     for index, groups in enumerate(rounds):
         if not any(groups.values()):
@@ -141,14 +149,14 @@ def test_contract(tmp_path: Path, front_end: str, method: str, fault: str) -> No
         assert end["counted"] == STEPS or fault == "early stop"
 
 
-@pytest.mark.parametrize("front_end", by_check(["loop"], full=FRONT_ENDS[1:]))
+@pytest.mark.parametrize("front_end", FRONT_ENDS[1:])
 def test_evaluations_see_the_outer_weights_and_leave_training_unchanged(tmp_path: Path, front_end: str) -> None:
     output = launch(tmp_path, front_end, "diloco", "none", EVALUATES="1")
     rounds = [
         {name: [*zip(sorted(numbers), RATES[i * SYNC_STEPS :], strict=False)] for name, numbers in c.by.items()}
         for i, c in enumerate(audit(read_events(tmp_path / "run")).rounds.history)
     ]
-    expected = [plain_training(rounds[:completed], "diloco") for completed in (1, 2, 4, 6)]
+    expected = [plain_training(rounds[:completed], "diloco") for completed in (1, 3, 4, 6)]
     first, second = ([*map(json.loads, path.read_text().splitlines())] for path in tmp_path.glob("trace-*"))
     for trace in (first, second):
         torch.testing.assert_close([torch.tensor(t["evaluated"]) for t in trace if "evaluated" in t], expected)
@@ -160,7 +168,30 @@ def test_evaluations_see_the_outer_weights_and_leave_training_unchanged(tmp_path
         torch.testing.assert_close(saved, expected)
     elif front_end == "lightning":
         saved = torch.load(tmp_path / "out/step=10.ckpt", map_location="cpu")
-        torch.testing.assert_close(saved["state_dict"]["model.table"], expected[1])
+        torch.testing.assert_close(saved["state_dict"]["model.table"], plain_training(rounds[:2], "diloco"))
+
+
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_a_synchronous_run_continues_semi_synchronously(tmp_path: Path, front_end: str) -> None:
+    launch(tmp_path, front_end, "", "warm-up", code=143)
+    rejection = launch(tmp_path, front_end, "diloco", "none", code=2)
+    assert "--allow-change fault_tolerance.semi_sync_method\n" in rejection
+    output = launch(tmp_path, front_end, "diloco", "none", "--allow-change=fault_tolerance.semi_sync_method")
+    events = read_events(tmp_path / "run")
+    report, (change, *_) = audit(events), (e for e in events if e["kind"] == "change")
+    assert report.finished and not report.broken and report.rounds, (report.broken, output)
+    first = change["step"]
+    rounds = [
+        {name: [*zip(sorted(numbers), RATES[first + i * SYNC_STEPS :], strict=False)] for name, numbers in c.by.items()}
+        for i, c in enumerate(report.rounds.history)
+    ]
+    trained = [number for groups in rounds for steps in groups.values() for number, _ in steps]
+    assert first > 0 and sorted(trained) == [*range(first * MICROBATCHES, STEPS * MICROBATCHES)]
+    lines = [json.loads(line) for path in tmp_path.glob("trace-*") for line in path.read_text().splitlines()]
+    ends = [torch.tensor(line["weights"]) for line in lines if line.get("counted") == STEPS]
+    torch.testing.assert_close(ends[0], plain_training(rounds, "diloco", synchronous_steps=first))
+    defaults = "--fault_tolerance.sync_steps=30", "--outer_optimizer.lr=None"
+    assert "can't continue synchronously" in launch(tmp_path, front_end, "", "none", *defaults, code=2)
 
 
 def test_evaluating_twice_in_a_round_logs_a_warning(tmp_path: Path) -> None:

@@ -12,9 +12,11 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from outlast.errors import UserError
 from outlast.gradients.exchange import LocalExchange
 from outlast.semisync import average, diloco
 from outlast.semisync.diloco import DiLoCo
+from outlast.semisync.update_replay import unpack_update
 from outlast.trainer import Trainer
 from outlast.trainer.config import Config
 from outlast.trainer.testing import InProcessGroups
@@ -158,6 +160,51 @@ def test_rounds_without_inner_steps_are_committed(tmp_path: Path) -> None:
     groups = run(tmp_path, base=ConstantStepTrainer, fragment_sync_delay=1, fragment_update_alpha=0.5, **settings)
     last = commits(groups)[-1]
     assert set(last["weights"].values()) == {0} and last["step"] == 5
+
+
+# --- Buffers and exclusions ------------------------------------------------------------------------
+
+
+class Masked(ConstantStepTrainer):
+    """Has a large constant mask with infinities, and a counter that float32 can't hold."""
+
+    def build_model(self) -> torch.nn.Module:
+        model = super().build_model()
+        model.register_buffer("mask", torch.full((100, 100), -torch.inf).triu(1))
+        model.register_buffer("counter", torch.tensor(2**60 + 1))
+        return model
+
+    def stride(self, p: Tensor) -> Tensor:
+        if p.numel() == 5 and self.rounds.round == 2:
+            self.model.counter += 1
+        return super().stride(p)
+
+
+def test_a_buffer_is_sent_only_when_it_has_changed_and_stays_exact(tmp_path: Path) -> None:
+    groups = run(tmp_path, 2, Masked, codec="int4")
+    sent = [e["sent_bytes"] for e in commits(groups)]
+    assert sent[:2] == sent[3:5] == [144, 144] and 144 < sent[2] < 300
+    for trainer in groups.trainers:
+        assert trainer.model.counter == 2**60 + 2 and trainer.model.mask.isinf().sum() == 4950
+
+
+def test_a_missed_round_is_replayed_with_its_buffers(tmp_path: Path) -> None:
+    sync = InProcessGroups(semi_config(tmp_path, 1), Masked).trainers[0].rounds
+    sync.outer.inner_weights["counter"] += 7
+    mean = sync.exchanger.average(sync.exchanger.prepare(0, tokens=1), LocalExchange())
+    _, values = unpack_update(sync.outer, 0, *sync.pack_update(mean, gathers=False), is_gathered=False)
+    assert values == {"counter": 2**60 + 8}
+    assert sync.can_replay(sync.replay_metadata()) and not sync.can_replay(sync.metadata())
+
+
+@pytest.mark.parametrize(("steps", "rounds"), [(3, "every round"), (20, "10 rounds in a row")])
+def test_a_run_fails_if_all_updates_are_excluded(tmp_path: Path, steps: int, rounds: str) -> None:
+    class Overflowing(ConstantStepTrainer):
+        def stride(self, p: Tensor) -> Tensor:
+            return super().stride(p) * (torch.inf if p is self.model.last else 1)
+
+    with pytest.raises(UserError, match=f"excluded, in {rounds}.*because its last isn't finite"):
+        run(tmp_path, 2, Overflowing, training={"steps": steps})
 
 
 # --- Memory ----------------------------------------------------------------------------------------

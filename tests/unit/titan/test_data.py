@@ -51,3 +51,8 @@ def test_shards_are_suggested_once_if_they_would_save_time(reading_s, groups, nu
         share.add(reading_s)
     assert len(lines) == num_lines
     assert all("takes 30% of a step" in line and "data_shards=4" in line for line in lines)
+
+
+def test_rounds_after_synchronous_steps_read_the_rest_of_each_shard_once() -> None:
+    layout = RoundLayout(shards=2, lease=4, total=40, start=6)
+    assert sorted(map(layout.locate, range(6, 40))) == [(shard, i) for shard in range(2) for i in range(3, 20)]
