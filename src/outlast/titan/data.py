@@ -69,6 +69,7 @@ class TrainingData:
         self._run: IntegrationRun | None = None
         self._origins: list[torch.Tensor | None] = [None] * self._shards
         self._layout: RoundLayout | None = None
+        self._has_synchronous_state = False
         self._steps: StepFeed | None = None
         self._rounds: RoundFeed | None = None
         self._record: dict[str, Any] = {}
@@ -90,7 +91,8 @@ class TrainingData:
         self._run = run
         run.add_microbatch_hook(self)
         if self._is_semi_sync and self._layout is None:
-            self._layout = RoundLayout(self._shards, *run.leased_microbatches, start=run.step * self._microbatches)
+            start = run.step * self._microbatches if self._has_synchronous_state else 0
+            self._layout = RoundLayout(self._shards, *run.leased_microbatches, start)
 
     def exporting(self) -> AbstractContextManager[None]:
         """Return a context manager in which torchtitan's checkpoints hold the run's position, if one loader can."""
@@ -199,7 +201,7 @@ class TrainingData:
         if (hash_batch(list(state["origins"])), layout) != (hash_batch(self._origins), self._layout):
             self.close()
             self._origins, self._layout = [None if t is None else t.clone() for t in state["origins"]], layout
-        self._records = None
+        self._records, self._has_synchronous_state = None, "steps" in state
         if not self._is_semi_sync:
             self._step_feed().load_state_dict(state["steps"])
 

@@ -13,6 +13,8 @@ import torch
 from forked import Forked, outlast
 from manual import code_block, command
 
+from outlast.events import read_events
+
 pytest.importorskip("torchft")
 
 ON_LOOPBACK = """import functools, socket, torch, torchft
@@ -76,7 +78,8 @@ def test_three_terminals(tmp_path: Path) -> None:
             launchers.append(Forked(["-m", "outlast.cli", *words, "--page=off"], log, None, os.environ, tmp_path))
             stack.callback(launchers[-1].kill)
         assert [each.wait(240) for each in launchers] == [0, 0], log.read_text()
-    assert (tmp_path / "model.pt").exists() and "groups 2" in log.read_text(), log.read_text()
+    commits = [event for event in read_events(tmp_path / "runs/second") if event["kind"] == "commit"]
+    assert (tmp_path / "model.pt").exists() and len(commits[-1]["by"]) == 2, log.read_text()
 
 
 def test_an_unchanged_script_is_pointed_to_the_page(tmp_path: Path) -> None:

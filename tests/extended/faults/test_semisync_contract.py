@@ -191,7 +191,8 @@ def test_a_synchronous_run_continues_semi_synchronously(tmp_path: Path, front_en
     ends = [torch.tensor(line["weights"]) for line in lines if line.get("counted") == STEPS]
     torch.testing.assert_close(ends[0], plain_training(rounds, "diloco", synchronous_steps=first))
     defaults = "--fault_tolerance.sync_steps=30", "--outer_optimizer.lr=None"
-    assert "can't continue synchronously" in launch(tmp_path, front_end, "", "none", *defaults, code=2)
+    if front_end != "built-in":  # whose launcher doesn't start a finished run
+        assert "can't continue synchronously" in launch(tmp_path, front_end, "", "none", *defaults, code=2)
 
 
 def test_evaluating_twice_in_a_round_logs_a_warning(tmp_path: Path) -> None:
