@@ -3,7 +3,7 @@
 import bisect
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 import torch
@@ -35,7 +35,7 @@ def average_(
 ) -> None:
     """Replace each group's tensor by the weighted mean over all groups, in place and chunk by chunk.
 
-    Each group gathers all encodings and sums them in float64, in group order, so all get the same result. If it sends
+    Each group gathers all encodings and sums them as in float64, in group order, so all get the same result. If it sends
     fewer bytes, each group instead reduces one shard and broadcasts that shard's mean in float32. After an error, the
     contents of `flat` are undefined.
 
@@ -203,19 +203,28 @@ def _mean(sent: Sequence[Tensor], weights: Sequence[int], codec: Codec, out: Ten
     With a sparse codec, each element's mean is over the groups that sent it. Groups mostly send different elements, so
     a mean over all would shrink the update by their number.
     """
+    counted = [(data, weight) for data, weight in zip(sent, weights, strict=True) if weight]
     step = codec.cpu_chunk if out.is_cpu else max(len(out), 1)
     for start in range(0, len(out), step):
         part = out[start : start + step]
         span = slice(codec.num_bytes(start), codec.num_bytes(start + len(part)))
-        total = torch.zeros_like(part, dtype=torch.float64)
-        total_weight = torch.zeros_like(total) if codec.is_sparse else total.new_tensor(sum(weights))
-        for data, weight in zip(sent, weights, strict=True):
-            if weight:
-                values = codec.decode(data[span], len(part)).double()
-                total.add_(values.mul_(weight))
-                if codec.is_sparse:
-                    total_weight.add_(values.ne_(0).mul_(weight))
-        part.copy_(total.div_(total_weight.clamp_(min=1)))
+        decoded = (codec.decode(data[span], len(part)) for data, _ in counted)
+        _weighted_mean(decoded, [weight for _, weight in counted], codec.is_sparse, out=part)
+
+
+def _weighted_mean(values: Iterable[Tensor], weights: Sequence[int], is_sparse: bool, out: Tensor) -> None:
+    """Write the weighted mean of float32 tensors to `out`, which may be one of them. It is rounded as in float64."""
+    if len(weights) == 2 and weights[0] == weights[1] and not is_sparse:  # the same bits, several times faster
+        torch.add(*values, out=out).mul_(0.5)
+        return
+    total = torch.zeros_like(out, dtype=torch.float64)
+    total_weight = torch.zeros_like(total) if is_sparse else total.new_tensor(sum(weights))
+    for value, weight in zip(values, weights, strict=True):
+        term = value.double().mul_(weight)
+        total.add_(term)
+        if is_sparse:
+            total_weight.add_(term.ne_(0).mul_(weight))
+    out.copy_(total.div_(total_weight.clamp_(min=1)))
 
 
 def _encode(flat: Tensor, span: slice, codec: Codec, residual: Tensor | None) -> Tensor:

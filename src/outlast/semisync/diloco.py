@@ -7,6 +7,7 @@ from torch import Tensor
 
 from outlast.config import Settings
 from outlast.semisync.average import CHUNK_NUMEL
+from outlast.semisync.codec import Codec
 from outlast.semisync.method import Method
 from outlast.semisync.outer_schedule import FORMER_DEFAULT
 
@@ -37,7 +38,8 @@ class DiLoCo(Method):
 
 
 def _split_rows(*tensors: Tensor) -> Iterable[tuple[Tensor, ...]]:
-    """Split tensors into matching chunks of rows, to bound the memory of temporaries."""
+    """Split tensors into matching chunks of rows, so that temporaries are small, and on a CPU stay in cache."""
     at_least_1d = [torch.atleast_1d(t) for t in tensors]
-    rows = max(1, CHUNK_NUMEL * len(at_least_1d[0]) // max(1, at_least_1d[0].numel()))
+    numel = min(CHUNK_NUMEL, Codec.cpu_chunk) if tensors[0].is_cpu else CHUNK_NUMEL
+    rows = max(1, numel * len(at_least_1d[0]) // max(1, at_least_1d[0].numel()))
     return zip(*(t.split(rows) for t in at_least_1d), strict=True)

@@ -110,6 +110,17 @@ def test_a_delayed_fragment_is_mixed_into_the_newer_inner_weights(tmp_path: Path
             )
 
 
+@pytest.mark.parametrize("weight", [1, 3, 4095, 2**28 + 1])
+def test_the_mean_of_two_equal_weights_is_rounded_as_in_float64(weight: int) -> None:
+    generator = torch.Generator().manual_seed(weight)
+    values = torch.randn(2, 200_000, generator=generator) * 2.0 ** torch.randint(
+        -40, 1, (2, 200_000), generator=generator
+    )
+    expected = ((values[0].double() * weight + values[1].double() * weight) / (2 * weight)).float()
+    average._weighted_mean(values, [weight, weight], is_sparse=False, out=values[0])
+    assert torch.equal(values[0], expected)
+
+
 # --- Codecs ----------------------------------------------------------------------------------------
 
 
