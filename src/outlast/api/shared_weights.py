@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import xxhash
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from outlast.api.loop_state import CustomLoopState
 from outlast.engine.core import Engine
@@ -13,6 +15,7 @@ from outlast.gradients.numerics.tensor_hash import tensor_bytes
 from outlast.parallel.shards import local
 from outlast.state.stateful_objects import UserValues, display_name
 from outlast.state.tracking.ownership import differing_names
+from outlast.state.unapplied_gradients import parameter_ids
 
 if TYPE_CHECKING:
     from outlast.semisync.step_clock import StepClock
@@ -28,11 +31,30 @@ class SharedWeights:
         self._engine, self._state, self._log_once = engine, state, log_once
         self._sync = None if engine.sync.is_synchronous else cast("SemiSync", engine.sync)
         self._evaluated_at = (-1, -1)
-        self._has_updated: Callable[[], bool] = lambda: False
+        self._is_skipped: Callable[[], bool] = lambda: False
+        self._stepped = set[int]()
+        """The ids of the parameters whose optimizer has stepped in a round's last step."""
+        self._sample: Tensor | None = None
+        """Some elements of each parameter, as the optimizers have left them in that step."""
 
-    def begin_step(self, has_updated: Callable[[], bool]) -> None:
-        """Note that a step begins. `has_updated` returns whether the script has completed its update of the weights."""
-        self._has_updated = has_updated
+    @contextmanager
+    def watching_optimizers(self) -> Iterator[None]:
+        """Context manager for a run, in which optimizer steps are observed."""
+        if not self._sync:
+            yield
+            return
+        with register_optimizer_step_post_hook(lambda optimizer, *_: self._note_update([optimizer])):
+            yield
+
+    def begin_step(self, is_skipped: Callable[[], bool]) -> None:
+        """Note that a step begins. `is_skipped` returns whether it has turned out to have no update."""
+        self._is_skipped, self._stepped = is_skipped, set()
+        self._note_update([])
+
+    def _note_update(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        if self._sync and self._sync.is_at_end_of_round:
+            self._stepped |= parameter_ids(optimizers)  # of a wrapper, only the inner optimizer steps
+            self._sample = self._sync.outer.sample_inner_weights()
 
     def begin_later_phase(self) -> None:
         """Note that the script begins another loop over the open step's microbatches."""
@@ -47,10 +69,28 @@ class SharedWeights:
         if self._sync and self._sync.clock:
             self._sync.clock.defers_last = True
 
-    @property
-    def ends_round(self) -> bool:
-        """Whether the open step is the last of a round, and has updated the weights."""
-        return self._sync is not None and self._sync.is_at_end_of_round and self._has_updated()
+    def end_round(self) -> bool:
+        """Exchange the round now if the open step is its last and has made its update. Return whether that is so.
+
+        All ranks must call this together.
+        """
+        sync, ranks = self._sync, self._engine.ranks
+        if not (sync and sync.is_at_end_of_round):
+            return False
+        if sync.pending_update:
+            return True
+        optimized = parameter_ids(self._state.objects.optimizers)
+        if ranks.any(not (self._is_skipped() or (optimized and optimized <= self._stepped))):
+            return False
+        if ranks.any(self._sample is None or not self._sample.equal(sync.outer.sample_inner_weights())):
+            self._log_once(
+                "notice: the weights were changed after the optimizer's step, perhaps only for an evaluation, so an "
+                "evaluation in a round's last step sees the previous round"
+            )
+            return False
+        with torch.inference_mode(False):  # the commit changes the mean in place
+            sync.exchange_early()
+        return True
 
     @contextmanager
     def swapped_in(self, evaluates: bool = True) -> Iterator[None]:
@@ -62,8 +102,7 @@ class SharedWeights:
         if not (sync and sync.clock) or sync.work.done:
             yield
             return
-        if self._engine.ranks.first(self.ends_round):
-            sync.exchange_early()
+        self.end_round()
         if evaluates:
             self.expect_evaluation()
             self._note_evaluation(sync.round + (sync.pending_update is not None), sync.clock)

@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from functools import partial
 from typing import Any
 
 import torch
@@ -26,7 +25,6 @@ from outlast.errors import UserError
 from outlast.events import HASH_BITS
 from outlast.gradients.accumulator import Totals
 from outlast.gradients.numerics.microbatch_check import combine_hashes
-from outlast.state.unapplied_gradients import parameter_ids
 from outlast.state.unregistered_optimizers import UnregisteredOptimizerCheck
 
 TOP, TAIL, EVALUATION, END, EPOCH, ITEM = -2, -1, -3, -4, -5, -6
@@ -60,8 +58,6 @@ class StepDriver:
         """The microbatch numbers that this rank has computed in the current step, by slot."""
         self._overflowed_scale: float | None = None
         """The loss scale, if it has made the current gradient overflow."""
-        self._stepped: list[torch.optim.Optimizer] = []
-        """The optimizers that have stepped in the current step's earlier phases."""
 
     def has_changed_structure(self) -> bool:
         """Return whether the script has added layers, hooks or schedulers, which loading a state doesn't undo."""
@@ -91,8 +87,7 @@ class StepDriver:
                     raise UserError(message)
                 self._engine.log(f"warning: {message}, in a new run")
         self.runner.phase, self.runner.is_skipping, self._numbers, self.first_result = 0, False, {}, None
-        self._stepped = []
-        self._loop.shared_weights.begin_step(partial(self._has_updated, step))
+        self._loop.shared_weights.begin_step(lambda: self._is_skipped(step))
         self.assign_loaded(in_step=True)
         self._loop.seed(step, TOP)
         with self._scheduling(step), self._until_update_ends:
@@ -111,14 +106,9 @@ class StepDriver:
         if self._feed:
             self._feed.finish_step()
 
-    def _has_updated(self, step: Step) -> bool:
-        """Return whether all optimizers have stepped in the open step, or have nothing to apply."""
-        if not step.settled:
-            return False
-        if step.skipped or self._overflowed_scale is not None:
-            return True
-        optimized = parameter_ids(self._loop.objects.optimizers)  # of a wrapper, only the inner optimizer steps
-        return bool(optimized) and optimized <= parameter_ids([*self._stepped, *self._unapplied.stepped])
+    def _is_skipped(self, step: Step) -> bool:
+        """Return whether the open step's gradient is known, and no optimizer will apply it."""
+        return step.settled and (bool(step.skipped) or self._overflowed_scale is not None)
 
     def skip_step(self, step: Step) -> None:
         """Complete a step without training on it, because the script has left the loop above its microbatches."""
@@ -240,7 +230,6 @@ class StepDriver:
         loop.shared_weights.begin_later_phase()
         self._until_update_ends.close()
         self._end_update(step)
-        self._stepped += self._unapplied.stepped
         loop.accumulator.clear()
         self._unapplied.assign_kept(loop.objects)
         is_new, step.settled, done = self._begin_phase(runner.phase + 1), False, set[int]()

@@ -176,7 +176,8 @@ class Run:
         """Stop early: end the run once the current step is committed.
 
         All groups must call it in the same step, so decide by values that they share, such as `step.loss`.
-        In semi-synchronous training, a call in any one group ends the run with the current round.
+        In semi-synchronous training, a call in any one group ends the run with the current round, or with the
+        next if an evaluation has already exchanged that.
         """
         if self._sequence.is_repeating:
             return
@@ -254,6 +255,7 @@ class Run:
             self._displaced_handlers = program_handlers()
             until_exit.callback(install_graceful_stop(engine.stop))
             until_exit.callback(self._unapplied.watch())
+            until_exit.enter_context(self._loop.shared_weights.watching_optimizers())
             if self._changes:
                 until_exit.enter_context(self._changes.watch())
             if not self.front_end.marks_microbatches:

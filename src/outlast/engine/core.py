@@ -244,7 +244,7 @@ class Engine:
         if self.step < self.total_steps and not self.ranks.any(self.stop.requested):
             return True
         work = self.sync.work
-        must_exchange = work is not None and (work.draining or (work.left > 0 and self.sync.has_unsent_updates))
+        must_exchange = work is not None and (work.draining or (self.sync.has_unsent_updates and not work.all_sent))
         return must_exchange and not self.ranks.any(self.stop.must_abandon_step())
 
     def validates(self, step: int) -> bool:
@@ -478,9 +478,8 @@ class Engine:
             self.events.emit("digest", step=self.step, sha256=self.digests[self.step], **digest_fields)
         self._note_leader()
         with self.workload.around_checkpoint(is_last):
-            is_stopping = (
-                self.sync.work is not None and self.sync.work.stopping
-            )  # its checkpoint follows the last round
+            # Groups that are stopping write their checkpoint once they have exchanged the remaining fragments.
+            is_stopping = self.sync.work is not None and self.sync.work.stopping
             if self.config.checkpoint.enable and (is_last or not is_stopping):
                 self.checkpoints.maybe_save(self.step, self.is_leader(), self.checkpoint_state)
         if self.consecutive_skips >= self.config.training.max_skipped_steps:

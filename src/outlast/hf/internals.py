@@ -84,11 +84,11 @@ class TrainerOverrides(Trainer):
         shared = session.run.shared_weights
         if self.args.eval_strategy != "no":
             shared.expect_evaluation()
-        evaluates = self.control.should_evaluate
-        if not (launch_context.is_semi_sync and (evaluates or (self.control.should_save and shared.ends_round))):
-            return nullcontext()
+        if not (self.control.should_evaluate and launch_context.is_semi_sync):
+            ends_round = self.control.should_save and shared.end_round()
+            return shared.swapped_in(evaluates=False) if ends_round else nullcontext()
         getattr(self.optimizer, "eval", lambda: None)()  # schedule-free: the next step undoes this on the local weights
-        return shared.swapped_in(evaluates)
+        return shared.swapped_in()
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Write a transformers checkpoint on the leader group, and remove any that a killed leader left incomplete."""

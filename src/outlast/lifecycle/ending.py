@@ -379,7 +379,7 @@ def check_unsaved_steps(
     reached: CommitId, saved: CommitId, died: Sequence[str], has_store: bool = False
 ) -> LaunchResult | None:
     """Return a failed result if a stop has left steps that no checkpoint holds. See `EndedLaunch` for the arguments."""
-    if saved >= reached:
+    if saved >= reached or not reached.step:  # the first step has no checkpoint before it is complete
         return None
     if saved.step == reached.step:
         steps = f"the updates of round {reached.round} are"

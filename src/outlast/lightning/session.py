@@ -211,7 +211,7 @@ class Session:
         validates, save_checkpoint = trainer.enable_validation, trainer.save_checkpoint
 
         def save_shared_weights(*args: Any, **kwargs: Any) -> None:
-            with shared.swapped_in(evaluates=False) if validates or shared.ends_round else nullcontext():
+            with shared.swapped_in(evaluates=False) if validates or shared.end_round() else nullcontext():
                 save_checkpoint(*args, **kwargs)
 
         cleanup.enter_context(replaced(trainer, "save_checkpoint", save_shared_weights))

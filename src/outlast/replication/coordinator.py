@@ -63,7 +63,13 @@ T = TypeVar("T")
 
 MAX_VALUES = 50
 """How many plain values of the state a quorum request quotes, for error messages. It has short hashes of the others."""
-CHANGE_STATE = (effects.Compute, effects.ApplyUpdate, effects.DropGradients, effects.FetchState, effects.ReplayRound)
+STATE_CHANGING_EFFECTS = (
+    effects.Compute,
+    effects.ApplyUpdate,
+    effects.DropGradients,
+    effects.FetchState,
+    effects.ReplayRound,
+)
 """The effects that change the training state of a semi-synchronous group."""
 
 
@@ -483,7 +489,7 @@ class ReplicatedCoordinator(Coordinator):
         while effect := self._next_effect():
             if isinstance(effect, effects.Compute) and not effect.units:  # a retry only repeats the exchange
                 self.collectives.round_began_at, self._result = time.monotonic(), effects.Computed((), ())
-            elif isinstance(effect, CHANGE_STATE):
+            elif isinstance(effect, STATE_CHANGING_EFFECTS):
                 self._deferred = effect
                 return cast("RoundTotals", self.totals) if isinstance(effect, effects.ApplyUpdate) else None
             else:

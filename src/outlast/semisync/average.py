@@ -35,9 +35,9 @@ def average_(
 ) -> None:
     """Replace each group's tensor by the weighted mean over all groups, in place and chunk by chunk.
 
-    Each group gathers all encodings and sums them as in float64, in group order, so all get the same result. If it sends
-    fewer bytes, each group instead reduces one shard and broadcasts that shard's mean in float32. After an error, the
-    contents of `flat` are undefined.
+    Each group gathers all encodings and sums them as in float64, in group order, so all get the same result. If it
+    sends fewer bytes, each group instead reduces one shard and broadcasts that shard's mean in float32. After an error,
+    the contents of `flat` are undefined.
 
     Args:
         flat: A float32 tensor of the same size on all groups.

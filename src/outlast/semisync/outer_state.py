@@ -28,6 +28,9 @@ from outlast.semisync.fragments import split_into_fragments
 from outlast.semisync.method import Method
 from outlast.semisync.outer_schedule import FORMER_DEFAULT, OuterSchedule, automatic_schedule
 from outlast.state.checkpoint.state_dict import group_digest
+from outlast.state.storage.run_identity import SEMI_SYNC_METHOD
+
+SAMPLED_BYTES = 1024
 
 
 @dataclass(frozen=True)
@@ -208,6 +211,12 @@ class OuterState:
         self._refresh_inner_weights()
         for name, t in weights:
             self.inner_weights[name].copy_(t)
+
+    def sample_inner_weights(self) -> Tensor:
+        """Return the bytes of the first elements of each parameter, by which a swap of the weights can be noticed."""
+        self._refresh_inner_weights()
+        samples = [flat_bytes(self.inner_weights[name])[:SAMPLED_BYTES].to(self.device) for name in self.method_state]
+        return torch.cat(samples) if samples else torch.empty(0, device=self.device)
 
     def reset_inner_weights(self) -> None:
         """Copy the outer weights into the model and clear the error feedback, discarding unsynchronized progress."""
@@ -424,7 +433,8 @@ class OuterState:
         """Restore what `metadata()` returned. An explicit `outer_optimizer.lr` takes precedence."""
         self.recent_norms = [*metadata.get("recent_norms", [[] for _ in self.fragments])]
         self._first_step = metadata.get("synchronous_steps", 0)
-        if self.schedule:
+        was_diloco = metadata.get("trajectory", {}).get(SEMI_SYNC_METHOD, "diloco") == "diloco"
+        if self.schedule and was_diloco:
             stored = metadata.get("outer_schedule")
             self.schedule = OuterSchedule(**stored) if stored else FORMER_DEFAULT
 

@@ -310,7 +310,8 @@ class SemiSync(SyncStrategy):
         Raises:
             IncompleteStepError: The groups ended up with different means.
         """
-        self._compute_s += time.monotonic() - self._began_at
+        self._compute_s += time.monotonic() - self._began_at if self._began_at else 0.0
+        self._began_at = 0.0  # a retry may not compute anything
         is_alone = peers and peers.size == 1 and not isinstance(peers, BucketExchange)  # a bucket keeps a log
         exchange = LocalExchange() if peers is None or is_alone else peers
         overlapped, self._overlapped = self._overlapped, None
@@ -514,6 +515,8 @@ class SemiSync(SyncStrategy):
 
     def metadata(self) -> dict[str, Any]:
         progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
+        if self._is_ending and not self.work.last_step:  # it was requested after an early exchange
+            progress["is_ending"] = True
         if any(streak.length for streak in self._exclusions):
             progress["exclusions"] = [asdict(streak) for streak in self._exclusions]
         return progress | self.outer.metadata() | self._clock_metadata()
@@ -548,6 +551,7 @@ class SemiSync(SyncStrategy):
             )
         self.work = self.work.with_state(metadata["ledger"], stored_samples // self._microbatch_samples)
         self.round = int(metadata["round"])
+        self._is_ending |= metadata.get("is_ending", False)
         self._exclusions = [ExclusionStreak(has_accepted=i < self.round) for i in range(len(self._exclusions))]
         for fragment, fields in enumerate(metadata.get("exclusions", ())[: len(self._exclusions)]):
             self._exclusions[fragment] = ExclusionStreak(**fields)

@@ -56,13 +56,13 @@ def _matching_keys(stored: Mapping[str, Any], live: Mapping[str, Any]) -> dict[s
 
 
 def with_outer_state(stored: StoredState, outer: Mapping[str, Tensor]) -> StoredState:
-    """Return a view of a stored state from which semi-synchronous training can read its `outer` tensors.
+    """Return a view of a checkpoint from which semi-synchronous training can read its `outer` tensors.
 
     The stored dtypes may differ: a synchronous run stores the model's, and up to version 0.3 all outer weights were
     float32. The outer optimizer's state may be missing, or be another method's. A tensor that an unchanged model
     doesn't store in a synchronous run, or that the first release didn't average, keeps its value.
     """
-    if not outer:
+    if not outer or "trajectory" not in stored.facts:  # a peer's state fits, and only rank 0 may know its layout
         return stored
     layout = stored.layout()
     may_lack_weights = "ledger" not in stored.facts or stored.facts.get("layout", {}).get("migrated")

@@ -55,7 +55,7 @@ BUGS = {
     ),
     "a stop doesn't check the store": (ending, "if is_in_doubt and saved <", "if False and saved <"),
     "an earlier round's checkpoint is kept": (ending, "if saved == group.commit", "if saved.step == group.commit.step"),
-    "an earlier round counts as stored": (ending, "if saved >= reached:", "if saved.step >= reached.step:"),
+    "an earlier round counts as stored": (ending, "if saved >= reached or", "if saved.step >= reached.step or"),
     "a failed copy is published": (ending, "if is_complete and not error:", "if is_complete:"),
     "a failed copy exits with 0": (ending, "if error and is_trained:", "if False:"),
     "an interrupted script exits with 0": (ending, "if is_trained and launch.was_cut_short:", "if False:"),

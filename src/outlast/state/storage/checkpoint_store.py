@@ -174,11 +174,21 @@ class CheckpointStore:
         manifest_data = (directory / MANIFEST).read_bytes()
         if bounded_json.loads(manifest_data) != manifest:
             raise FileNotFoundError(f"{directory} was replaced during its upload")
+        if self._has_later_round(step, uploaded, directory):  # another host has stored it meanwhile
+            return sum(sizes.values())
         self._remote.publish(prefix / MANIFEST, manifest_data)
+        self._seen.pop(step, None)
         self.damaged.discard(step)
         for name in replaced - sizes.keys():
             self._remote.remove(prefix / name)
         return sum(sizes.values())
+
+    def _has_later_round(self, step: int, names: Files, directory: Path) -> bool:
+        """Return whether a step's stored files are a checkpoint of a later round than the local one."""
+        stored = self._read_metadata(step, names)
+        if not (stored and stored.get("round")):
+            return False
+        return stored["round"] > checkpoint_files.read_metadata_in(directory).get("round", 0)
 
     def _listed_files(self, step: int) -> set[str]:
         """Return the names of the files in a step's stored checkpoint, if `steps` has last seen a complete one."""

@@ -176,10 +176,11 @@ def primary_changes(changes: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[
     old_method, new_method = changes.get(SEMI_SYNC_METHOD, ("", ""))
     if old_method or not new_method:
         return dict(changes)
+    settings, dropped = ("fault_tolerance.", "outer_optimizer."), (*HARDWARE_ENTRIES, "torch", "parameter groups")
     return {
-        key: (old, new)
-        for key, (old, new) in changes.items()
-        if key == SEMI_SYNC_METHOD or (new is not None and not key.startswith(("fault_tolerance.", "outer_optimizer.")))
+        key: values
+        for key, values in changes.items()
+        if key == SEMI_SYNC_METHOD or not (key.startswith(settings) or key in dropped)
     }
 
 

@@ -123,6 +123,8 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         values = dict(plan.update_values) if plan and plan.number == engine.step else {}
         fields = {"digest": digest, "parts": tensors | values, "variables": variables, "saved": saved}
         epochs = {"epoch": self._epochs.epoch, "epoch_batches": self._epochs.batches, "samples": self._epochs.samples}
+        if outer := getattr(engine.sync, "outer", None):
+            fields["parameters"] = fast_digest({name: outer.weights[name] for name in outer.method_state}, self.ranks)
         return fields | epochs | {"weights": weights, "is_leader": self.is_leader}
 
     def _describe_costs(self) -> dict[str, Any]:

@@ -105,7 +105,7 @@ def _judge_rounds(plain: Events, disturbed: Events, num_rounds: int) -> Verdict:
             if event["digest"] != first["digest"]:
                 names = [name for name, value in event["parts"].items() if first["parts"].get(name, value) != value]
                 return Verdict("different", event["step"], tuple(names), "The groups have different outer weights")
-    if len({event["digest"] for event in select(plain, STATE)}) == 1:
+    if len({event["parameters"] for event in select(plain, STATE)}) == 1:
         reason = "No round has changed the weights: check that the optimizer steps, and see any warnings below"
         return Verdict("failed", num_rounds, reason=reason)
     resumed_at = select(disturbed, "launch")[-1]["t"]
