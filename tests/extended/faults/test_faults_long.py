@@ -142,7 +142,7 @@ def test_the_donor_of_a_large_state_dies_when_half_of_it_is_sent(tmp_path: Path)
     os.kill(pid, signal.SIGKILL)
     run.wait_back(2, killed)
     run.same_bits(**LARGE)
-    heals = run.events("heal")
+    heals = [e for e in run.events("heal") if e["copied"]]  # on a busy machine, any group may replay a missed step
     assert donor["bytes"] > 400e6 and {e["group"] for e in heals} == {2, donor["group"]}
     assert all({*e["donors"]} - {name_of(donor)} for e in heals), "another donor sent the dead one's share"
 

@@ -70,9 +70,15 @@ class ResumeRequest:
         allowed = self.config.checkpoint.allow_change
         if not self.uses_flags:
             self._check_batch(metadata, where, elsewhere or "run directory")
-        changed = checkpoint_files.check_changes(
-            metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere
-        )
+        is_rollback_ignored = 0 <= self.config.checkpoint.load_step < metadata["step"] and not self._load_step_key()
+        try:
+            changed = checkpoint_files.check_changes(
+                metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere
+            )
+        except UserError:
+            if is_rollback_ignored:
+                raise UserError(f"{where} has other settings, and {self._describe_earlier_rollback()}") from None
+            raise
         if self.uses_flags:
             check_skip_change(changed, metadata["step"])
         return changed
@@ -122,8 +128,15 @@ class ResumeRequest:
         if key := self._load_step_key():
             self._roll_back(rollback_log.Rollback(key, load_step, began))
         elif load_step >= 0:
-            self.log(f"checkpoint.load_step = {load_step} was applied earlier: resuming from the newest checkpoint")
+            self.log(f"resuming from the newest checkpoint, because {self._describe_earlier_rollback()}")
         rollback.discard(self._run_dir)
+
+    def _describe_earlier_rollback(self) -> str:
+        step = self.config.checkpoint.load_step
+        return (
+            f"checkpoint.load_step = {step} was applied earlier and takes effect once; to train from that step again, "
+            f"use `outlast branch {self._run_dir} NEW_RUN_DIR --step {step}`"
+        )
 
     def _load_step_key(self) -> str | None:
         return rollback.load_step_key(

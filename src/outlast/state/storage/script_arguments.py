@@ -36,8 +36,11 @@ def hash_arguments(args: Sequence[str], salt: str) -> dict[str, str]:
 
 
 def warn_of_other_arguments(address: str, args: Sequence[str], step: int, is_meant: bool) -> None:
-    """Warn if a job resumes a run at a step with other arguments. If they are meant, they become the run's."""
-    if changed := run_briefly(lambda: changed_arguments(address, args, not step, is_meant)):
+    """Warn if a job resumes a run at a step with other arguments. If they are meant, only name and record them."""
+    changed = run_briefly(lambda: changed_arguments(address, args, not step, is_meant))
+    if changed and is_meant:
+        logger.info(f"notice: the run continues with other values of the script's {', '.join(changed)}")
+    elif changed:
         logger.warning(
             f"{OTHER_ARGUMENTS} {', '.join(changed)}, but this job continues the run in {address} with the weights of "
             f"its step {step}; to train another model, give it another store or run directory"
