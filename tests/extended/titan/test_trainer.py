@@ -141,7 +141,7 @@ def test_a_loss_that_depends_on_earlier_microbatches_needs_a_single_one(titan: S
 @pytest.mark.parametrize(
     ("version", "case", "method"),
     [
-        ("0.3", "llama-tp2", "diloco"),
+        ("0.3", "llama-tp2-validate", "diloco"),
         *in_full(("0.3", "llama-dp2-validate", "diloco"), ("0.4", "moe-ema", "local_sgd")),
     ],
 )
@@ -154,4 +154,4 @@ def test_semi_synchronous_training_passes_the_audit_under_kills(
     report = audit(read_events(tmp_path / "run/outlast"))
     assert report.broken == () and report.finished and "healed from" in text, text
     losses = metrics(tmp_path / "run")[LOSS]  # so few steps lower it by less than its noise; see test_torchft.py
-    assert losses[max(losses)] < losses[min(losses)] + 0.5 and saved_tensors(server, tmp_path / "run", 16)
+    assert losses[16] < losses[min(losses)] + 0.5 and saved_tensors(server, tmp_path / "run", 16)
