@@ -112,13 +112,14 @@ class FragmentExchanger:
         flat, flat_norms = outer.pseudo_gradient(fragment)
         values, value_norms = outer.changed_values(fragment)
         largest = max(((norm, name) for name, norm in (flat_norms | value_norms).items()), default=(0.0, ""))
-        by_rank = self._ranks.all([*largest, outer.norm(fragment)])
+        by_rank = self._ranks.all((*largest, outer.norm(fragment)))
         norm, name, _ = max(by_rank)
+        outer_norm = max(each for _, _, each in by_rank)
         if norm == math.inf:
             flat, tokens = flat.zero_(), 0
         if not tokens:
             values = {}
-        size = UpdateSize(tokens, norm, max(each[2] for each in by_rank), outer.names.index(name) if name else 0)
+        size = UpdateSize(tokens, norm, outer_norm, outer.names.index(name) if name else 0)
         if gathers:
             flat, values = outer.gather(fragment, flat), outer.gather_values(values)
         return LocalUpdate(fragment, flat, outer.segments(fragment, gathers), values, size)
