@@ -117,7 +117,7 @@ class SharedWeights:
                     break
 
     def _note_evaluation(self, num_rounds: int, clock: "StepClock") -> None:
-        self._log_once("evaluations use the last synchronized weights, whatever weights the model has")
+        self._log_once("notice: evaluations use the last synchronized weights, not this group's own")
         (last_rounds, last_step), self._evaluated_at = self._evaluated_at, (num_rounds, clock.step)
         if last_rounds == num_rounds and last_step < clock.step < clock.total - 1:
             self._warn(

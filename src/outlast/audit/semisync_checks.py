@@ -8,7 +8,7 @@ on, and no update remains unsynchronized at the end.
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
@@ -73,7 +73,11 @@ def find_violations(history: RoundHistory) -> list[Finding]:
     found = [Finding(0, "events", text) for text in history.run.unreadable]
     changed = {key for c in run_changes(history.run) for key in c.changes}
     free = {"units", "unit_samples", "torch", *changed}  # groups may run different torch versions
-    found += check_configs(history.run, {*free, *(key.removeprefix("training.") for key in changed)})
+    holders = {name for c in history.final_rounds for name in c.holders}  # the run may have started over
+    kept = tuple(x for x in history.run.incarnations if x.name in holders) or history.run.incarnations
+    found += check_configs(
+        replace(history.run, incarnations=kept), {*free, *(key.removeprefix("training.") for key in changed)}
+    )
     for check in (
         _check_commits_agree,
         _check_chain,

@@ -418,7 +418,8 @@ class Engine:
         """Count and log a skipped optimizer update. If `reason` is None, reset the count of consecutive skips."""
         self.consecutive_skips = self.consecutive_skips + 1 if reason else 0
         if reason:
-            self.log(f"step {self.step + 1}: {'' if self.sync.is_synchronous else 'inner '}update skipped: {reason}")
+            step, kind = (self.plan.number, "inner ") if self.plan and self.plan.is_inner else (self.step + 1, "")
+            self.log(f"step {step}: {kind}update skipped: {reason}")
 
     def emit_commit(
         self, totals: Totals, lr: float | None, grad_norm: float, skipped: str | None, fields: Mapping[str, Any]

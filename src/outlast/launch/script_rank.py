@@ -32,6 +32,7 @@ from outlast.launch.rank_setup import (
 )
 from outlast.launch.unmodified.after_training import AfterTraining
 from outlast.launch.unmodified.supervision import has_started, prepare_script
+from outlast.launch.unmodified.torchft_scripts import describe_missing_variable
 from outlast.parallel import first_line
 from outlast.parallel.determinism import nondeterminism_message
 from outlast.parallel.devices import pick_device, restrict_visible_gpu
@@ -45,8 +46,6 @@ from outlast.utils.signals import SignalRelay
 from outlast.utils.sockets import listen, serve_store
 from outlast.utils.user_program import Program, print_program_traceback
 
-_TORCHFT_VARIABLES = ("TORCHFT_LIGHTHOUSE", "REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS")
-"""The environment variables that torchft's launchers set, and its `Manager` or its scripts read."""
 _stores: list[object] = []
 """The rendezvous store, which serves for as long as it is referenced."""
 
@@ -131,11 +130,8 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
                 raise StorageError(f"another rank of this group exited or hangs: {first_line(e)}") from None
             if message := nondeterminism_message(e):
                 raise UserError(message) from None
-            if isinstance(e, KeyError) and str(e).strip("'") in _TORCHFT_VARIABLES and not launch_context.has_begun:
-                raise UserError(
-                    f"{program.target} reads torchft's variable {e.args[0]}, but outlast launch expects a script that "
-                    "calls outlast.run instead of creating a Manager: see `outlast docs torchft`"
-                ) from None
+            if not launch_context.has_begun and (message := describe_missing_variable(e)):
+                raise UserError(message) from None
             if isinstance(e, RuntimeError) and "invalid device ordinal" in str(e):
                 raise UserError(
                     f"{program.target} uses a GPU that its rank doesn't have (CUDA_VISIBLE_DEVICES="

@@ -65,9 +65,8 @@ def test_semi_synchronous_groups_average_the_statistics_of_all_trained_modules(t
     flags = [f"--fault_tolerance.{key}={value}" for key, value in settings.items()]
     launch_with_a_kill(tmp_path, SCRIPT, *flags, "--", "unsharded", "4")
     final = [t for _, t in sorted(torch.load(tmp_path / "buffers.pt").items())]
-    torch.testing.assert_close(checkpointed(tmp_path), final, rtol=0, atol=0, check_dtype=False)
-    assert all(t.dtype == torch.float32 for t in checkpointed(tmp_path)), "the outer state has both counters"
-    assert final[0] == final[3] > STEPS  # a mean of the groups' counts, which depend on who made up for the kill
+    torch.testing.assert_close(checkpointed(tmp_path), final, rtol=0, atol=0)
+    assert final[0] == final[3] > STEPS  # the busiest group's counts, which depend on who made up for the kill
     torch.testing.assert_close(
         [final[i] for i in (1, 2, 4, 5)], [plain(4)[i] for i in (1, 2, 4, 5)], rtol=0.3, atol=0.2
     )

@@ -82,8 +82,9 @@ def test_three_terminals(tmp_path: Path) -> None:
     assert (tmp_path / "model.pt").exists() and len(commits[-1]["by"]) == 2, log.read_text()
 
 
-def test_an_unchanged_script_is_pointed_to_the_page(tmp_path: Path) -> None:
-    write_script(tmp_path, '"runs/ddp"', omitted="+")
+@pytest.mark.parametrize("prefix", ["", "import os; os.environ.setdefault('REPLICA_GROUP_ID', '0')\n"])
+def test_an_unchanged_script_is_pointed_to_the_page(tmp_path: Path, prefix: str) -> None:
+    write_script(tmp_path, '"runs/ddp"', omitted="+", prefix=prefix)
     done = outlast("launch", "train.py", "--groups=1", "--page=off", cwd=tmp_path)
     output = done.stdout + done.stderr
     assert done.returncode == 2 and "`outlast docs torchft`" in output and "Traceback" not in output, output

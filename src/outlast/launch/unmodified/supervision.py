@@ -17,6 +17,7 @@ from outlast.launch.unmodified.default_seed import use_default_seed
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.output_dirs import OutputDirs
 from outlast.launch.unmodified.plain_loop import supervise_training
+from outlast.launch.unmodified.torchft_scripts import reject_managers
 from outlast.launch.unmodified.trainer_hooks import TrainerHooks
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
@@ -37,6 +38,7 @@ def prepare_script(plan: RankPlan) -> AfterTraining:
         use_default_seed(options.default_seed, announces=is_first_rank)
     if (options.data_parallel or 1) > 1 and not config.fault_tolerance.semi_sync_method:
         watch_collectives()
+    when_imported("torchft.manager", reject_managers)
     arguments = options.survive_arguments()
     if arguments is None:
         return after_training

@@ -36,6 +36,7 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
     `observed` has the events of the processes' `Observer`.
     """
     states, start = select(plain, STATE), select(plain, "start")[0]
+    rounds = [commit for commit in select(plain, "commit") if "round" in commit]
     warnings, notices = _sort_messages(observed)
     if skipped := next((event for event in select(plain, "commit") if event.get("skipped")), None):
         warnings.append(f"the update of step {skipped['step']} was skipped: {skipped['skipped']}")
@@ -48,7 +49,7 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
         "warnings": [*warnings, *[f"{others} differed between the runs, but the weights didn't"] * bool(others)],
         "notices": notices,
         "coverage": {
-            "steps": max((event["step"] for event in states), default=0),
+            "steps": max((event["step"] for event in rounds or states), default=0),
             "total_steps": known_steps(start["steps"]) or None,
             "epoch_ends": epoch_ends(plain),
             "epoch_batches": (states and states[0]["epoch_batches"]) or None,

@@ -13,8 +13,8 @@ _UNSEEDED = (
     "clock and directory listings out of its data and updates"
 )
 _SEMI_SYNC = (
-    "Semi-synchronous training isn't reproducible across faults, so the two runs aren't compared. Below, a step is a "
-    "round"
+    "Semi-synchronous training isn't reproducible across faults, so the two runs aren't compared. The costs and "
+    "--steps count rounds"
 )
 _FLOAT = "float accumulation has no fixed order here; use --data-parallel or exact accumulation"
 _UNSAVED = (
