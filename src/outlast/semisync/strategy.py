@@ -515,7 +515,7 @@ class SemiSync(SyncStrategy):
 
     def metadata(self) -> dict[str, Any]:
         progress = {"ledger": self.work.state_dict(), "round": self.round, "unit_samples": self._microbatch_samples}
-        if self._is_ending and not self.work.last_step:  # it was requested after an early exchange
+        if self._is_ending and self.work.left:  # it was requested after an early exchange
             progress["is_ending"] = True
         if any(streak.length for streak in self._exclusions):
             progress["exclusions"] = [asdict(streak) for streak in self._exclusions]

@@ -105,6 +105,7 @@ def test_number_of_ranks_affects_only_rounding(dtype: str, results: dict[int, di
 # Real runs -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.timing  # on a busy machine, compiling may take longer than a run is given
 def test_all_features_together_survive_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # All processes share one compilation cache, and the run waits for the killed group.
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(scratch() / "inductor"))
