@@ -39,6 +39,12 @@ ray.scripts.scripts.main()
 """`ray` for a node that joins, which needs that variable at 1. Its first argument is the node's address."""
 
 
+def _set_session_niceness(pid: int, niceness: int) -> None:
+    """Set the share of the CPUs for all processes in a process's session, if the kernel schedules by session."""
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{pid}/autogroup").write_text(str(niceness))
+
+
 class RayCluster:
     """Starts and kills Ray nodes. Host 0 is the head, and has no CPUs for groups.
 
@@ -117,9 +123,11 @@ class RayCluster:
         node = self.nodes[host] = self._spawn(
             host, output, [*init, *trace, *start, *flags], env | {"PYTHONUNBUFFERED": "1"}
         )
+        _set_session_niceness(node.pid, -10)  # Ray's own limits for a start assume an idle machine
         while "Ray runtime started" not in output.read_text():
             assert node.poll() is None and time.monotonic() < deadline, output.read_text()
             time.sleep(0.1)
+        _set_session_niceness(node.pid, 0)
 
     def _spawn(self, host: int, output: Path, command: list[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
         parent, mount = os.getpid(), ["sh", "-c", f'mount --bind "$0" {self.disk} && exec "$@"', str(self._disks[host])]

@@ -29,7 +29,10 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED, EXI
 from outlast.events import read_events
 from tests.system.launch.test_ray import MANIFEST
 
-pytestmark = pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="Ray isn't installed")
+pytestmark = [
+    pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="Ray isn't installed"),
+    pytest.mark.timing,  # on a busy machine, a node may miss Ray's own time limits
+]
 HELPER = """
 import os, sys, time
 
