@@ -40,6 +40,7 @@ def is_drawn(page: Chrome) -> bool:
     return bool(page.execute_script("return document.querySelectorAll('.chart .main-svg').length >= 4"))
 
 
+@pytest.mark.timing
 def test_a_live_run_shows_a_kill_and_the_recovery(page: Chrome, tmp_path: Path) -> None:
     validation = {"validation__enable": "true", "validation__interval": 10, "validation__samples": 2}
     slow = {"training__steps": 100_000, "training__min_unit_ms": 20}
