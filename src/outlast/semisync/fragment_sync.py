@@ -111,8 +111,8 @@ class FragmentExchanger:
         outer, gathers = self._outer, self._via_rank_zero
         flat, flat_norms = outer.pseudo_gradient(fragment)
         values, value_norms = outer.changed_values(fragment)
-        largest = max(((norm, name) for name, norm in (flat_norms | value_norms).items()), default=(0.0, ""))
-        by_rank = self._ranks.all((*largest, outer.norm(fragment)))
+        norm, name = max(((norm, name) for name, norm in (flat_norms | value_norms).items()), default=(0.0, ""))
+        by_rank = self._ranks.all((norm, name, outer.norm(fragment)))
         norm, name, _ = max(by_rank)
         outer_norm = max(each for _, _, each in by_rank)
         if norm == math.inf:
