@@ -39,14 +39,16 @@ def test_a_generated_program_matches_the_plain_algorithm(tmp_path: Path, seed: i
     assert report.finished and not report.broken and not report.twice_committed and report.rounds, output
     assert any(e["kind"] == "checkpoint" and e["action"] == "load" for e in events) == bool(program.stop), output
 
-    plain, members, after_step = PlainDiLoCo(program), None, {}
+    plain, members, num_trained, after_step = PlainDiLoCo(program), None, 0, {}
     for commit in report.rounds.history:
         previous, members = members, sorted(commit.by)
         if previous not in (None, members):
             plain.resume()
         microbatches = [sorted(commit.by[name]) for name in members]
         plain.round(commit.fragment, microbatches, [commit.weights[name] for name in members])
-        after_step.setdefault(commit.step, []).append(plain.state_dict())
+        num_trained += sum(map(len, microbatches))
+        after_step.setdefault(num_trained / (program.microbatches * GROUPS), plain.state_dict())
+    after_step[program.steps] = plain.state_dict()  # the last step also waits for the remaining fragments
     assert set(plain.num_learned) == {program.steps * program.microbatches * GROUPS}, "a fragment has lost updates"
 
     for group in range(GROUPS):
@@ -54,5 +56,5 @@ def test_a_generated_program_matches_the_plain_algorithm(tmp_path: Path, seed: i
     for file in tmp_path.glob("evaluated-*"):
         step = int(file.name.split("-")[1])
         if step in after_step:  # a round ends with it
-            assert_same_weights(file, after_step[step][0], program)
+            assert_same_weights(file, after_step[step], program)
     assert (tmp_path / f"evaluated-{program.steps}-1.pt").exists() == program.evaluates
