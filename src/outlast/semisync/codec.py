@@ -83,11 +83,11 @@ class Codec:
 
     def _encode(self, x: Tensor) -> Tensor:
         """Encode a chunk of fp32 elements as bytes. The result may end in padding."""
-        raise NotImplementedError
+        return x.view(torch.uint8)
 
     def _decode(self, data: Tensor) -> Tensor:
         """Decode a chunk of bytes into floating-point elements. The result may end in padding."""
-        raise NotImplementedError
+        return data.view(torch.float32)
 
 
 class _FP32(Codec):
