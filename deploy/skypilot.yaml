@@ -6,7 +6,7 @@
 name: outlast
 workdir: .
 resources:
-  infra: aws/us-east-1
+  infra: aws/us-east-1/us-east-1a # One zone: providers charge for the gradients that pass between zones.
   instance_type: m6i.xlarge # One type: a host whose CPU or GPU rounds differently is rejected.
   use_spot: true
   job_recovery:

@@ -301,14 +301,15 @@ class StoreSync:
         If the store is unreachable, the first upload does this instead.
 
         Raises:
-            ForeignStoreError: Another run has claimed the store.
+            ConfigError: Another run has claimed the store, or a resume couldn't read it.
         """
         try:
             if self._reachable:
                 self._acquire(self.store.steps())
-                if not self.stored:  # so that other runs see its launcher's heartbeats before the first step
-                    upload_events(self.run_dir, self.store.address)
-        except ForeignStoreError:
+                if not self.stored:
+                    upload_events(self.run_dir, self.store.address)  # so that other runs see the launcher's heartbeats
+                    self._claim.check_download()
+        except ConfigError:
             raise
         except Exception:  # each storage backend has its own exception types
             self.schedule_upload()  # the upload reports the failure, and retries

@@ -8,6 +8,7 @@ import errno
 import math
 import os
 import re
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError
@@ -25,7 +26,12 @@ STALLED_S = 600.0
 """Seconds without progress after which a remote file operation fails. Most drivers time out sooner."""
 
 CHUNK_BYTES = 8 << 20
-"""Size in bytes of the parts in which s3fs transfers a file. It reports progress every ten, so 1.2 Mbit/s is enough."""
+"""Size in bytes of the parts of a file on S3. s3fs reports progress every ten, so 1.2 Mbit/s is enough."""
+
+MIN_BYTES_PER_S = 1e6
+"""The rate below which an upload counts as stalled, if its driver reports no progress."""
+
+COPY_POLL_S = 1.0
 
 S3_MAX_PARTS = 10_000
 
@@ -41,11 +47,14 @@ class _Progress:
     def __init__(self, is_cancelled: Callable[[], bool]) -> None:
         self._moved_at, self._is_cancelled = time.monotonic(), is_cancelled
         self._error: TimeoutError | None = None
+        self.extra_s = 0.0
+        """Seconds that the current file may take in addition to `STALLED_S`."""
 
     def check(self) -> TimeoutError | None:
         """Return a `TimeoutError` if the file operation has made no progress for `STALLED_S` seconds, else None."""
-        if time.monotonic() >= self._moved_at + STALLED_S:
-            self._error = TimeoutError(f"transfer stalled: no progress for {STALLED_S:.0f} s")
+        limit_s = STALLED_S + self.extra_s
+        if time.monotonic() >= self._moved_at + limit_s:
+            self._error = TimeoutError(f"transfer stalled: no progress for {limit_s:.0f} s")
         return self._error
 
     def callback(self) -> Any:
@@ -81,7 +90,6 @@ class RemoteFS:
         """
 
         def list_files(fs: Any, root: str, _: _Progress) -> dict[str, int]:
-            fs.invalidate_cache()
             found = fs.find(f"{root}/{directory}".rstrip("/"), detail=True)
             return {path.removeprefix(root).lstrip("/"): info["size"] for path, info in found.items()}
 
@@ -169,28 +177,61 @@ class RemoteFS:
             file.parent.mkdir(parents=True, exist_ok=True)
         self._transfer(files, False, on_done)
 
-    def _transfer(self, files: Mapping[str, Path], is_upload: bool, on_done: Callable[[str], object]) -> None:
+    def check_download(self, name: str) -> None:
+        """Download a small file with the requests that a large one needs, and check that it arrives unchanged."""
+        expected = self.read(name)
+        with tempfile.TemporaryDirectory() as directory:
+            file = Path(directory, "downloaded")
+            self._transfer({name: file}, False, str, part_bytes=len(expected) // 2 + 1)
+            if file.read_bytes() != expected:
+                raise OSError(f"{name} has other contents when it is downloaded in parts")
+
+    def _transfer(
+        self, files: Mapping[str, Path], is_upload: bool, on_done: Callable[[str], object], part_bytes: int = 0
+    ) -> None:
         pending = dict(files)  # a second attempt skips what the first has completed
 
         def transfer(fs: Any, root: str, progress: _Progress) -> None:
-            for move in s3_transfer.transfer, _transfer_with_driver:
-                paths = {f"{root}/{name}": file for name, file in pending.items()}
-                for path in move(fs, paths, is_upload, progress.callback()):
-                    del pending[name := path.removeprefix(f"{root}/")]
-                    on_done(name)
+            def pending_paths() -> dict[str, Path]:
+                return {f"{root}/{name}": file for name, file in pending.items()}
+
+            def mark_done(path: str) -> None:
+                name = path.removeprefix(f"{root}/")
+                del pending[name]
+                on_done(name)
+
+            callback = progress.callback()
+            for path in s3_transfer.transfer(fs, pending_paths(), is_upload, callback, part_bytes or CHUNK_BYTES):
+                mark_done(path)
+            for path, file in pending_paths().items():
+                _transfer_with_driver(fs, path, file, is_upload, progress)
+                mark_done(path)
 
         self._call(transfer)
 
     def copy(self, name: str | PurePath, to: str | PurePath) -> None:
         """Copy a file within the store, without downloading it."""
-        self._call(lambda fs, root, _: fs.cp_file(f"{root}/{name}", f"{root}/{to}"))
+
+        def copy(fs: Any, root: str, progress: _Progress) -> None:
+            source, destination = f"{root}/{name}", f"{root}/{to}"
+            fs.cp_file(source, destination)
+            while fs.size(destination) < fs.size(source):  # adlfs only starts the copy, which needs its source
+                if error := progress.check():
+                    raise error
+                time.sleep(COPY_POLL_S)
+                fs.invalidate_cache()
+
+        self._call(copy)
 
     def remove(self, name: str | PurePath) -> None:
         """Delete a file if it exists, and its directory if that becomes empty."""
 
         def remove(fs: Any, root: str, _: _Progress) -> None:
-            with suppress(FileNotFoundError):
+            try:
                 fs.rm_file(f"{root}/{name}")
+            except Exception as error:  # each driver has its own types
+                if not _is_missing(error):
+                    raise
             if _is_local(fs):
                 with suppress(OSError):
                     Path(root, name).parent.rmdir()
@@ -221,7 +262,9 @@ class RemoteFS:
 
         def run() -> T:
             if s3_transfer.is_s3fs(fs):
-                s3_transfer.limit_checksums(fs, fs.s3)
+                s3_transfer.configure_client(fs, fs.s3)
+            # gcsfs and hf:// would read a file that another host has replaced with the size in an earlier listing.
+            fs.invalidate_cache()
             return operation(fs, root, progress)
 
         try:
@@ -235,27 +278,27 @@ class RemoteFS:
 def _read(fs: Any, path: str, max_bytes: int | None) -> bytes:
     try:
         return fs.cat_file(path, **({} if max_bytes is None else {"start": 0, "end": max_bytes}))
-    except OSError as error:
+    except Exception as error:  # each driver has its own types
         if _http_status(error) == 416:  # no range of an empty object is satisfiable
             return b""
         raise
 
 
-def _transfer_with_driver(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any) -> Iterator[str]:
-    """Transfer files one by one, in pieces small enough that a slow link shows progress. See `s3_transfer.transfer`."""
+def _transfer_with_driver(fs: Any, path: str, file: Path, is_upload: bool, progress: _Progress) -> None:
+    """Upload or download one file, in pieces small enough that a slow link shows progress."""
     from fsspec.implementations.local import LocalFileSystem
 
-    for path, file in files.items():
-        num_bytes, driver, options = file.stat().st_size if is_upload else 0, fs, {}
-        if _is_local(fs) and (not is_upload or num_bytes > CHUNK_BYTES):  # its own copy reports no progress
-            driver = super(LocalFileSystem, fs)
-        elif "s3" in fs.protocol:
-            options["chunksize"] = max(CHUNK_BYTES, math.ceil(num_bytes / S3_MAX_PARTS))
-        if is_upload:
-            driver.put_file(str(file), path, callback=callback, **options)
-        else:
-            driver.get_file(path, str(file), callback=callback, **options)
-        yield path
+    num_bytes, driver, options = file.stat().st_size if is_upload else 0, fs, {}
+    if _is_local(fs) and (not is_upload or num_bytes > CHUNK_BYTES):  # its own copy reports no progress
+        driver = super(LocalFileSystem, fs)
+    elif "s3" in fs.protocol:
+        options["chunksize"] = max(CHUNK_BYTES, math.ceil(num_bytes / S3_MAX_PARTS))
+    elif fs.protocol == "hf":  # it reports the writes to a temporary file, and uploads that when it is closed
+        progress.extra_s = num_bytes / MIN_BYTES_PER_S
+    if is_upload:
+        driver.put_file(str(file), path, callback=progress.callback(), **options)
+    else:
+        driver.get_file(path, str(file), callback=progress.callback(), **options)
 
 
 def _is_local(fs: Any) -> bool:
@@ -373,6 +416,8 @@ def _http_status(error: Exception) -> int | None:
     for cause in _causes(error):
         if isinstance(response := getattr(cause, "response", None), dict):  # botocore
             return response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+        if isinstance(status := getattr(response, "status_code", None), int):  # huggingface_hub
+            return status
         for attribute in ("status_code", "status", "code"):  # Azure, aiohttp, gcsfs
             if isinstance(status := getattr(cause, attribute, None), int):
                 return status
@@ -385,11 +430,15 @@ def is_permanent(error: Exception) -> bool:
     A failure to obtain credentials is not permanent: token and instance metadata services have outages too.
     """
     return (
-        isinstance(error, ImportError | FileNotFoundError)
+        isinstance(error, ImportError)
+        or _is_missing(error)
         or _is_denied(error)
-        or _http_status(error) == 404
         or str(error).startswith(_PERMANENT_MESSAGES)
     )
+
+
+def _is_missing(error: Exception) -> bool:
+    return isinstance(error, FileNotFoundError) or _http_status(error) == 404
 
 
 def _is_denied(error: Exception) -> bool:

@@ -22,21 +22,33 @@ CONNECTIONS = 16
 SILENCE_S = 10.0
 """Seconds without traffic after which a connection is replaced."""
 
+COMPLETION_S = 300.0
+"""Seconds for which a server may be silent while it joins the parts of an upload."""
+
 
 def is_s3fs(fs: Any) -> bool:
     """Return whether an fsspec driver is s3fs itself, without importing it. A subclass may connect differently."""
     return type(fs).__module__ == "s3fs.core"
 
 
-def limit_checksums(fs: Any, client: Any) -> None:
-    """Make a client send only required checksums to servers other than Amazon's, many of which reject the rest."""
-    key = "request_checksum_calculation"
-    is_chosen = key in fs.config_kwargs | fs.session.get_scoped_config() or f"AWS_{key.upper()}" in os.environ
-    if not is_chosen and ".amazonaws.com" not in client.meta.endpoint_url:
-        setattr(client.meta.config, key, "when_required")
+def configure_client(fs: Any, client: Any) -> None:
+    """Adapt a botocore client to S3-compatible servers, except in the settings that the user has chosen.
+
+    Many servers other than Amazon's reject optional checksums, or send the whole object's with each range of it.
+    """
+    chosen = fs.config_kwargs | fs.session.get_scoped_config()
+    if ".amazonaws.com" not in client.meta.endpoint_url:
+        for key in ("request_checksum_calculation", "response_checksum_validation"):
+            if key not in chosen and f"AWS_{key.upper()}" not in os.environ:
+                setattr(client.meta.config, key, "when_required")
+    client.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_timeout, unique_id=__name__)
 
 
-def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any) -> Iterator[str]:
+def _extend_timeout(context: dict[str, Any], **_: Any) -> None:
+    context["read_timeout"] = max(COMPLETION_S, context["client_config"].read_timeout or 0)
+
+
+def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any, part_bytes: int) -> Iterator[str]:
     """Upload or download files, given by their paths in `fs`, and yield each path once its file is complete.
 
     This leaves files to the driver if s3transfer isn't installed, or doesn't suit the store or the link. Any other
@@ -48,7 +60,12 @@ def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any)
     from s3fs.errors import translate_boto_error
     from s3transfer.manager import TransferConfig, TransferManager
 
-    config = TransferConfig(max_request_concurrency=CONNECTIONS, max_submission_concurrency=CONNECTIONS)
+    config = TransferConfig(
+        multipart_threshold=part_bytes,
+        multipart_chunksize=part_bytes,
+        max_request_concurrency=CONNECTIONS,
+        max_submission_concurrency=CONNECTIONS,
+    )
     executor: Any = functools.partial(DaemonThreadPool, "s3 transfer")  # the default one would delay an exit
     subscriber = SimpleNamespace(on_progress=lambda bytes_transferred, **_: callback.relative_update(bytes_transferred))
     allowed = TransferManager.ALLOWED_UPLOAD_ARGS if is_upload else TransferManager.ALLOWED_DOWNLOAD_ARGS
@@ -67,7 +84,10 @@ def transfer(fs: Any, files: Mapping[str, Path], is_upload: bool, callback: Any)
                 future.result()
                 yield path
     except ClientError as e:
-        if e.response.get("ResponseMetadata", {}).get("HTTPStatusCode") != 501:  # some servers lack If-Match
+        lacks_if_match = e.response.get("ResponseMetadata", {}).get("HTTPStatusCode") == 501
+        # This answers a repeated completion. The object may be the new or an earlier one, so it is uploaded again.
+        is_upload_gone = e.response.get("Error", {}).get("Code") == "NoSuchUpload"
+        if not (lacks_if_match or is_upload_gone):
             raise translate_boto_error(e) from e
     except Exception as e:
         # A part has failed repeatedly, perhaps from congestion, or its ETag has changed. s3fs is more lenient.
@@ -89,7 +109,7 @@ def _client(fs: Any, _driver_client: Any) -> Any:
     settings = {"aws_access_key_id": fs.key, "aws_secret_access_key": fs.secret, "aws_session_token": fs.token}
     settings |= {"endpoint_url": fs.endpoint_url, "use_ssl": fs.use_ssl, **fs.client_kwargs}
     client = botocore.session.Session(**fs.kwargs).create_client("s3", config=Config(**options), **settings)
-    limit_checksums(fs, client)
+    configure_client(fs, client)
     # Only the kernel can tell a stalled upload from a slow one, and botocore has no setting for a socket's options.
     with suppress(AttributeError):  # then botocore's limit of a minute applies, as on other systems than Linux
         option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * SILENCE_S)

@@ -16,13 +16,14 @@ from typing import Any
 from outlast.errors import ConfigError
 from outlast.events import SILENCE_S, event_files, parse_events
 from outlast.state.storage.event_sync import source_of
-from outlast.state.storage.remote_fs import RemoteFS
+from outlast.state.storage.remote_fs import RemoteFS, describe_error
 from outlast.state.storage.run_identity import Metadata, fingerprint_at, first_difference, fork_between
 from outlast.utils import bounded_json
 
 CLAIM = "run.json"
 _MAX_START_BYTES = 16 << 20
 """More events than this are taken to include a commit."""
+_DOWNLOAD_ATTEMPTS = 3
 
 
 def is_abandoned(logs: Sequence[Sequence[Mapping[str, Any]]], claimed_at: float, now: float) -> bool:
@@ -113,6 +114,25 @@ class StoreClaim:
                 self._remote.copy(name, f"abandoned/{name}")
                 self._remote.remove(name)
             self._remote.write(CLAIM, data)
+
+    def check_download(self) -> None:
+        """Check that the claim can be downloaded as a checkpoint would be, so that a resume can read the store.
+
+        Raises:
+            ConfigError: Downloads fail repeatedly, although the store answers other requests.
+        """
+        problem = ""
+        for _ in range(_DOWNLOAD_ATTEMPTS):
+            try:
+                self._remote.check_download(CLAIM)
+                return
+            except Exception as e:  # each storage backend has its own exception types
+                problem = describe_error(e)
+            self._read()  # in an outage, this raises the driver's error
+        raise ConfigError(
+            f"{self._remote.address} accepts uploads, but a resume couldn't download them: {problem}; expected a "
+            "server that answers requests for parts of a file, or use another checkpoint.store"
+        )
 
     def _events_of_others(self) -> dict[str, int]:
         """Return the names and sizes of the store's event files that don't come from this run directory."""

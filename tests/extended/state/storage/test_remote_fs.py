@@ -1,10 +1,12 @@
 """The object-store driver layer, against directories and an S3 server on loopback."""
 
+import base64
 import os
 import subprocess
 import sys
 import threading
 import time
+import zlib
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,9 +19,11 @@ from cases import in_full
 from runs import TrainerLaunch, end_all, eventually
 
 from outlast.audit import audit
+from outlast.errors import ConfigError
 from outlast.state.storage import remote_fs as remote_module
 from outlast.state.storage import s3_transfer
 from outlast.state.storage.remote_fs import RemoteFS, describe_error, is_permanent
+from outlast.state.storage.store_ownership import StoreClaim
 from tests.unit.state.storage.test_remote_fs import S3Server, s3_error
 from tests.unit.state.storage.test_remote_fs import s3 as s3
 
@@ -257,3 +261,70 @@ def test_a_transfer_raises_the_errors_of_s3fs(s3: S3Server, tmp_path: Path):
     with pytest.raises(PermissionError, match="ExpiredToken") as caught:
         remote.put_files(random_files(tmp_path, 10))
     assert "credentials have expired" in describe_error(caught.value)
+
+
+def test_ranges_may_come_with_the_checksum_of_the_whole_object(s3, tmp_path):
+    from werkzeug import Response
+
+    files = random_files(tmp_path, remote_module.CHUNK_BYTES + 1)
+    checksum = base64.b64encode(zlib.crc32(files["dir/0.json"].read_bytes()).to_bytes(4)).decode()
+
+    def add_checksum(request):
+        if "Range" not in request.headers:
+            return None
+        response = Response.from_app(s3.moto, request.environ)
+        response.headers["x-amz-checksum-crc32"] = checksum
+        return response
+
+    s3.hook = add_checksum
+    assert_round_trip(files, tmp_path / "down")
+    assert RemoteFS("s3://remote/run").read("dir/0.json", 4) == files["dir/0.json"].read_bytes()[:4]
+
+
+def is_completion(request):
+    return request.method == "POST" and "uploadId" in request.args
+
+
+@pytest.mark.timing
+def test_joining_the_parts_may_take_longer_than_other_requests(s3, tmp_path, monkeypatch):
+    monkeypatch.setattr(s3_transfer, "SILENCE_S", 2.0)
+    completions = []
+
+    def complete_slowly(request):
+        if is_completion(request):
+            completions.append(request)
+            time.sleep(2 * s3_transfer.SILENCE_S)
+
+    s3.hook = complete_slowly
+    assert_round_trip(random_files(tmp_path, remote_module.CHUNK_BYTES + 1), tmp_path / "down")
+    assert len(completions) == 1
+
+
+def test_an_upload_that_the_server_no_longer_knows_is_repeated(s3, tmp_path):
+    """The earlier object has the same size, so finding it would prove nothing."""
+    size, answers = 2 * remote_module.CHUNK_BYTES + 1, [s3_error(404, "NoSuchUpload")]
+    RemoteFS("s3://remote/run").put_files(random_files(tmp_path, size))
+    s3.hook = lambda request: answers.pop() if answers and is_completion(request) else None
+    assert_round_trip(random_files(tmp_path, size), tmp_path / "down")
+    assert not answers
+
+
+def test_a_store_whose_downloads_are_wrong_is_rejected_but_an_outage_is_not(s3, tmp_path):
+    from werkzeug import Response
+
+    def damage_later_parts(request):
+        if request.headers.get("Range", "bytes=0-").startswith("bytes=0-"):
+            return None
+        response = Response.from_app(s3.moto, request.environ)
+        response.set_data(response.get_data()[::-1])
+        return response
+
+    claim = StoreClaim("s3://remote/run", tmp_path)
+    claim.acquire({"step": 0, "trajectory": {"steps": 1}}, {})
+    claim.check_download()
+    s3.hook = damage_later_parts
+    with pytest.raises(ConfigError, match="accepts uploads, but a resume couldn't download them"):
+        claim.check_download()
+    s3.hook = lambda _: s3_error(400, "ExpiredToken")
+    with pytest.raises(PermissionError):
+        claim.check_download()

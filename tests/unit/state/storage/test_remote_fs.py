@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import fsspec
 import pytest
+from fsspec.implementations.memory import MemoryFileSystem
 
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError
@@ -158,6 +160,7 @@ def driver_error(**attributes: Any) -> Exception:
         (OSError("Forbidden: b/bucket/o\nno storage.objects.list access"), True),
         (driver_error(code=401), True),
         (driver_error(status_code=403), True),
+        (driver_error(response=SimpleNamespace(status_code=403)), True),  # huggingface_hub
         (driver_error(code=503), False),
         (driver_error(status_code=None), False),
         (OSError(errno.EIO, "Input/output error"), False),
@@ -166,6 +169,70 @@ def driver_error(**attributes: Any) -> Exception:
 )
 def test_errors_of_other_drivers_are_classified(error: Exception, permanent: bool):
     assert is_permanent(error) == permanent
+
+
+class OtherCloud(MemoryFileSystem):
+    """A driver with the habits that gcsfs, adlfs and huggingface_hub have in their sources, and s3fs lacks."""
+
+    protocol = "other"
+    _strip_protocol = classmethod(lambda cls, path: "/" + path.removeprefix("other://").strip("/"))
+
+    def __init__(self):
+        super().__init__()
+        self.listed_sizes, self.pending_copies = {}, []
+
+    def find(self, path, **options):
+        found = super().find(path, **options)
+        self.listed_sizes |= {name: self.size(name) for name in found}
+        return found
+
+    def cat_file(self, path, start=None, end=None):
+        data = super().cat_file(path)[: self.listed_sizes.get(path)]
+        if not data and end:
+            raise driver_error(status_code=416)
+        return data[start:end]
+
+    def cp_file(self, source, destination):
+        self.pipe_file(destination, b"")
+        self.pending_copies.append((source, destination))
+
+    def rm_file(self, path):
+        if not self.exists(path):
+            raise driver_error(response=SimpleNamespace(status_code=404))
+        super().rm_file(path)
+
+    def invalidate_cache(self, path=None):
+        self.listed_sizes.clear()
+        while self.pending_copies:
+            source, destination = self.pending_copies.pop()
+            self.pipe_file(destination, self.cat_file(source))
+
+
+@pytest.fixture
+def other_cloud(tmp_path, monkeypatch):
+    monkeypatch.setattr(RemoteFS, "_open", lambda _: (OtherCloud(), f"/{tmp_path.name}"))
+    monkeypatch.setattr(remote_module, "COPY_POLL_S", 0.0)
+    yield RemoteFS("other://")
+    OtherCloud().rm(f"/{tmp_path.name}", recursive=True)
+
+
+def test_a_file_that_has_grown_since_a_listing_is_read_whole(other_cloud):
+    other_cloud.write("file", b"short")
+    assert other_cloud.files() == {"file": 5}
+    other_cloud.write("file", b"much longer")
+    assert other_cloud.read("file") == b"much longer"
+
+
+def test_an_empty_file_can_be_read_and_a_missing_one_removed(other_cloud):
+    other_cloud.write("empty", b"")
+    other_cloud.remove("missing")
+    assert other_cloud.read("empty", 10) == b""
+
+
+def test_a_copy_is_complete_when_the_call_returns(other_cloud):
+    other_cloud.write("file", b"data")
+    other_cloud.copy("file", "copy")
+    assert not OtherCloud().pending_copies and other_cloud.read("copy") == b"data"
 
 
 def test_rotated_credentials_are_picked_up(s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
