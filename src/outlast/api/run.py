@@ -160,7 +160,8 @@ def run(
         is_deterministic = config.training.deterministic if deterministic is None else deterministic
         is_required = config.training.require_deterministic if deterministic is None else deterministic
         device = device_of([model, *others])
-        settings.push(use_script_device(device, is_deterministic, is_required))
+        modules = [o for o in (model, *others) if isinstance(o, nn.Module)]
+        settings.push(use_script_device(device, is_deterministic, is_required, modules))
         if exact is False and is_deterministic and device.type == "cuda":
             pin_nccl_algorithm()
         ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)

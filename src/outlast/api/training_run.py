@@ -1,6 +1,7 @@
 """The object that `outlast.run` returns: its loops, and what happens when it is entered and left."""
 
 import inspect
+import os
 import signal
 import time
 from collections.abc import Iterator, Sequence
@@ -44,12 +45,12 @@ from outlast.events import SCRIPT_TRAINER, known_steps
 from outlast.gradients.norms import norm_by_rows
 from outlast.lifecycle.outcome import Ended, Outcome, outcome_of
 from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterminism_message
-from outlast.parallel.devices import use_script_device
+from outlast.parallel.devices import shared_gpu_warning, use_script_device
 from outlast.state.front_end import CUSTOM_LOOP, FrontEnd
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.script_sources import report_sources
 from outlast.utils.batch_multiplier import batch_multiplier, batch_size_notices
-from outlast.utils.rank_env import SchedulerTask
+from outlast.utils.rank_env import UNDER_TORCHRUN, RankEnv, SchedulerTask
 from outlast.utils.signals import install_graceful_stop, program_handlers
 
 MAX_EVALUATION_MICROBATCHES = 10_000_000
@@ -222,12 +223,16 @@ class Run:
         device = self._ranks.device = device_of([objects.model, *objects.others])  # the script may have moved it
         if not self._uses_gpu:  # the current GPU stays, because loaded tensors were placed relative to it
             settings = use_script_device(
-                torch.device(device.type), training.deterministic, training.require_deterministic
+                torch.device(device.type), training.deterministic, training.require_deterministic, objects.modules()
             )
             self._until_exit.push(settings)
             self._uses_gpu = torch.cuda.is_initialized()
         if device.type != "cpu" and not training.deterministic:
             self._engine.note_nondeterminism(ALL_KERNELS_ALLOWED)
+        if launch_context.is_launched and UNDER_TORCHRUN not in os.environ:
+            num_gpus = launch_context.plan.options.gpus_per_rank or 1
+            if warning := shared_gpu_warning(device, RankEnv.from_env(), num_gpus):
+                self._loop.log_once(warning)
 
     def _warn_of_copies(self, name: str) -> None:
         if self.microbatches > batch_multiplier() and self.is_leader:

@@ -1,5 +1,6 @@
 """Detects operations that have no deterministic GPU kernel."""
 
+import os
 import re
 import warnings
 from contextlib import ExitStack
@@ -11,6 +12,9 @@ import torch
 from outlast.utils.patching import assigned
 
 ALL_KERNELS_ALLOWED = "deterministic kernels are turned off"
+FLASH_ATTENTION_VARIABLE = "FLASH_ATTENTION_DETERMINISTIC"
+"""The environment variable with which transformers requests FlashAttention's deterministic backward pass."""
+_FLASH_ATTENTION_ERROR = re.compile(r"deterministic backward not supported|not support deterministic", re.IGNORECASE)
 _NO_KERNEL = re.compile(
     r"^(.+?) (?:does not have a deterministic implementation|defaults to a non-deterministic algorithm)", re.MULTILINE
 )
@@ -30,6 +34,17 @@ def nondeterministic_operation() -> str:
     return _found[0] if _found else ""
 
 
+def record_operation(name: str) -> None:
+    """Record that an operation without a deterministic kernel is in use."""
+    if not _found:
+        _found.append(name)
+
+
+def is_flash_attention_error(error: BaseException) -> bool:
+    """Return whether FlashAttention raised `error` because it has no deterministic kernel for its inputs or GPU."""
+    return isinstance(error, RuntimeError | AssertionError) and bool(_FLASH_ATTENTION_ERROR.search(str(error)))
+
+
 def watch_warnings() -> None:
     """Put torch's warnings of nondeterministic operations ahead of any filter by which the program hides them."""
     if torch.is_deterministic_algorithms_warn_only_enabled():
@@ -39,7 +54,12 @@ def watch_warnings() -> None:
 
 
 def nondeterminism_message(error: BaseException) -> str:
-    """Return an explanation if torch raised `error` because an operation has no deterministic kernel, else ""."""
+    """Return an explanation if `error` was raised because an operation has no deterministic kernel, else ""."""
+    if is_flash_attention_error(error) and os.environ.get(FLASH_ATTENTION_VARIABLE) == "1":
+        return (
+            f"FlashAttention has no deterministic kernel here ({str(error).strip()}), but outlast requests one by "
+            f"default: to train without it, set the environment variable {FLASH_ATTENTION_VARIABLE}=0"
+        )
     found = _NO_KERNEL.search(str(error)) if isinstance(error, RuntimeError) else None
     if not found:
         return ""
@@ -50,7 +70,7 @@ def nondeterminism_message(error: BaseException) -> str:
 
 
 def _record_warning(show: Any, message: Warning | str, *args: Any, **kwargs: Any) -> None:
-    if not (found := _NO_KERNEL.search(str(message))):
+    if found := _NO_KERNEL.search(str(message)):
+        record_operation(found[1].strip())
+    else:
         show(message, *args, **kwargs)
-    elif not _found:
-        _found.append(found[1].strip())

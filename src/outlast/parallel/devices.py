@@ -1,17 +1,19 @@
 """Device selection and CUDA stream helpers."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from itertools import takewhile
 
 import torch
+from torch import nn
 
 from outlast.config.settings import TrainingSettings
 from outlast.errors import ConfigError
 from outlast.utils.gpus import count_gpus, gpu_shortage_error, has_driver
 from outlast.utils.log import logger
+from outlast.utils.rank_env import RankEnv
 from outlast.utils.startup_notices import NO_BENCHMARK, UNSEEN_GPU
 
 
@@ -70,8 +72,12 @@ def set_numerics(training: TrainingSettings, tf32: bool = False) -> ExitStack:
     return stack
 
 
-def use_script_device(device: torch.device, deterministic: bool, is_required: bool = False) -> ExitStack:
+def use_script_device(
+    device: torch.device, deterministic: bool, is_required: bool = False, modules: Iterable[nn.Module] = ()
+) -> ExitStack:
     """Make the device of a script's model the current one, and select deterministic kernels if any GPU is in use.
+
+    For `is_required` and `modules`, see `deterministic_kernels`.
 
     Returns:
         A context manager that undoes both on exit.
@@ -91,8 +97,28 @@ def use_script_device(device: torch.device, deterministic: bool, is_required: bo
             logger.info(f"{NO_BENCHMARK}, because it picks kernels by timing; --training.deterministic=false keeps it")
         from outlast.parallel.kernel_selection import deterministic_kernels  # only a GPU needs it
 
-        stack.enter_context(deterministic_kernels(is_required))
+        stack.enter_context(deterministic_kernels(is_required, modules))
     return stack
+
+
+def shared_gpu_warning(device: torch.device, rank_env: RankEnv, count: int) -> str:
+    """Return a warning if a launched rank's model is on a GPU that belongs to another group of the host, else "".
+
+    Args:
+        device: The device of the model.
+        rank_env: This process's rank.
+        count: The number of GPUs that each rank has.
+    """
+    is_first_group = rank_env.local_rank < (rank_env.local_size or rank_env.size)
+    if device.type != "cuda" or rank_env.size == 1 or is_first_group:  # a single rank sees only its own GPUs
+        return ""
+    first = _gpu_index(rank_env.local_rank, torch.cuda.device_count(), False, count)
+    if device.index >= first:
+        return ""
+    return (
+        f"warning: rank {rank_env.rank} of this group was given cuda:{first}, but its model is on {device}, which "
+        'belongs to another group. The ranks of each group start at 0, so choose the GPU by LOCAL_RANK, or use "cuda"'
+    )
 
 
 def gpu_offset(device: torch.device) -> int:

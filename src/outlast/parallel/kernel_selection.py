@@ -1,16 +1,18 @@
 """The settings that select deterministic GPU kernels. Only a process with a GPU imports this."""
 
-import os
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 
 from outlast.parallel.determinism import record_warnings
+from outlast.parallel.flash_attention import deterministic_flash_attention
+from outlast.utils.default_env import default_env_vars
 from outlast.utils.patching import assigned, replaced
 
 _ATTENTION_BACKWARD = (
@@ -25,16 +27,16 @@ _flag_lock = threading.RLock()
 
 
 @contextmanager
-def deterministic_kernels(is_required: bool) -> Iterator[None]:
+def deterministic_kernels(is_required: bool, modules: Iterable[nn.Module] = ()) -> Iterator[None]:
     """Context manager in which torch uses deterministic kernels. It restores torch's settings on exit.
 
     Args:
         is_required: Whether an operation that has none raises an error, as it also does if the program has called
             `torch.use_deterministic_algorithms(True)`. Otherwise it runs, and `nondeterministic_operation` names it.
+        modules: The modules that are trained, if they exist yet.
     """
     with ExitStack() as stack:
-        stack.enter_context(_variable("CUBLAS_WORKSPACE_CONFIG", os.environ.get("CUBLAS_WORKSPACE_CONFIG", ":4096:8")))
-        stack.enter_context(_variable("FLASH_ATTENTION_DETERMINISTIC", "1"))  # transformers reads it for flash-attn
+        stack.enter_context(default_env_vars(CUBLAS_WORKSPACE_CONFIG=":4096:8"))
         stack.enter_context(assigned(torch.backends.cudnn, "benchmark", False))
         stack.enter_context(assigned(torch.backends.cudnn, "deterministic", True))
         # Nothing reads uninitialized memory, and filling it takes time.
@@ -45,17 +47,8 @@ def deterministic_kernels(is_required: bool) -> Iterator[None]:
         if warn_only:
             _keep_attention_deterministic(stack)
             record_warnings(stack)
+        stack.enter_context(deterministic_flash_attention(modules if warn_only else ()))
         yield
-
-
-@contextmanager
-def _variable(name: str, value: str) -> Iterator[None]:
-    earlier, os.environ[name] = os.environ.get(name), value
-    try:
-        yield
-    finally:
-        os.environ.pop(name, None)
-        os.environ.update({} if earlier is None else {name: earlier})
 
 
 @contextmanager

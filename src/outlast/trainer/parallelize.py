@@ -72,9 +72,12 @@ def _compiled(forward: Callable[..., Any], device: torch.device) -> Callable[...
     """Compile a forward function so that every group gets the same kernels, also after a restart.
 
     Shapes are static: otherwise a second shape would trigger a dynamic graph that then serves the first shape too. On a
-    GPU, kernels aren't selected by timing.
+    GPU, kernels aren't selected by timing, except in torch 2.9, which has no option for that.
     """
-    return torch.compile(forward, dynamic=False, options={"deterministic": True} if device.type == "cuda" else None)
+    from torch._inductor import list_options  # slow to import
+
+    is_deterministic = device.type == "cuda" and "deterministic" in list_options()
+    return torch.compile(forward, dynamic=False, options={"deterministic": True} if is_deterministic else None)
 
 
 def finalize_shards(model: nn.Module) -> None:

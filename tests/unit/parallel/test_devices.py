@@ -181,18 +181,23 @@ def test_the_built_in_trainer_selects_its_mig_instance_before_cuda_starts(
     assert set(cuda_saw) == {"MIG-b"}
 
 
-@pytest.mark.parametrize("deterministic", [True, False])
-def test_flash_attention_follows_the_deterministic_setting(
-    two_gpus: list[torch.device], monkeypatch: pytest.MonkeyPatch, deterministic: bool
-) -> None:
+@pytest.mark.parametrize(
+    ("deterministic", "variable", "expected"),
+    [(True, None, True), (False, None, False), (True, "0", False), (False, "1", True)],
+)
+def test_flash_attention_follows_the_deterministic_setting_unless_the_user_has_chosen(
+    two_gpus, monkeypatch, deterministic, variable, expected
+):
     utils = pytest.importorskip("transformers.modeling_flash_attention_utils")
-    monkeypatch.setenv("FLASH_ATTENTION_DETERMINISTIC", "0")
+    monkeypatch.delenv("FLASH_ATTENTION_DETERMINISTIC", raising=False)
+    if variable:
+        monkeypatch.setenv("FLASH_ATTENTION_DETERMINISTIC", variable)
     monkeypatch.setattr(torch, "set_float32_matmul_precision", lambda _: None)
     supports = defaultdict(bool, deterministic=True)
     with set_numerics(Training(deterministic=deterministic, tf32=True)):
         arguments = utils._process_flash_attention_kwargs(8, 8, is_causal=True, supports_mapping=supports)
-    assert arguments["deterministic"] is deterministic
-    assert os.environ["FLASH_ATTENTION_DETERMINISTIC"] == "0"
+    assert arguments["deterministic"] is expected
+    assert os.environ.get("FLASH_ATTENTION_DETERMINISTIC") == variable
 
 
 def test_other_accelerators_are_rejected() -> None:
