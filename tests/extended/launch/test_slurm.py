@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from paths import ROOT
-from runs import eventually, reference, same_bits, settings
+from runs import eventually, reference, same_bits, script_command, script_reference, settings
 
 from outlast.events import last_commit, read_events
 from outlast.state.storage import checkpoint_files
@@ -79,10 +79,11 @@ def slurm_output(*command: str) -> str:
 
 
 def submit(folder: Path, tasks: int, steps: int) -> str:
-    """Submit the documented script with a tiny model, and return the array's job id."""
-    tiny = settings(training__steps=steps, training__min_unit_ms=20, checkpoint__interval=20)
-    args = " ".join([*tiny, "--fault_tolerance.interface=lo"])
-    (folder / "job.sh").write_text(SCRIPT.replace("train.py", args))
+    """Submit the documented batch script with a tiny training script, and return the array's job id."""
+    flags = {"checkpoint__interval": 20, "fault_tolerance__interface": "lo"}
+    script, *words = script_command(4, training__steps=steps, training__min_unit_ms=20, **flags)
+    text = SCRIPT.replace("train.py --data-parallel 4", script).replace(" &\n", f" {' '.join(words)} &\n")
+    (folder / "job.sh").write_text(text)
     command = ["sbatch", "--parsable", "--oversubscribe", f"--array=0-{tasks - 1}", "job.sh"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout.strip()
 
@@ -136,7 +137,7 @@ def test_an_array_whose_jobs_are_preempted_finishes_the_run(tmp_path: Path) -> N
         requeue(rng.randrange(3))
     requeue(0, 1, 2)
     eventually(lambda: not slurm_output("squeue", "-h"), "all jobs end by themselves")
-    same_bits(run, reference(training__steps=STEPS))
+    same_bits(run, script_reference(4, training__steps=STEPS))
 
 
 @pytest.mark.usefixtures("slurm")
