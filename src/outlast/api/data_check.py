@@ -28,6 +28,7 @@ from outlast.gradients import side_values
 from outlast.gradients.numerics.host_description import describe_processor
 from outlast.gradients.numerics.microbatch_check import module_hashes
 from outlast.gradients.numerics.rounding import is_loss_rounding, likely_kernels
+from outlast.state.storage.run_identity import MIXED_HARDWARE
 from outlast.utils.patching import assigned
 from outlast.utils.user_program import script_text
 
@@ -79,6 +80,11 @@ def check_loss(
             f"another directory, or continue that run with {remedies.allow_change([DATA])}"
         )
     return not is_equal
+
+
+def _processor(machine: str) -> str:
+    """Return the GPU or CPU in the description of a machine, without the version of torch."""
+    return machine.rpartition(", torch ")[0]
 
 
 class DataCheck:
@@ -162,14 +168,33 @@ class DataCheck:
             with engine.coordinator.busy():
                 yield from self._driver.runner.accumulate(task, numbers[task.index], plan.is_redo)
         epsilon = max(engine.ranks.all(accumulator.epsilon)) * engine.allows_rounding
-        for number, loss in zip(numbers, accumulator.mean_losses(), strict=False):
-            # The run stays reproducible for now, so that the next step's losses are still verified.
-            if check_loss(self._state.origin, number, loss, self._machine(), engine.run_dir, epsilon):
-                self._loop.log_once(
-                    f"notice: the losses of step {step} differ from the recorded ones. Rounding explains "
-                    f"that{likely_kernels()}, but so might similar data"
-                )
+        origin, machine = self._state.origin, self._machine()
+        try:
+            for number, loss in zip(numbers, accumulator.mean_losses(), strict=False):
+                # The run stays reproducible for now, so that the next step's losses are still verified.
+                if check_loss(origin, number, loss, machine, engine.run_dir, epsilon):
+                    self._loop.log_once(
+                        f"notice: the losses of step {step} differ from the recorded ones. Rounding explains "
+                        f"that{likely_kernels()}, but so might similar data"
+                    )
+        except UserError as error:
+            if engine.ranks.device.type != "cuda" or _processor(machine) == _processor(origin["machine"]):
+                raise
+            self._on_other_gpu(error, f"{_processor(origin['machine'])}, and this host has {_processor(machine)}")
         self._driver.begin_update(step, plan.totals)
+
+    def _on_other_gpu(self, error: UserError, devices: str) -> None:
+        """Handle other losses on another model of GPU, where the same seed gives other dropout masks and noise."""
+        ft = self._engine.config.fault_tolerance
+        if not (ft.mixed_hardware or ft.semi_sync_method):
+            raise UserError(
+                f"{error}. If the data is the same, the GPU may draw other random numbers: that run began on "
+                f"{devices}; to resume on it, use outlast launch --{MIXED_HARDWARE}"
+            ) from None
+        self._engine.log(
+            f"warning: the data can't be compared with the run's, because its first step has other losses here. The "
+            f"GPU may draw other random numbers: the run began on {devices}"
+        )
 
     def _weights(self) -> str:
         hashes = module_hashes(self._loop.objects.modules())

@@ -142,9 +142,9 @@ class Engine:
 
     def resume(self) -> SavedCheckpoint | None:
         """Load the newest complete checkpoint and return it, if there is one."""
-        spec = self.workload.spec
+        spec, gpu = self.workload.spec, describe_gpu(self.ranks.device)
         request = ResumeRequest(
-            self.config, self.fingerprint(), not spec.is_user_program, self.events, self.log, spec.keeps_position
+            self.config, self.fingerprint(), not spec.is_user_program, self.events, self.log, spec.keeps_position, gpu
         )
         saved = self.checkpoints.resume(request, self._load, self.stop, self.coordinator.has_live_peers)
         if saved and not self.is_replay:
@@ -153,7 +153,7 @@ class Engine:
         if saved:
             self.jump_to(saved.step, saved.step)
             self.load_metadata(saved.meta)
-            self.compare_gpus("the checkpoint and this host", [saved.meta.get("gpu"), describe_gpu(self.ranks.device)])
+            self.compare_gpus("the checkpoint and this host", [saved.meta.get("gpu"), gpu])
         self.sync.on_resume()
         return saved
 

@@ -8,9 +8,11 @@ from outlast.config import is_folder, job_token
 from outlast.engine.core import Engine
 from outlast.events import is_progress_lost, last_commit, rollback_log
 from outlast.gradients.numerics.host_description import describe_hardware, describe_processor
-from outlast.gradients.numerics.probe import numerics_probe
+from outlast.gradients.numerics.mismatch_message import ALL_REDUCE_PROBE
+from outlast.gradients.numerics.probe import all_reduce_probe, numerics_probe
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.state.storage.rollback import load_step_floor
+from outlast.state.storage.run_identity import shared_entries
 from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import is_loopback
 
@@ -30,7 +32,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     numerics = {"ranks per group": str(ranks.size), "numerics probe": " ".join(sorted(set(probes)))}
     local_size = RankEnv.from_env().local_size
     fingerprint = {
-        **{key: str(value) for key, value in engine.fingerprint().items()},
+        **{key: str(value) for key, value in shared_entries(engine.fingerprint()).items()},
         "OUTLAST_TOKEN, hashed,": hashlib.sha256(b"job " + job_token().encode()).hexdigest()[:16],
         "[validation]": workload.validation_fingerprint(),
         "fault_tolerance.bucket": _bucket_label(ft.bucket),
@@ -69,6 +71,8 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     numerics["device type"] = device.type  # hashes of tensors depend on it
     if ft.mixed_hardware:
         del numerics["numerics probe"]
+    elif _depends_on_nccl_order(engine):
+        numerics[ALL_REDUCE_PROBE] = ranks.first(all_reduce_probe(device))
     return replace(
         with_shares(rules, engine),
         mixed_hardware=ft.mixed_hardware,
@@ -81,6 +85,13 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
 def with_shares(rules: ProtocolRules, engine: Engine) -> ProtocolRules:
     """Return the rules of synchronous training with the shares of the engine's state, which a heal can change."""
     return rules.with_shares(engine.workload.accumulator.shares, engine.config.training.accumulation == "exact")
+
+
+def _depends_on_nccl_order(engine: Engine) -> bool:
+    """Return whether NCCL adds floats of three or more ranks, in a run that is meant to be reproducible."""
+    ranks, training = engine.ranks, engine.config.training
+    adds_floats = training.accumulation == "float" or ranks.layout is not None
+    return ranks.device.type == "cuda" and ranks.size >= 3 and adds_floats and training.deterministic
 
 
 def _bucket_label(bucket: str) -> str:

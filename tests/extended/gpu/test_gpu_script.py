@@ -9,15 +9,18 @@ from paths import ROOT
 from runs import Shell, end_all
 from simgpu.runner import Runner
 
-PARTS = ("kernels folding", "again stopped", "killed replayed", "script", "rounds checked refused", "nccl", "qlora")
-"""All but those that need Triton, and `memory`, `overhead` and `exchange`, whose models are too large."""
+PARTS = (
+    *("kernels folding", "again stopped", "killed replayed", "script", "rounds checked refused"),
+    *("rings shared", "buffers", "nccl", "qlora"),
+)
+"""All but those that need Triton or flash-attn, and `memory`, `overhead` and `exchange`, whose models are too large."""
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("parts", by_check(["kernels folding"], full=PARTS))
 def test_the_checks_hold(parts: str, gpu: Runner, tmp_path: Path) -> None:
     command = f"PYTHON=python {ROOT}/scripts/gpu --out out --parts {parts}"
-    shell = Shell(tmp_path / "output", command, tmp_path, gpu.environment(), anew=True)
+    shell = Shell(tmp_path / "output", command, tmp_path, gpu.environment(4), anew=True)
     try:
         assert shell.end(590.0) == 0, shell.output()
     finally:

@@ -43,8 +43,8 @@ class DeviceProperties:
 
 MODELS = {
     "": {},
-    "H100": {"name": "Simulated H100 SXM", "multi_processor_count": 132},
-    "H100-PCIe": {"name": "Simulated H100 PCIe", "multi_processor_count": 114},
+    "H100": {"name": "Simulated H100 SXM", "major": 9, "multi_processor_count": 132},
+    "H100-PCIe": {"name": "Simulated H100 PCIe", "major": 9, "multi_processor_count": 114},
 }
 """The models that `SIMGPU_MODELS` can list, separated by commas. A host's GPUs have them in turn."""
 

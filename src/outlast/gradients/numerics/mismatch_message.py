@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from outlast.state.storage.run_identity import FROZEN, INITIAL_STATE, describe_differences, display_name
 
+ALL_REDUCE_PROBE = "all-reduce probe"
 IMPURE_UPDATE_MESSAGE = (
     "the same gradient led to a different state in this group than in its peers: the update must be a pure function "
     "of the gradient, the step and the saved state"
@@ -17,11 +18,13 @@ def difference_suffix(local: Mapping[str, str], remote: Mapping[str, str]) -> st
 
 def describe_difference(local: Mapping[str, str], remote: Mapping[str, str]) -> str:
     """Describe the first value on which two mappings differ. A setting comes before the probe that it may change."""
-    keys = sorted({*local, *remote}, key=lambda k: (k == "numerics probe", k))
+    keys = sorted({*local, *remote}, key=lambda k: (k == ALL_REDUCE_PROBE, k == "numerics probe", k))
     key = next(k for k in keys if local.get(k) != remote.get(k))
     if key in (INITIAL_STATE, FROZEN):
         found = describe_differences({key: [local.get(key), remote.get(key)]})
         return f"this group has {found}; load the same files, and call torch.manual_seed before building the model"
+    if key == ALL_REDUCE_PROBE:
+        return "NCCL adds in another order here than there, probably because the GPUs are linked differently"
     return f"{display_name(key)} is {local.get(key, 'not set')} here and {remote.get(key, 'not set')} there"
 
 

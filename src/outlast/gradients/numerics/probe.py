@@ -1,12 +1,11 @@
-"""A fingerprint of a host's floating-point behavior: the gradients of a two-layer transformer.
+"""Fingerprints of a group's floating-point behavior: the gradients of a two-layer transformer, and an all-reduce.
 
-The computation is that of the built-in Llama, written as plain functions so that a custom loop imports no model.
-Groups compare the result, so changing it makes them reject those of earlier versions.
+The transformer is the built-in Llama, written as plain functions so that a custom loop imports no model.
+Groups compare the results, so changing them makes groups reject those of earlier versions.
 """
 
-import hashlib
-
 import torch
+import torch.distributed as dist
 import torch.nn.functional as F
 import xxhash
 from torch import Tensor
@@ -14,6 +13,27 @@ from torch import Tensor
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
 
 _VOCAB, _SEQ_LEN, _DIM, _FFN_DIM, _HEAD_DIM, _KV_DIM = 512, 64, 64, 192, 16, 32
+_ALL_REDUCE_ELEMENTS = 1 << 22
+"""Large enough for NCCL to divide it among all of its channels, as it does a gradient."""
+
+
+def probe_values(*shape: int) -> Tensor:
+    """Return fixed float32 values between -1/32 and 1/32 on the CPU, which depend only on the shape.
+
+    They are drawn as integers. The kernels of continuous distributions round differently on each type of CPU.
+    """
+    integers = torch.randint(-(1 << 23), 1 << 23, shape, generator=torch.Generator("cpu").manual_seed(1), device="cpu")
+    return integers.float() * 2.0**-28
+
+
+def all_reduce_probe(device: torch.device) -> str:
+    """Return a hash that shows in which order the group's ranks add floats. All ranks call this together.
+
+    NCCL derives its rings and channels from the links between the GPUs, so equal GPUs may add in different orders.
+    """
+    values = probe_values(_ALL_REDUCE_ELEMENTS).roll(dist.get_rank()).to(device) / 3  # so that each sum is rounded
+    dist.all_reduce(values)
+    return xxhash.xxh3_64_hexdigest(tensor_bytes(values))
 
 
 def numerics_probe(device: torch.device, bf16: bool) -> str:
@@ -27,15 +47,12 @@ def numerics_probe(device: torch.device, bf16: bool) -> str:
     """
     weights = list[Tensor]()
 
-    def matrix(name: str, rows: int, columns: int, std: float = 0.02) -> Tensor:
-        seed = int.from_bytes(hashlib.sha256(f"1 {name}.weight".encode()).digest()[:4])
-        weight, generator = torch.empty(rows, columns, device="cpu"), torch.Generator("cpu").manual_seed(seed)
-        torch.nn.init.trunc_normal_(weight, std=std, a=-3 * std, b=3 * std, generator=generator)
-        weights.append(weight.to(device).requires_grad_())
+    def matrix(rows: int, columns: int) -> Tensor:
+        weights.append(probe_values(rows, columns).to(device, torch.get_default_dtype()).requires_grad_())
         return weights[-1]
 
-    def linear(x: Tensor, name: str, width: int, std: float = 0.02) -> Tensor:
-        return F.linear(x, matrix(name, width, x.shape[-1], std))
+    def linear(x: Tensor, width: int) -> Tensor:
+        return F.linear(x, matrix(width, x.shape[-1]))
 
     def norm(x: Tensor) -> Tensor:
         weights.append(torch.ones(_DIM, device=device, requires_grad=True))
@@ -44,19 +61,15 @@ def numerics_probe(device: torch.device, bf16: bool) -> str:
 
     batch = (torch.arange(4 * (_SEQ_LEN + 1), device=device) * 7919 % _VOCAB).view(4, -1)
     with torch.autocast(device.type, torch.bfloat16, enabled=bf16):
-        x = F.embedding(batch[:, :-1], matrix("tok_embeddings", _VOCAB, _DIM))
-        for layer in ("layers.0", "layers.1"):
+        x = F.embedding(batch[:, :-1], matrix(_VOCAB, _DIM))
+        for _ in range(2):
             h = norm(x)
-            q = linear(h, f"{layer}.attention.wq", _DIM)
-            k = linear(h, f"{layer}.attention.wk", _KV_DIM)
-            v = linear(h, f"{layer}.attention.wv", _KV_DIM)
-            x = x + linear(_attend(q, k, v), f"{layer}.attention.wo", _DIM, std=0.01)
+            q, k, v = linear(h, _DIM), linear(h, _KV_DIM), linear(h, _KV_DIM)
+            x = x + linear(_attend(q, k, v), _DIM)
             h = norm(x)
-            w1 = matrix(f"{layer}.feed_forward.w1", _FFN_DIM, _DIM)
-            w2 = matrix(f"{layer}.feed_forward.w2", _DIM, _FFN_DIM, std=0.01)
-            w3 = matrix(f"{layer}.feed_forward.w3", _FFN_DIM, _DIM)
+            w1, w2, w3 = matrix(_FFN_DIM, _DIM), matrix(_DIM, _FFN_DIM), matrix(_FFN_DIM, _DIM)
             x = x + F.linear(F.silu(F.linear(h, w1)) * F.linear(h, w3), w2)
-        logits = linear(norm(x), "output", _VOCAB)
+        logits = linear(norm(x), _VOCAB)
     loss = F.cross_entropy(logits.flatten(0, 1).float(), batch[:, 1:].flatten(), reduction="sum")
     return xxhash.xxh3_64_hexdigest(b"".join(map(tensor_bytes, torch.autograd.grad(loss, weights))))
 

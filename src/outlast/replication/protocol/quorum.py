@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING
 
 from outlast.events.rollback_log import is_host_key
 from outlast.events.suspect_steps import Suspects, UncheckedWork, merge, unchecked_range
-from outlast.gradients.numerics.mismatch_message import IMPURE_UPDATE_MESSAGE, describe_difference, difference_suffix
+from outlast.gradients.numerics.mismatch_message import (
+    ALL_REDUCE_PROBE,
+    IMPURE_UPDATE_MESSAGE,
+    describe_difference,
+    difference_suffix,
+)
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING, required_error_suffix
 from outlast.replication.protocol.assignment import accept_held
 from outlast.replication.protocol.divergence import agreeing_members, find_divergence, name_diverged_tensor
@@ -31,7 +36,7 @@ from outlast.replication.protocol.recheck import (
     plan_rechecks,
 )
 from outlast.replication.protocol.splitting import Division, divide_step
-from outlast.state.storage.run_identity import HARDWARE_ENTRIES, INITIAL_STATE, MIXED_HARDWARE
+from outlast.state.storage.run_identity import DERIVED_ENTRIES, HARDWARE_ENTRIES, INITIAL_STATE, MIXED_HARDWARE
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
@@ -41,7 +46,8 @@ MAX_DONORS = 4  # maximum number of groups that serve their state to lagging pee
 MAX_CATCH_UPS = 3  # catch-up passes in the background, after which the peers wait for the lagging group
 FAILURES_BEFORE_EXCLUSION = 3  # consecutive failed attempts before a member is excluded; one if any was before
 START_WAIT_QUORUMS = 50  # quorums for which fresh groups wait for the remaining expected groups
-ROUNDING_KEYS = {"numerics probe", *HARDWARE_ENTRIES}  # fingerprint keys that may differ with mixed hardware
+# The fingerprint keys that may differ with mixed hardware.
+ROUNDING_KEYS = {"numerics probe", ALL_REDUCE_PROBE, *HARDWARE_ENTRIES, *DERIVED_ENTRIES}
 HARDWARE_KEYS = {*ROUNDING_KEYS, "ranks per group", "device type", "torch"}  # those that may in semi-sync mode
 UNREGISTERED_STATE = (
     "has a different loss or gradient here than on its peer. The likely cause is state that training changes but "

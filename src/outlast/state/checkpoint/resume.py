@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +10,7 @@ from outlast.config import Settings
 from outlast.config.skipped_batches import check_skip_change
 from outlast.errors import UserError
 from outlast.events import EventLog, rollback_log
+from outlast.gradients.numerics.host_description import gpu_differences
 from outlast.state.storage import checkpoint_files, rollback
 from outlast.state.storage.run_identity import (
     BATCH_SIZE_ENTRIES,
@@ -36,6 +37,7 @@ class ResumeRequest:
         events: The event log.
         log: Prints a console line.
         keeps_position: Whether the position in the data is saved by itself, so that a script's batch may change.
+        gpu: This host's GPU, as from `describe_gpu`.
     """
 
     config: Settings
@@ -44,6 +46,7 @@ class ResumeRequest:
     events: EventLog
     log: Callable[[str], None]
     keeps_position: bool = False
+    gpu: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def _run_dir(self) -> Path:
@@ -71,9 +74,10 @@ class ResumeRequest:
         if not self.uses_flags:
             self._check_batch(metadata, where, elsewhere or "run directory")
         is_rollback_ignored = 0 <= self.config.checkpoint.load_step < metadata["step"] and not self._load_step_key()
+        gpus = gpu_differences([metadata.get("gpu"), self.gpu])
         try:
             changed = checkpoint_files.check_changes(
-                metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere
+                metadata["trajectory"], self.fingerprint, allowed, where, self.uses_flags, elsewhere, gpus
             )
         except UserError:
             if is_rollback_ignored:

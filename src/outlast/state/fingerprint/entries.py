@@ -1,12 +1,15 @@
 """Fingerprint entries that an integration adds to a run: its hyperparameters, and hashes of its model and data."""
 
 import inspect
+import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import PurePath
 from typing import Any
 
 import numpy as np
+import torch
 import xxhash
 from torch import Tensor, nn
 
@@ -22,10 +25,13 @@ from outlast.state.fingerprint.hyperparameters import (
     short_hash,
 )
 from outlast.state.fingerprint.initial_state import leaves
+from outlast.state.storage.run_identity import BATCH_KEYS, ROUNDED_BATCHES
 from outlast.utils.module_wrappers import unwrapped_repr
 
 _RELEASED = ("the model", "the module", "the first batch")
 """The names of the fingerprint entries that runs with numerics version 0.1.0 stored as hashes."""
+_ROUNDED_ELEMENTS = 64
+_ROUNDED_LEVELS = 8
 
 
 class FingerprintEntries:
@@ -35,17 +41,25 @@ class FingerprintEntries:
         hashed: Name -> a module, whose layers are hashed, or data of any structure, whose contents are hashed.
         settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
             `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
+        unpadded: Returns what a batch holds besides its padding, if that depends on the hardware.
     """
 
     _outlast_label = "Given"
 
-    def __init__(self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self,
+        hashed: Mapping[str, Any],
+        settings: Mapping[str, Any] | None = None,
+        unpadded: Callable[[Any], Any] = lambda batch: batch,
+    ) -> None:
         self.entries: dict[str, str] = {}
         self.left_out: dict[str, Any] = {}
         for name, value in (settings or {}).items():
             self.entries |= settings_entries(name, value, left_out=self.left_out)
         for name, value in hashed.items():
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
+        if batches := [unpadded(hashed[name]) for name in BATCH_KEYS if name in hashed]:
+            self.entries[ROUNDED_BATCHES] = f"#{short_hash(_contents(batches, set(), rounds=True))}"
         self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
         """The hashes of modules before numerics version 0.3.0, which included their wrappers."""
         self.released = {f"Given.{name}, hashed": _released_hash(hashed[name]) for name in _RELEASED if name in hashed}
@@ -73,19 +87,23 @@ def omitted_settings(objects: Sequence[Any]) -> list[str]:
     return sorted(name for name in names if describe(left_out[name]) not in ("None", "''"))
 
 
-def _contents(value: Any, ancestors: set[int]) -> Iterator[str | bytes | memoryview]:
-    """Yield a value's contents for hashing, independent of addresses, directories and set or mapping order."""
+def _contents(value: Any, ancestors: set[int], rounds: bool = False) -> Iterator[str | bytes | memoryview]:
+    """Yield a value's contents for hashing, independent of addresses, directories and set or mapping order.
+
+    With `rounds`, floating-point tensors and arrays are replaced by a coarse sample.
+    """
     if id(value) in ancestors:
         return
-    ancestors = ancestors | {id(value)}
+    contents = partial(_contents, ancestors=ancestors | {id(value)}, rounds=rounds)
     match value:
         case Tensor() if value.is_nested:
-            yield from _contents(value.unbind(), ancestors)
+            yield from contents(value.unbind())
         case Tensor() if value.is_sparse or value.is_sparse_csr:
             sparse = value.to_sparse_coo().coalesce()
-            yield from _contents([[*sparse.shape], sparse.indices(), sparse.values()], ancestors)
+            yield from contents([[*sparse.shape], sparse.indices(), sparse.values()])
         case Tensor():
-            yield from (f"{value.dtype} {[*value.shape]}", tensor_bytes(value.resolve_conj()))
+            yield f"{value.dtype} {[*value.shape]}"
+            yield _coarse_sample(value) if rounds and value.is_floating_point() else tensor_bytes(value.resolve_conj())
         case nn.Module():
             yield _layers(unwrapped_repr(value))
         case PurePath():
@@ -95,20 +113,33 @@ def _contents(value: Any, ancestors: set[int]) -> Iterator[str | bytes | memoryv
         case bytes() | bytearray():
             yield bytes(value)
         case Mapping():
-            yield from sorted(short_hash(_contents(item, ancestors)) for item in value.items())
+            yield from sorted(short_hash(contents(item)) for item in value.items())
         case set() | frozenset():
-            yield from sorted(short_hash(_contents(item, ancestors)) for item in value)
+            yield from sorted(short_hash(contents(item)) for item in value)
         case Sequence():
-            yield from (short_hash(_contents(item, ancestors)) for item in value)
+            yield from (short_hash(contents(item)) for item in value)
         case _ if (text := describe(value)) is not None:
             yield text
         case _ if hasattr(value, "__array__") or hasattr(value, "__array_interface__"):
             array = np.asarray(value)
             yield f"{array.dtype} {array.shape}"
-            yield from _contents(array.tolist() if array.dtype.hasobject else array.tobytes(), ancestors)
+            if rounds and array.dtype.kind == "f":
+                yield _coarse_sample(torch.from_numpy(array.astype(np.float64)))
+            else:
+                yield from contents(array.tolist() if array.dtype.hasobject else array.tobytes())
         case _:
             yield class_name(value)
-            yield from _contents(_attributes(value), ancestors)
+            yield from contents(_attributes(value))
+
+
+def _coarse_sample(tensor: Tensor) -> str:
+    """Return a few evenly spaced elements, in steps so large that a difference in rounding very rarely changes one."""
+    flat = tensor.detach().flatten()
+    sample = flat[:: len(flat) // _ROUNDED_ELEMENTS + 1].cpu().double().nan_to_num(0.0, 0.0, 0.0)
+    if not sample.any():
+        return ""
+    step = 2.0 ** round(math.log2(sample.abs().max().item())) / _ROUNDED_LEVELS
+    return repr([step, (sample / step).round().long().tolist()])
 
 
 def _attributes(value: Any) -> dict[str, Any]:

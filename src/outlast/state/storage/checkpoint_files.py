@@ -378,6 +378,7 @@ def check_changes(
     where: str | Path,
     flags: bool = True,
     location_setting: str = "",
+    gpu_difference: str = "",
 ) -> dict[str, list[Any]]:
     """Check that a resumed run changes only allowed settings, and return the changes as key -> [old, new].
 
@@ -388,6 +389,7 @@ def check_changes(
         where: The location of the stored fingerprint, for the error message.
         flags: Whether the run is configured by command-line flags rather than by `outlast.run` arguments.
         location_setting: The setting to change in order to start a separate run. Defaults to the run directory.
+        gpu_difference: How the GPU that wrote the checkpoint differs from this host's, or "".
 
     Raises:
         UserError: A key that is not in `allowed` differs.
@@ -402,6 +404,12 @@ def check_changes(
             f"weights in another {location_setting or 'run directory'}"
         )
     if rejected := [key for key in primary_changes(out) if not is_allowed(key, allowed)]:
+        found = describe_differences({key: out[key] for key in rejected})
+        if gpu_difference and not differences(stored, {**current, MIXED_HARDWARE: True}).keys() & rejected:
+            raise UserError(
+                f"{where} was trained with {found}. The checkpoint and this host differ in {gpu_difference}: to "
+                f"resume on this GPU, use outlast launch --{MIXED_HARDWARE}"
+            )
         remedy, change = location_setting or "--job.run_dir", f"--allow-change {shlex.quote(','.join(rejected))}"
         if not flags:
             remedy = location_setting or "run directory"
@@ -410,7 +418,6 @@ def check_changes(
             remedy += f"; to resume with the change: {change}"
         if {*rejected} <= {*HARDWARE_ENTRIES}:
             remedy += f"; on another type of GPU or CPU: outlast launch --{MIXED_HARDWARE}"
-        found = describe_differences({key: out[key] for key in rejected})
         raise UserError(f"{where} was trained with {found}; use the same settings, or another {remedy}")
     return out
 

@@ -39,6 +39,7 @@ _SUMMARY_KEYS = (
     "trusted",
     "retained",
     "losses",
+    "gpu",
     checkpoint_files.INTERIM,
 )
 """The checkpoint metadata that is needed to identify a stored checkpoint's run, and to decide whether to keep it."""

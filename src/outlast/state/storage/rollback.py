@@ -18,7 +18,7 @@ from outlast.events import rollback_log
 from outlast.events.rollback_log import Rollback
 from outlast.events.suspect_steps import SuspectSteps, as_list, find_suspects, stored_unchecked, unchecked_at
 from outlast.state.storage import checkpoint_files
-from outlast.state.storage.run_identity import NUMERICS_KEY
+from outlast.state.storage.run_identity import NUMERICS_KEY, ROUNDED_BATCHES, shared_entries
 from outlast.utils.atomic_fs import move
 
 _LOAD_STEP = re.compile(r"rollback: checkpoint\.load_step = \d+ #(\d+)-\w+")
@@ -38,14 +38,17 @@ def load_step_key(step: int, trajectory: Mapping[str, Any], known: Collection[Ro
     """
     if step < 0:
         return None
-    # upgrading outlast must not repeat the rollback
-    entries = {key: value for key, value in trajectory.items() if key != NUMERICS_KEY}
-    settings = hashlib.sha256(json.dumps(entries, sort_keys=True).encode()).hexdigest()[:8]
     latest = max((int(match[1]) for u in known if (match := _LOAD_STEP.fullmatch(u.machine))), default=0)
-    applied, new = (
-        rollback_log.rollback_key(f"checkpoint.load_step = {step}", f"{n}-{settings}") for n in (latest, latest + 1)
-    )
-    return None if any(u.machine == applied for u in known) else new
+
+    def key(number: int, fingerprint: Mapping[str, Any]) -> str:
+        # Upgrading outlast must not repeat the rollback.
+        entries = {name: value for name, value in fingerprint.items() if name not in (NUMERICS_KEY, ROUNDED_BATCHES)}
+        settings = hashlib.sha256(json.dumps(entries, sort_keys=True).encode()).hexdigest()[:8]
+        return rollback_log.rollback_key(f"checkpoint.load_step = {step}", f"{number}-{settings}")
+
+    shared = shared_entries(trajectory)  # nor must another GPU
+    applied = key(latest, shared), key(latest, trajectory)  # earlier releases logged the second
+    return None if any(u.machine in applied for u in known) else key(latest + 1, shared)
 
 
 def load_step_floor(step: int, known: Sequence[Rollback]) -> int:

@@ -28,6 +28,10 @@ SEMI_SYNC_METHOD = "fault_tolerance.semi_sync_method"
 HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 """The entries that a run with mixed hardware omits. The same seed draws other numbers on another type of device."""
 BATCH_KEYS = ("data", "the first batch", "the last batch")
+ROUNDED_BATCHES = "the rounded batches"
+"""A hash of the same batches that ignores their padding and rounding. It only says what a difference in those means."""
+DERIVED_ENTRIES = (*BATCH_KEYS, "args.pad_to_multiple_of")
+"""The entries that libraries derive from the hardware: TRL pads by the GPU, and transforms round by the CPU."""
 BATCH_SIZE_ENTRIES = ("batch_size", "args.per_device_train_batch_size", "loader.batch_size")
 """The names of the entries, of a script and of the integrations, that hold the samples per microbatch."""
 REDEFINED = (*BATCH_KEYS, INITIAL_STATE, FROZEN, "parameter groups", "the model", "the module")
@@ -77,10 +81,26 @@ def numerics_version(fingerprint: Mapping[str, Any]) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"[0-9]+", str(fingerprint.get(NUMERICS_KEY, "")))))
 
 
-def ignored_entries(*fingerprints: Mapping[str, Any]) -> tuple[str, ...]:
+def ignored_entries(*fingerprints: Mapping[str, Any]) -> list[str]:
     """Return the entries in which fingerprints of one run may differ, because of mixed hardware or hash functions."""
-    is_mixed = any(each.get(MIXED_HARDWARE) for each in fingerprints)
-    return (*((MIXED_HARDWARE, *HARDWARE_ENTRIES) if is_mixed else ()), *incomparable_entries(*fingerprints))
+    ignored = [ROUNDED_BATCHES, *incomparable_entries(*fingerprints)]
+    rounded = [each.get(ROUNDED_BATCHES) for each in fingerprints]  # which earlier releases didn't record
+    if any(each.get(MIXED_HARDWARE) for each in fingerprints):
+        ignored += [MIXED_HARDWARE, *HARDWARE_ENTRIES]
+        if None in rounded or len(set(rounded)) == 1:
+            ignored += DERIVED_ENTRIES
+    elif all(each.get(SEMI_SYNC_METHOD) for each in fingerprints) and None not in rounded and len(set(rounded)) == 1:
+        ignored += DERIVED_ENTRIES
+    return ignored
+
+
+def shared_entries(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entries that are equal on all hosts of a run. If their hardware may differ, batches are rounded."""
+    may_differ = fingerprint.get(MIXED_HARDWARE) or fingerprint.get(SEMI_SYNC_METHOD)
+    if not may_differ or ROUNDED_BATCHES not in fingerprint:
+        return dict(fingerprint)
+    rounded = {key: fingerprint[ROUNDED_BATCHES] for key in BATCH_KEYS if key in fingerprint}
+    return {key: value for key, value in fingerprint.items() if key not in DERIVED_ENTRIES} | rounded
 
 
 def incomparable_entries(*fingerprints: Mapping[str, Any]) -> list[str]:

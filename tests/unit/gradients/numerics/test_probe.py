@@ -4,7 +4,7 @@ import pytest
 import torch
 import xxhash
 
-from outlast.gradients.numerics.probe import numerics_probe
+from outlast.gradients.numerics.probe import numerics_probe, probe_values
 from outlast.trainer.config import Model
 from outlast.trainer.models import build, token_loss
 
@@ -13,6 +13,9 @@ from outlast.trainer.models import build, token_loss
 def test_the_probe_is_the_hash_of_a_small_llamas_gradients(bf16: bool) -> None:
     model = build(Model(flavor="debug", dim=64, n_layers=2, n_heads=4, n_kv_heads=2, ffn_dim=192), 512, 64)
     model.init_weights(1)
+    for parameter in model.parameters():
+        if parameter.ndim == 2:
+            parameter.data = probe_values(*parameter.shape)
     batch = (torch.arange(4 * 65) * 7919 % 512).view(4, 65)
     with torch.autocast("cpu", torch.bfloat16, enabled=bf16):
         logits = model(batch[:, :-1])
