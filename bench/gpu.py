@@ -23,12 +23,12 @@ from typing import Any
 import gpu_sums
 import torch
 from gpu_report import format_report
-from proof import Harness
+from proof import Harness, SkippedError
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from outlast.errors import EXIT_REFUSED, EXIT_STOPPED
 from outlast.gradients.numerics import fixed_point, tensor_hash
-from outlast.utils.gpus import has_driver
+from outlast.utils.gpus import count_gpus, has_driver
 from outlast.utils.memory import available_memory
 
 HERE = Path(__file__).parent
@@ -314,35 +314,83 @@ def refused(h: Harness) -> None:
     h.report("NCCL with fewer GPUs than groups is rejected at startup", rejected_early, h.last_line("refused"))
 
 
-def nccl(h: Harness) -> None:
-    """Run two launchers that NCCL treats as separate hosts. One launcher's group is killed, and later paused."""
-    backend, token = "NCCL" if h.gpu else "Gloo", secrets.token_hex(16)
-    with h.start("lighthouse", "lighthouse", "--bind=127.0.0.1:0", "--heartbeat-timeout-ms=500", "--state=none"):
-        address = h.wait(lambda: re.search(r"on (http://\S+)\n", h.read_log("lighthouse")), "the lighthouse to start")[
-            1
-        ]
-        args = [
-            "launch",
-            *h.small_model_args,
-            *TWO_GROUPS,
-            "--groups=1",
-            "--lighthouse",
-            address,
-            "--training.min_unit_ms=100",
-        ]
-        args.append(f"--fault_tolerance.process_group={backend.lower()}")
-        env = {"OUTLAST_TOKEN": token, "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
-        chaos = ["--chaos", "kill at step 3; stop for 3s at step 7"]
+def flash(h: Harness) -> None:
+    """Train a model with a head size of 256, for which some FlashAttention kernels aren't deterministic."""
+    h.require_gpu_and("transformers")
+    from transformers import utils
+
+    versions = [n for n in (2, 3, 4) if getattr(utils, f"is_flash_attn_{n}_available", bool)()]
+    if not versions:
+        raise SkippedError("needs FlashAttention")
+    for version in versions:
+        name = f"flash-{version}"
+        h.run_script(name, HERE / "gpu_flash.py", "--data-parallel=1", "--", f"flash_attention_{version}")
+        reasons = [event["reason"] for event in h.events(name, "nondeterminism")]
+        detail = reasons[0] if reasons else "reproducible"
+        h.report(f"FlashAttention {version} trains with a head size of 256", bool(h.digest(name)), detail)
+
+
+def run_ranks(h: Harness, name: str, num_groups: int, num_ranks: int) -> str:
+    """Run gpu_ranks.py with one GPU for each rank, and return its output."""
+    total = num_groups * num_ranks
+    if h.gpu and len(h.all_gpus) < total:
+        raise SkippedError(f"needs {total} GPUs")
+    flags = [f"--data-parallel={total}", f"--ranks-per-group={num_ranks}"]
+    flags.append(f"--fault_tolerance.min_replica_size={num_groups}")
+    h.run_script(name, HERE / "gpu_ranks.py", *flags, CUDA_VISIBLE_DEVICES=",".join(h.all_gpus))
+    return h.read_log(name)
+
+
+def rings(h: Harness) -> None:
+    """Check that three ranks add in the same order in two launches. Otherwise a restarted group would be rejected."""
+    logs = [run_ranks(h, name, 1, 3) for name in ("rings", "rings-again")]
+    probes = {probe for log in logs for probe in re.findall(r"all-reduce probe: (\w+)", log)}
+    h.report("three ranks add in the same order after a restart", len(probes) == 1, ", ".join(sorted(probes)))
+
+
+def shared(h: Harness) -> None:
+    """Check that a script whose two groups choose the same two GPUs gets a warning."""
+    h.require_gpu_and()
+    found = re.search(r"rank 0 of this group was given \S+ but its model is on [\w:]+", run_ranks(h, "shared", 2, 2))
+    h.report("groups on the same GPUs get a warning", bool(found), found[0] if found else "no warning")
+
+
+def run_on_two_hosts(h: Harness, name: str, args: list[str], chaos: str = "", **env: str) -> None:
+    """Run two launchers that NCCL treats as separate hosts, and gather their events in the run directory `name`.
+
+    Their own run directories are `NAME-survivor` and `NAME-victim`. The second gets the faults in `chaos`.
+    """
+    survivor, victim, lighthouse = f"{name}-survivor", f"{name}-victim", f"{name}-lighthouse"
+    env |= {"OUTLAST_TOKEN": secrets.token_hex(16), "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+    with h.start(lighthouse, "lighthouse", "--bind=127.0.0.1:0", "--heartbeat-timeout-ms=500", "--state=none"):
+        found = h.wait(lambda: re.search(r"on (http://\S+)\n", h.read_log(lighthouse)), "the lighthouse to start")
+        backend = "nccl" if h.gpu else "gloo"
+        args = ["launch", *args, "--groups=1", "--lighthouse", found[1], f"--fault_tolerance.process_group={backend}"]
         with (
-            h.start("survivor", *args, h.run_dir_flag("survivor"), NCCL_HOSTID="survivor", **env) as survivor,
-            h.start("victim", *args, h.run_dir_flag("victim"), *chaos, NCCL_HOSTID="victim", **env) as victim,
+            h.start(survivor, *args, h.run_dir_flag(survivor), NCCL_HOSTID=survivor, **env) as first,
+            h.start(victim, *args, h.run_dir_flag(victim), f"--chaos={chaos}", NCCL_HOSTID=victim, **env) as second,
         ):
-            h.wait_for_exit("survivor", survivor)
-            h.wait_for_exit("victim", victim)
-    for name in ("survivor", "victim"):
-        shutil.copytree(h.out / name / "events", h.out / "nccl" / "events", dirs_exist_ok=True)
-    h.check_identical(f"two launches over {backend}, one group killed and paused", "nccl", heals=1)
-    starts = [len(h.events(name, "spawn")) for name in ("survivor", "victim")]
+            h.wait_for_exit(survivor, first)
+            h.wait_for_exit(victim, second)
+    for host in (survivor, victim):
+        shutil.copytree(h.out / host / "events", h.out / name / "events", dirs_exist_ok=True)
+
+
+def buffers(h: Harness) -> None:
+    """Overwrite all freed memory while NCCL sends gradients. A buffer that is freed too early changes the weights."""
+    script = str(HERE / "gpu_loop.py")
+    h.run("buffers-alone", "launch", script, "--groups=1")
+    flags = [flag for flag in TWO_GROUPS if "min_unit_ms" not in flag]
+    run_on_two_hosts(h, "buffers", [script, *flags], ACCUMULATE_IN_BACKWARD="1", OVERWRITE_FREED_MEMORY="1")
+    h.check_identical("freed memory overwritten during the transfers", "buffers", "buffers-alone")
+
+
+def nccl(h: Harness) -> None:
+    """Run two groups over NCCL. One is killed, and later paused."""
+    args = [*h.small_model_args, *TWO_GROUPS, "--training.min_unit_ms=100"]
+    run_on_two_hosts(h, "nccl", args, "kill at step 3; stop for 3s at step 7")
+    h.check_identical(f"two launches over {'NCCL' if h.gpu else 'Gloo'}, one group killed and paused", "nccl", heals=1)
+    starts = [len(h.events(name, "spawn")) for name in ("nccl-survivor", "nccl-victim")]
     h.report("only the killed group restarted", starts == [1, 2], f"{starts[0]} and {starts[1]} starts")
 
 
@@ -350,7 +398,8 @@ PARTS = {
     part.__name__: part
     for part in (
         *(kernels, folding, memory, again, killed, replayed, stopped, compiled, script),
-        *(autotuned, lengths, qlora, overhead, speed, exchange, rounds, checked, refused, nccl),
+        *(autotuned, lengths, qlora, flash, overhead, speed, exchange, rounds, checked, refused),
+        *(rings, shared, buffers, nccl),
     )
 }
 """The parts by name. Those most likely to hang come last."""
@@ -377,13 +426,14 @@ def main() -> int:
 
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # exit cleanly, so that subprocesses are killed
         signal.signal(signum, stop)
-    # The checks assume a single GPU.
-    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    all_gpus = [str(index) for index in range(count_gpus() or 0)] if visible is None else visible.split(",")
+    os.environ["CUDA_VISIBLE_DEVICES"] = all_gpus[0] if all_gpus else ""  # most checks assume a single GPU
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else ""
     print(f"torch {torch.__version__}, {gpu or 'no GPU: running on CPU with a smaller model'}", flush=True)
     if has_driver() and not gpu:
         print("found a GPU driver, but torch can't use it; set PYTHON to an interpreter with a GPU build of torch")
-    h = Harness(out, gpu, args.minutes)
+    h = Harness(out, gpu, args.minutes, all_gpus)
     for name, part in PARTS.items():
         if name in args.parts:
             h.run_part(part)

@@ -16,6 +16,17 @@ model = nn.Sequential(nn.Embedding(256, 128), block, nn.Linear(128, 256)).to(dev
 optimizer = torch.optim.AdamW(model.parameters())
 folds = "ACCUMULATE_IN_BACKWARD" in os.environ
 
+
+def overwrite_freed_memory(_: torch.Tensor) -> None:
+    """Fill the memory that torch's allocator considers free, which spoils any transfer that still reads it."""
+    filled = [torch.full((1 << power,), torch.nan, device=device) for power in range(7, 20) for _ in range(4)]
+    del filled
+
+
+if "OVERWRITE_FREED_MEMORY" in os.environ:
+    for parameter in model.parameters():
+        parameter.register_hook(overwrite_freed_memory)
+
 with outlast.run(
     "runs/gpu_loop", model, optimizer, steps=12, microbatches=4, digest_every=0, accumulate_in_backward=folds
 ) as run:

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -34,9 +34,11 @@ class Harness:
         out: An empty output directory.
         gpu: The GPU's name, or an empty string to run on CPU.
         minutes: The time limit for all parts together.
+        all_gpus: The host's GPUs, as `CUDA_VISIBLE_DEVICES` names them. Most parts see only the first.
     """
 
-    def __init__(self, out: Path, gpu: str, minutes: float) -> None:
+    def __init__(self, out: Path, gpu: str, minutes: float, all_gpus: Sequence[str] = ()) -> None:
+        self.all_gpus = all_gpus
         self.out, self.gpu, self.device = out, gpu, "cuda" if gpu else "cpu"
         self._deadline = self._part_deadline = time.monotonic() + 60 * minutes
         self.checks = list[Check]()
