@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 from outlast.api.integrations.folding import is_defined_in
+from outlast.api.integrations.mixins import original_class
 from outlast.hf import fused_backward
 
 _PASSIVE_STEPS = ("transformers.trainer", "trl.trainer")
@@ -19,7 +20,7 @@ def find_obstacle(trainer: Any, backward: Callable[..., None]) -> str:
     """
     if name := fused_backward.optimizer_name(trainer.args):
         return f"optim={name!r} runs during backward"
-    for owner in (trainer, *type(trainer).__mro__[2:]):
+    for owner in (trainer, *original_class(trainer).__mro__):
         if "training_step" in vars(owner) and not is_defined_in(vars(owner)["training_step"], *_PASSIVE_STEPS):
             return f"{getattr(owner, '__name__', 'trainer')}.training_step is overridden"
     if not is_defined_in(backward, "accelerate"):

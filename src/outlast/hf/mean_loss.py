@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 from transformers import Trainer
 
+from outlast.api.integrations.mixins import original_class
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.config.launch_context import launch_context
 from outlast.utils.batch_multiplier import batch_multiplier, multiplier_flag
@@ -40,7 +41,7 @@ def is_correctable(trainer: Any, original: type) -> bool:
 
 def multiplier_warning(trainer: Any) -> str:
     """Return a line that says how a multiplied batch scales a custom loss, which may be a mean, or an empty string."""
-    owner = next((c for c in type(trainer).__mro__[2:] if "compute_loss" in vars(c)), Trainer)
+    owner = next((c for c in original_class(trainer).__mro__ if "compute_loss" in vars(c)), Trainer)
     is_summed = trainer.model_accepts_loss_kwargs and getattr(trainer, "loss_is_scaled_for_ga", None) is None
     if batch_multiplier() == 1 or not is_summed or not is_user_class(owner):
         return ""

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from outlast.api.gradients import NOMINAL_TARGETS
 from outlast.api.integrations.interface import IntegrationRun
+from outlast.api.integrations.mixins import original_class, without_mixin
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
@@ -84,13 +85,14 @@ class MicrobatchRunner:
                 "does: expected TRL's own class or a subclass; use that"
             )
         self.generations = GenerationBuffer(trainer, steps, metrics) if metrics and is_buffered else None
-        self._original: Any = super(type(trainer).__mro__[1], trainer)
+        self._original: Any = without_mixin(trainer)
         self._main_input = getattr(trainer.model, "main_input_name", "input_ids")
-        self._is_correctable = mean_loss.is_correctable(trainer, type(trainer).__bases__[1])
+        self._is_correctable = mean_loss.is_correctable(trainer, original_class(trainer))
         self._multiplier_warning = mean_loss.multiplier_warning(trainer)
         self._ignores_count = False
         """Whether the model has returned a mean loss regardless of `num_items_in_batch`."""
-        self._has_custom_step = any(is_user_class(c) and "training_step" in vars(c) for c in type(trainer).__mro__[2:])
+        classes = original_class(trainer).__mro__
+        self._has_custom_step = any(is_user_class(cls) and "training_step" in vars(cls) for cls in classes)
         self._gradients = list[tuple[int, int]]()
         # A generation batch is that of all ranks, so its trainer must scale losses as one process that has them all.
         self._world_size = 1 if generates_completions(trainer) else launch_context.ddp_ranks or 1
@@ -366,7 +368,7 @@ class MicrobatchRunner:
         if launch_context.is_semi_sync:
             self._steps.require(epoch, indices)
         batch, record = read(own)
-        if type(self._trainer).__bases__[1].get_batch_samples.__module__.startswith("transformers."):
+        if original_class(self._trainer).get_batch_samples.__module__.startswith("transformers."):
             items = self._items_of([batch])
             if items is None or self._ignores_count:
                 return batch, record, items

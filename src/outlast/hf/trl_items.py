@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.api.integrations.mixins import original_class
 from outlast.api.integrations.subclasses import is_user_class
 from outlast.api.step import Step
 from outlast.data.batch_contents import copy_batch
@@ -61,7 +62,7 @@ class GenerationItems:
                 replace = lambda: (model.disable_input_require_grads(), enable())  # noqa: E731
                 stack.enter_context(replaced(model, "enable_input_require_grads", replace))
             for name in (name for name in self._names if getattr(t, name, None)):
-                classes = (c for c in type(t).__mro__[2:] if name in vars(c) and not is_user_class(c))
+                classes = (c for c in original_class(t).__mro__ if name in vars(c) and not is_user_class(c))
                 owner = t if self._covers_overrides else next(classes, t)
                 stack.enter_context(replaced(owner, name, self._divided(step, getattr(owner, name))))
             yield
