@@ -8,6 +8,7 @@ Every group runs Lightning's loop for every batch, so hooks run in Lightning's o
   effects and undoes them. After the exchange, each closure replays its batch's effects.
 
 In a sequential step only the first batch is a microbatch. Every group computes the others as Lightning does.
+Only then may `training_step` write to weights: the microbatch's writes are undone, and repeated in the update.
 
 With `--data-parallel`, each loss is scaled as on one of DDP's ranks, and the sum of the ranks' shares is averaged.
 """
@@ -32,18 +33,19 @@ from outlast.lightning.attributes import UserAttributes, batch_changes, describe
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
 from outlast.lightning.batch_reader import BatchReader
-from outlast.lightning.batch_sharing import BatchSharingPolicy
+from outlast.lightning.batch_sharing import TRIAL_STEPS, BatchSharingPolicy
 from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.shared_clock import SharedClock
-from outlast.lightning.weight_changes import Weights
+from outlast.lightning.weight_changes import Weights, recording_writes, writable_parameters
 from outlast.state.tracking.snapshot import Snapshot
 from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 
 Gradients = list[tuple[Tensor, Tensor]]
+WRITTEN_WEIGHTS = "a weight that training_step writes"
 
 
 class StateReplaced(Exception):
@@ -267,12 +269,38 @@ class Window:
         elif self._is_watching:
             self._context.sharing.note_independent()
 
+    # Writes to weights -------------------------------------------------------------------------------
+
+    def _recording_writes(self) -> AbstractContextManager[dict[Tensor, Tensor]]:
+        """Return the context manager for a microbatch that undoes its writes to parameters, if it may make any.
+
+        A run looks for such writes in its first steps. A teacher that starts as a copy first changes in the second.
+        """
+        is_in_order = self._shared == 1 and self._trainer.world_size == 1 and not self.span.leased
+        is_known = self._context.sharing.writes_weights
+        if not is_in_order or self._has_zero_grad_hook or not (is_known or self._step <= TRIAL_STEPS):
+            return nullcontext({})
+        optimized = [p for o in self._trainer.optimizers for group in o.param_groups for p in group["params"]]
+        trained, others = writable_parameters(self._trainer.lightning_module, [p for p in optimized if p.requires_grad])
+        # Once the optimizer has its state, a copy of the trained weights would raise the peak memory.
+        return recording_writes([*trained, *others] if is_known or self._step == 1 else others, is_known)
+
+    def _note_written_weights(self) -> None:
+        self._context.sharing.writes_weights = True
+        if self.num_shares > 1:
+            self._context.run.notify(
+                f"warning: training_step writes to weights, which it does once for each of {self.num_shares} ranks' "
+                "batches here, and once in all under DDP: move that code to on_before_optimizer_step"
+            )
+
     # Dependencies between batches --------------------------------------------------------------------
 
     def _find_dependency(self, is_edited: bool) -> str:
         """Return why the step's batches can't be computed independently, or an empty string if they can."""
         if is_edited:
             return "on_train_batch_start changes the batch"
+        if self._context.sharing.writes_weights:
+            return "training_step writes to weights"
         name = self._changed_weights or self._context.buffers.written
         for path, action, value in batch_changes(self._start):
             if not name and path[0] == "module" and action != "append":
@@ -386,7 +414,7 @@ class Window:
         kwargs = trainer.fit_loop.epoch_loop._build_kwargs(OrderedDict(), batch, self.span.indices[i])
         reseed(trainer, self.span.first_number + i)
         written: dict[str, Any] = {}
-        with buffers.recording(written):
+        with buffers.recording(written), self._recording_writes() as weights:
             with effects.record(batch, is_first=i == 0) as forward:
                 result = self._optimization._training_step(kwargs)
             extra = result.extra if self._context.has_batch_hooks else {}
@@ -396,6 +424,10 @@ class Window:
                 if backward and backward_fn and result.closure_loss is not None:
                     backward_fn(result.closure_loss)
         forward.buffers = written
+        if weights:
+            forward.obstacle = WRITTEN_WEIGHTS
+            if has_hook(trainer, "on_before_backward", "backward", "on_after_backward"):  # one may have written them
+                backward_recording.obstacle = WRITTEN_WEIGHTS
         return result.loss, {"forward": forward, "backward": backward_recording}
 
     @contextmanager
@@ -456,7 +488,11 @@ class LocalWindow(Window):
         backward_fn = (
             closure._backward_fn if microbatch is None or is_exposed else self._folded(closure._backward_fn, microbatch)
         )
-        with self._context.buffers.recording(written), replaced(closure, "_backward_fn", backward_fn):
+        with (
+            self._context.buffers.recording(written),
+            self._recording_writes() as weights,
+            replaced(closure, "_backward_fn", backward_fn),
+        ):
             result = run()
         if microbatch is None:
             gradients = self._take_gradients()
@@ -471,6 +507,10 @@ class LocalWindow(Window):
         elif written:  # end the microbatch before the buffers change
             self._microbatches = chain([next(self._microbatches)], self._microbatches)
         self._context.buffers.apply(written)
+        if weights:
+            self._note_written_weights()
+        for p, value in weights.items():
+            p.data.copy_(value)
         return result
 
     def _next_microbatch(self, i: int) -> Microbatch:

@@ -17,6 +17,9 @@ class BatchSharingPolicy(DeferredState):
     Args:
         trainer: Lightning's trainer, whose `should_stop` flag is stored here as well.
         sequential: True or False to force the mode; None to decide from the batches' effects.
+
+    Attributes:
+        writes_weights: Whether `training_step` has been seen to write to a parameter, as it does to update a teacher.
     """
 
     _outlast_label = "Sharing"
@@ -24,6 +27,7 @@ class BatchSharingPolicy(DeferredState):
     def __init__(self, trainer: Any, sequential: bool | None) -> None:
         self._trainer, self._forced = trainer, sequential
         self._remaining = self._trial_steps = TRIAL_STEPS
+        self.writes_weights = False
         super().__init__()
 
     @property
@@ -55,9 +59,11 @@ class BatchSharingPolicy(DeferredState):
             "sequential steps": self._remaining,
             "trial steps": self._trial_steps,
             "should_stop": bool(self._trainer.should_stop),
+            **({"writes weights": True} if self.writes_weights else {}),  # other runs keep their digests
         }
 
     def write(self, values: Mapping[str, Any]) -> None:
         """Restore the sequential step counters, and `should_stop` if `min_epochs` or `min_steps` still defers it."""
         self._remaining, self._trial_steps = values["sequential steps"], values["trial steps"]
+        self.writes_weights = values.get("writes weights", False)
         self._trainer.should_stop = values["should_stop"] and not self._trainer.fit_loop._can_stop_early

@@ -12,6 +12,7 @@ from outlast.api.step import Microbatch, Step
 from outlast.config import remedies
 from outlast.errors import UserError
 from outlast.lightning.accumulation_window import (
+    WRITTEN_WEIGHTS,
     Gradients,
     Span,
     StateReplaced,
@@ -85,6 +86,8 @@ class ReplicatedWindow(Window):
                 loss, _ = self._speculate(i, self._context.attributes.snapshot(), backward=False)
                 self._check_loss(i, loss, recorded, "a global variable or an attribute that an earlier batch changes")
         forward, backward = recorded["forward"], recorded["backward"]
+        if forward["obstacle"] == WRITTEN_WEIGHTS:
+            self._note_written_weights()
         in_backward = effects.obstacle(backward, self._start)
         obstacle = effects.obstacle(forward, self._start) or in_backward
         if obstacle:

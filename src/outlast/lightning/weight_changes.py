@@ -1,4 +1,4 @@
-"""Cheap detection of changes that hooks make to a module's parameters and buffers."""
+"""Detection and isolation of the changes that hooks and `training_step` make to a module's weights."""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -7,7 +7,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.state.tracking.snapshot import is_equal_array
+
 _SAMPLES = 16
+_SPARE_BYTES = 256 << 20
+
+
+def is_dense(tensor: Tensor) -> bool:
+    """Return whether a tensor has ordinary memory that can be read and copied."""
+    is_strided = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return is_strided and not (tensor.is_nested or tensor.is_meta or tensor.is_quantized)
 
 
 def tensor_signature(tensor: Tensor) -> tuple[Any, ...] | None:
@@ -15,9 +24,7 @@ def tensor_signature(tensor: Tensor) -> tuple[Any, ...] | None:
 
     Writes through `.data` don't increment the version counter, so a few elements are part of the signature.
     """
-    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout is not torch.strided:
-        return None
-    if tensor.is_nested or tensor.is_meta or tensor.is_quantized:
+    if not is_dense(tensor):
         return None
     data = tensor.detach()
     flat = data.view(-1) if data.is_contiguous() else data[(0,) * (data.dim() - 1)]
@@ -72,9 +79,51 @@ class StagedWeights:
         finally:
             self._swap()
 
+    def discard(self) -> None:
+        """Point the weights at their original storage again, which has none of the changes."""
+        self._swap()
+        self._other = {}
+
     def commit(self) -> None:
         """Write the hook-modified copies of the weights back into their original storage."""
         with torch.no_grad():
             for tensor, original in self._other.items():
                 tensor.data = original.copy_(tensor.data)
         self._other = {}
+
+
+def writable_parameters(module: nn.Module, trained: Collection[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the parameters to which `training_step` may write: those in `trained`, and the others.
+
+    A teacher is about as large as its student. If the others are much larger, as under LoRA, none of them is returned.
+    """
+    ids, dense = set(map(id, trained)), [p for p in module.parameters() if is_dense(p)]
+    students, others = [p for p in dense if id(p) in ids], [p for p in dense if id(p) not in ids]
+    may_be_teacher = sum(p.nbytes for p in others) <= 2 * sum(p.nbytes for p in students) + _SPARE_BYTES
+    return students, others if may_be_teacher else []
+
+
+@contextmanager
+def recording_writes(parameters: Collection[Tensor], are_expected: bool) -> Iterator[dict[Tensor, Tensor]]:
+    """Context manager that leaves some parameters as they were, and gives a dictionary that receives their new values.
+
+    Args:
+        parameters: The parameters.
+        are_expected: Whether the block is known to write to some. It then gets copies, so that peers still fetch the
+            committed values, and all count as written. Otherwise they are compared with copies in host memory.
+    """
+    writes: dict[Tensor, Tensor] = {}
+    if are_expected:
+        staged = StagedWeights(parameters)
+        try:
+            yield writes
+            writes |= {p: p.data for p in parameters}
+        finally:
+            staged.discard()
+        return
+    originals = [(p, p.data, p.data.to("cpu", copy=True)) for p in parameters]
+    yield writes
+    for p, memory, values in originals:
+        if not is_equal_array(p.data.cpu(), values):
+            writes[p] = p.data.clone()
+            p.data = memory.copy_(values)

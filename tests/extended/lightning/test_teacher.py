@@ -1,0 +1,33 @@
+"""`training_step` may write to weights, with the result that Lightning has alone."""
+
+import sys
+
+import pytest
+import torch
+from lightning_teacher import main
+from paths import PROGRAMS_DIR
+from runs import Shell
+
+from outlast.lightning import survive
+
+
+@pytest.mark.parametrize("check", [True, "buffers"])
+@pytest.mark.parametrize("normalizes", [False, True])
+@pytest.mark.parametrize("accumulated", [1, 2])
+def test_one_process_has_the_weights_of_lightning(tmp_path, monkeypatch, accumulated, normalizes, check):
+    monkeypatch.chdir(tmp_path)
+    if normalizes:
+        monkeypatch.setenv("NORMALIZES", "1")
+    torch.testing.assert_close(main(accumulated, lambda trainer: survive(trainer, check=check)), main(accumulated))
+
+
+def test_a_kill_changes_no_bit(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("NORMALIZES", "1")
+    launch = f"{sys.executable} -m outlast.cli launch {PROGRAMS_DIR / 'lightning_teacher.py'} --page=off --run-dir=run"
+    flags = "--data-parallel=1 --groups=2 --fault_tolerance.min_replica_size=2"
+    shell = Shell(tmp_path / "output", f"{launch} {flags} -- 2 weights.pt", tmp_path, {"NORMALIZES": "1"})
+    assert shell.end() == 0 and (tmp_path / "killed").exists(), shell.output()
+    weights = torch.load(tmp_path / "weights.pt")
+    torch.testing.assert_close(weights, main(2))
+    torch.testing.assert_close(weights, main(2, lambda trainer: survive(trainer, exact=False)), rtol=0, atol=0)
