@@ -4,8 +4,8 @@ import gc
 import itertools
 import json
 import os
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial, wraps
 from importlib import import_module
 from typing import Any
 
@@ -29,6 +29,7 @@ from outlast.data.sample_orders import SampleOrders
 from outlast.errors import EXIT_STOPPED
 from outlast.gradients.numerics.rng import RngState, generator_states, global_generators, seed_all
 from outlast.parallel.shards import local
+from outlast.state.checkpoint.serialization import all_subclasses
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.rank_env import RankEnv
@@ -42,7 +43,6 @@ def tie_randomness(epoch_samples: int) -> None:
     Args:
         epoch_samples: The number of samples to which every loader is shortened, if it isn't 0.
     """
-    iterate, length, start = BatchSampler.__iter__, BatchSampler.__len__, DataLoader.__iter__
     fetcher_class = import_module("torch.utils.data._utils.fetch")._MapDatasetFetcher  # only `--original` depends on it
     fetch, states = fetcher_class.fetch, dict[tuple[int, ...], RngState]()
 
@@ -59,27 +59,58 @@ def tie_randomness(epoch_samples: int) -> None:
         order = RandomSampler(sampler.dataset) if sampler.shuffle else range(len(sampler.dataset))
         return itertools.islice(order, sampler.rank, None, sampler.num_replicas)
 
-    def batches(sampler: BatchSampler) -> Iterator[list[int]]:
+    def batches(iterate: Callable[..., Any], sampler: Any) -> Iterator[list[int]]:
+        if not _batches_a_sampler(sampler):
+            return iterate(sampler)
         if isinstance(generator := getattr(sampler.sampler, "generator", None), torch.Generator):
             generator.manual_seed(0)
-        order = iterate(sampler)
+        order = seeded(0, iterate, sampler)
         return itertools.takewhile(bool, (seeded(i, next, order, None) for i in range(limit(sampler))))
+
+    def shortened_length(length: Callable[..., int], sampler: Any) -> int:
+        return min(length(sampler), limit(sampler)) if _batches_a_sampler(sampler) else length(sampler)
 
     def rewind(_: CustomLoop, *section: int) -> None:
         if min(section) >= 0:  # a microbatch, which may be computed again
             states.setdefault(section, RngState()).restore()
 
+    _wrap_in_subclasses(BatchSampler, {"__iter__": batches, "__len__": shortened_length})
+    _wrap_in_subclasses(DataLoader, {"__iter__": partial(seeded, 0)})
     for owner, name, function in (
-        (BatchSampler, "__iter__", batches),
-        (BatchSampler, "__len__", lambda sampler: min(length(sampler), limit(sampler))),
         (DistributedSampler, "__iter__", shard),
-        (DataLoader, "__iter__", lambda loader: seeded(0, start, loader)),
         (fetcher_class, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
         (SampleOrders, "_builtin_order", SampleOrders._sampled_order),
         (CustomLoop, "seed", rewind),
     ):
         setattr(owner, name, function)
     when_imported("outlast.lightning.hooks", lambda module: setattr(module, "seed_all", lambda _: None))
+
+
+def _batches_a_sampler(sampler: BatchSampler) -> bool:
+    """Return whether a batch sampler has PyTorch's attributes. Accelerate's, for one, wraps another batch sampler."""
+    return hasattr(sampler, "sampler") and isinstance(getattr(sampler, "batch_size", None), int)
+
+
+def _wrap_in_subclasses(base: Any, wrappers: Mapping[str, Callable[..., Any]]) -> None:
+    """Wrap methods in a class, and in each present or future subclass that overrides them, as torchdata's do.
+
+    Each wrapper is called with the original method and the instance.
+    """
+
+    def wrapped(wrapper: Callable[..., Any], method: Callable[..., Any]) -> Callable[..., Any]:
+        return wraps(method)(lambda instance: wrapper(method, instance))
+
+    def wrap_methods(cls: type) -> None:
+        for name in wrappers.keys() & vars(cls).keys():
+            setattr(cls, name, wrapped(wrappers[name], vars(cls)[name]))
+
+    def init_subclass(cls: type, **kwargs: Any) -> None:
+        super(base, cls).__init_subclass__(**kwargs)
+        wrap_methods(cls)
+
+    for cls in {base, *all_subclasses(base)}:
+        wrap_methods(cls)
+    base.__init_subclass__ = classmethod(init_subclass)
 
 
 def disable_dropout() -> None:
