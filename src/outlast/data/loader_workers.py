@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 from outlast.data.batch_loading import CPU, BatchRequest, pin_batch
 from outlast.errors import DataError
 from outlast.utils.background import run_into_future
+from outlast.utils.forking import without_fork_warning
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals, shield_loader_workers
 
@@ -255,7 +256,7 @@ def start_workers(loader: Any) -> Any:
     # Libraries may start threads in the child before it blocks signals. They inherit this thread's signal mask.
     is_forked = loader.multiprocessing_context.get_start_method() == "fork"
     try:
-        with CPU, block_stop_signals() if is_forked else nullcontext():
+        with CPU, without_fork_warning(), block_stop_signals() if is_forked else nullcontext():
             return iter(loader)
     except (TypeError, AttributeError, PicklingError) as e:
         raise DataError(

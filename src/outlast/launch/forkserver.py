@@ -42,6 +42,7 @@ from outlast.errors import EXIT_FAILED, EXIT_REFUSED, UserError, error_line
 from outlast.launch import ipc
 from outlast.launch.fork_safety import is_gpu_driver_initialized
 from outlast.launch.helper_process import module_command
+from outlast.utils import forking
 from outlast.utils.default_env import default_env_vars
 from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_parent
@@ -106,7 +107,7 @@ class ForkServer:
         sys.stdout.flush()
         sys.stderr.flush()
         try:
-            pid = os.fork()
+            pid = forking.fork()
         except OSError as e:
             ipc.send(self.sock, {"is": "failed", **identity, "why": f"fork failed: {e.strerror}"})
         else:

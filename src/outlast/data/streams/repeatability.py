@@ -18,6 +18,7 @@ from outlast.data.batch_contents import hash_batch
 from outlast.data.private_generators import reseed_unseeded
 from outlast.data.streams.worker import Stream, WorkerState, read_pass
 from outlast.gradients.numerics.rng import seed_all
+from outlast.utils import forking
 from outlast.utils.log import logger
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.signals import block_stop_signals
@@ -36,7 +37,7 @@ def start_check(stream: Stream, options: Mapping[str, Any]) -> threading.Thread 
         return None
     parent = os.getpid()
     with block_stop_signals():
-        if not (child := os.fork()):
+        if not (child := forking.fork()):
             _compare(stream, options, parent)
 
     def report() -> None:
@@ -55,7 +56,7 @@ def _compare(stream: Stream, options: Mapping[str, Any], parent: int) -> NoRetur
     try:
         _isolate(parent)
         (reading, writing), parent = os.pipe(), os.getpid()
-        if not (child := os.fork()):
+        if not (child := forking.fork()):
             die_with_parent(parent)
             os.write(writing, _first_hash(stream, options))
             os._exit(0)

@@ -30,6 +30,7 @@ from outlast.replication.lighthouse import hang_limits
 from outlast.replication.lighthouse.client import LighthouseClient, LighthouseError, UnknownCallError
 from outlast.replication.lighthouse.compilations import CompilationTracker
 from outlast.replication.lighthouse.messages import COMPILING
+from outlast.utils import forking
 from outlast.utils.background import run_with_timeout
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import ProcessHandle
@@ -101,7 +102,7 @@ class Heartbeat:
         self._wake = os.eventfd(0)
         trainer = os.getpid()
         with block_stop_signals():
-            self._pid = os.fork()
+            self._pid = forking.fork()
             if not self._pid:
                 try:
                     die_with_parent(trainer)

@@ -12,6 +12,7 @@ from typing import Any, NoReturn, TypeVar
 
 from outlast.launch.restart_policy import describe_exit
 from outlast.tools.healthcheck.results import WorkerFailure
+from outlast.utils import forking
 from outlast.utils.parent_death import die_with_parent
 from outlast.utils.process_handle import ProcessHandle
 from outlast.utils.signals import block_stop_signals
@@ -69,7 +70,7 @@ def _start(job: Callable[[], Any]) -> _Process:
     pipe: tuple[Any, Any] = Pipe(duplex=False)  # the connection type depends on the platform
     connection, child_end = pipe
     parent = os.getpid()
-    pid = os.fork()
+    pid = forking.fork()
     if not pid:
         _run_child(job, child_end, parent)
     child_end.close()  # otherwise the next child would inherit it

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Sequence
 from pathlib import Path
 
+from outlast.utils import forking
 from outlast.utils.log import STDERR, logger
 
 SYSTEM_DIRS = ("/dev", "/proc")
@@ -52,7 +53,7 @@ def restrict_writes(directories: Sequence[str]) -> bool:
 def isolate_network() -> bool:
     """Let this single-threaded process and its descendants reach only each other. Return False if the kernel can't."""
     os.environ |= _OFFLINE
-    if not (trial := os.fork()):  # AppArmor lets it fail halfway, which can't be undone
+    if not (trial := forking.fork()):  # AppArmor lets it fail halfway, which can't be undone
         try:
             _unshare_network()
             os._exit(0)
