@@ -8,7 +8,7 @@ import dataclasses
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 from enum import Enum
 from pathlib import PosixPath
 from typing import Any, NamedTuple
@@ -21,13 +21,17 @@ from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_byt
 from outlast.parallel.devices import decode_device, encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import dtype_named, find_class
+from outlast.state.text_types import TEXT_PARSERS, TEXT_TYPES
+from outlast.utils.user_sources import is_user_module
 
 MAX_INLINE_ELEMENTS = 256
 _COLLECTIONS: dict[str, Any] = {
     kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size, dict, OrderedDict, Counter)
 }
 FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, dict, set, int, float)}
-_PARSERS = {"path": PosixPath, "complex": complex, "dtype": dtype_named, "datetime": datetime.fromisoformat}
+_PARSERS = {"path": PosixPath, "complex": complex, "dtype": dtype_named, **TEXT_PARSERS}
+_IMMUTABLE_BASES = (str, int, float, bytes, tuple, frozenset)
+_MUTABLE_BASES = (list, set, deque, dict, OrderedDict, Counter, defaultdict)
 
 
 class UnsupportedValue(Exception):
@@ -107,13 +111,13 @@ def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
         return ["deque", value.maxlen], parts
     if kind is defaultdict and value.default_factory in FACTORIES.values():
         return ["defaultdict", value.default_factory.__name__], parts
-    if kind is bytes:
-        return ["bytes", base64.b64encode(value).decode()], ()
+    if kind in (bytes, bytearray):
+        return [kind.__name__, base64.b64encode(value).decode()], ()
     if kind is timedelta:
         return ["timedelta"], (value.days, value.seconds, value.microseconds)
     if kind is range:
         return ["range"], (value.start, value.stop, value.step)
-    if kind in (PosixPath, complex, torch.dtype, datetime):
+    if kind in (PosixPath, complex, torch.dtype, *TEXT_TYPES):
         return ["path" if kind is PosixPath else kind.__name__, str(value)], ()
     if _is_record(kind) and not issubclass(kind, dict):
         head = ["class", kind.__module__, kind.__qualname__]
@@ -121,7 +125,52 @@ def split(value: Any, items: Any) -> tuple[list[Any], Iterable[Any]]:
             return head, [value.value] if issubclass(kind, Enum) else parts
         if hasattr(value, "__dict__"):
             return head, [vars(value)]
+    if base := _built_in_base(kind):
+        return ["derived", kind.__module__, kind.__qualname__], [_as_base(value, items, base), _attributes(value)]
     raise UnsupportedValue(kind.__name__)
+
+
+def _built_in_base(kind: type) -> Any:
+    """Return the built-in type from which one of the user's classes derives, or None if that isn't all of its state."""
+    if not is_user_module(kind.__module__) or any(vars(cls).get("__slots__") for cls in kind.__mro__):
+        return None
+    return next((cls for cls in kind.__mro__ if cls in (*_IMMUTABLE_BASES, *_MUTABLE_BASES)), None)
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    attributes = getattr(value, "__dict__", {})
+    if attributes is value:
+        raise UnsupportedValue(type(value).__name__)
+    return attributes
+
+
+def _as_base(value: Any, items: Any, base: Any) -> Any:
+    """Return the contents of an instance of a subclass as an instance of its built-in base."""
+    if base in (str, int, float, bytes):
+        return base.__getnewargs__(value)[0]  # unlike `str(value)`, it calls no override
+    if base is deque:
+        return deque(items, value.maxlen)
+    if base is defaultdict:
+        return defaultdict(value.default_factory, items)
+    return base(dict(items.items()) if issubclass(base, dict) else items)
+
+
+def _from_base(kind: type, contents: Any, attributes: dict[str, Any]) -> Any:
+    """Return an instance of a subclass with the contents that `_as_base` gave, without calling its own methods."""
+    base: Any = type(contents)
+    value = base.__new__(kind, contents) if base in _IMMUTABLE_BASES else base.__new__(kind)
+    if base is deque:
+        deque.__init__(value, contents, contents.maxlen)
+    elif base is defaultdict:
+        defaultdict.__init__(value, contents.default_factory, contents)
+    elif base is OrderedDict:
+        for key, item in contents.items():
+            OrderedDict.__setitem__(value, key, item)
+    elif base in _MUTABLE_BASES:
+        (dict if base is Counter else base).__init__(value, contents)
+    if attributes:
+        vars(value).update(attributes)
+    return value
 
 
 def _is_record(kind: type) -> bool:
@@ -160,11 +209,15 @@ def assemble(head: Sequence[Any], items: list[Any]) -> Any:
             return deque(items, maxlen)
         case ["defaultdict", factory]:
             return defaultdict(FACTORIES[factory], pairs)
-        case ["bytes", text]:
-            return base64.b64decode(text)
+        case ["bytes" | "bytearray" as name, text]:
+            return (bytes if name == "bytes" else bytearray)(base64.b64decode(text))
         case ["range" | "timedelta" as name]:
             return (range if name == "range" else timedelta)(*items)
-        case ["path" | "complex" | "dtype" | "datetime" as name, text]:
+        case ["derived", module, name]:
+            contents, attributes = items
+            kind = find_class(f"{module}:{name}", type(contents), lambda cls: _built_in_base(cls) is type(contents))
+            return _from_base(kind, contents, attributes)
+        case [name, text] if name in _PARSERS:
             return _PARSERS[name](text)
         case ["class", module, name]:
             kind = find_class(f"{module}:{name}", object, _is_record)

@@ -52,6 +52,14 @@ class Codec:
     def encode(self, value):
         self.helper = self.helper or Bounds()
         return self.cache.setdefault(str(value), value)
+
+class Scorer:
+    _name, _calls = None, 0
+    def score(self, value):
+        self._calls += 1
+        if self._name is None:
+            self._name, self._function = "double", lambda value: 2 * value
+        return self._function(value)
 """
 RESTORED = {
     "variables that the loop creates": {
@@ -194,6 +202,27 @@ RESTORED = {
         "image = PIL.Image.open(FOLDER / 'a.png')",
         "update": "assert image.getpixel((0, 0)) == 7",
     },
+    "a library's object that sets a name and a function together": {
+        "setup": "import simulators; scorer = simulators.Scorer()",
+        "update": "scorer.score(1)",
+        "result": "scorer._calls, scorer.score(2)",
+    },
+    "shared values and ctypes objects": {
+        "setup": "import ctypes, multiprocessing\n"
+        "level, counts, raw = multiprocessing.Value('d', 0.0), multiprocessing.Array('i', 3), ctypes.c_long()",
+        "microbatch": "loss = loss * (1 + level.value)",
+        "update": "counts[step % 3] += 1; raw.value += step",
+        "tail": "level.value += 0.5",
+        "result": "level.value, counts[:], raw.value",
+    },
+    "fractions, decimals and subclasses of built-in types": {
+        "setup": "import decimal, fractions; share, price, values = fractions.Fraction(0), decimal.Decimal(0), []\n"
+        "bases = {str: 'a', float: 0.5, int: 1, tuple: 'ab', collections.deque: 'ab', collections.Counter: 'aab'}\n"
+        "kinds = {type(f'Own{base.__name__}', (base,), {}): value for base, value in bases.items()}",
+        "update": "share += fractions.Fraction(1, 3); price += decimal.Decimal('0.1')",
+        "tail": "values += [kind(value) for kind, value in kinds.items() if epoch == 0]",
+        "result": "share, price, [(type(value).__name__, value) for value in values]",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"
@@ -203,6 +232,10 @@ RESTORED = {
 }
 
 NAMED = {
+    "a large ctypes array": {
+        "setup": "import ctypes; value = (ctypes.c_double * 200_000)()",
+        "update": "value[step] = 1",
+    },
     "a default dictionary with a new lambda": {
         "setup": "value = None",
         "update": "value = value or collections.defaultdict(lambda: 0); value[0] += 1",
@@ -248,6 +281,33 @@ def test_a_run_that_is_resumed_repeatedly_ends_as_an_undisturbed_one(tmp_path, c
         capsys.readouterr().out,
     )
     assert train(tmp_path / "resumed", RESTORED[name]) == expected, "a finished run restores its last values"
+
+
+def test_the_list_of_saved_values_omits_the_private_attributes_of_a_library(tmp_path, capsys):
+    lines = {"setup": "import simulators; scorer, total = simulators.Scorer(), 0", "update": "total += scorer.score(1)"}
+    train_until(tmp_path, lines, 4)
+    assert "also saving what training has changed: total." in capsys.readouterr().out
+
+
+QUEUE = """dataset.at = 0
+def take(self, index):
+    self.at += 1
+    return self.x[{}]
+Rows.__getitem__ = take"""
+
+
+def test_a_dataset_that_keeps_its_position_is_rejected_with_the_attribute(tmp_path, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        train(tmp_path, {"setup": QUEUE.format("self.at % 8")})
+    error = capsys.readouterr().err
+    assert "reading changes dataset.at" in error and "check" not in error
+
+
+def test_an_unchecked_run_gets_a_warning_for_such_a_dataset_but_not_for_a_counter(tmp_path, capsys):
+    train(tmp_path / "counter", {"setup": QUEUE.format("index")})
+    assert "reading changes" not in capsys.readouterr().out
+    train(tmp_path / "position", {"setup": QUEUE.format("self.at % 8")}, check=False)
+    assert "warning: the dataset gives other samples each time" in capsys.readouterr().out
 
 
 DERIVED = """reference = copy.deepcopy(model).to(torch.bfloat16).requires_grad_(False)
@@ -312,7 +372,7 @@ def test_a_pool_of_earlier_samples_is_named_when_it_makes_a_resumed_microbatch_i
     train_until(tmp_path, lines, 6)
     with pytest.raises(SystemExit):
         train(tmp_path, lines)
-    assert "it changes pool, which belongs outside the microbatch loop" in capsys.readouterr().err
+    assert "it changes pool, which belongs in the update" in capsys.readouterr().err
 
 
 def test_checks_add_nothing_to_gradients_that_a_script_collects_on_its_parameters(tmp_path):

@@ -2,20 +2,24 @@
 
 import base64
 import json
+import math
 import zlib
 from collections import deque
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import torch
+
+from outlast.state import value_encoding
 
 _SCALARS = (bool, int, float, str, type(None))
 _COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
 
 
 def encode_state(state: Any) -> bytes:
-    """Return nested containers of numbers, strings, bytes, tensors and arrays as compressed JSON.
+    """Return nested containers of plain values, tensors and arrays as compressed JSON.
 
     Raises:
         TypeError: The state has a value of another type.
@@ -28,9 +32,21 @@ def decode_state(encoded: bytes) -> Any:
     return json.loads(zlib.decompress(encoded), object_hook=_decode)
 
 
+def _has_own_format(value: Any) -> bool:
+    """Return whether this module's own format, which stored positions have, gives a value back as the same type."""
+    if isinstance(value, torch.Tensor):
+        return value.dtype is not torch.bfloat16  # NumPy has no such type
+    return type(value) in (list, dict, deque, bytes, *_COLLECTIONS.values()) or isinstance(
+        value, np.ndarray | np.generic
+    )
+
+
 def _encode(value: Any) -> Any:
     if type(value) in _SCALARS:
         return value
+    if not _has_own_format(value):
+        with suppress(value_encoding.UnsupportedValue):  # a library's list or mapping is stored as a plain one
+            return {"value": value_encoding.encode(value, max_inline_elements=math.inf).text}
     if isinstance(value, list):
         return [item if type(item) in _SCALARS else _encode(item) for item in value]
     if isinstance(value, Mapping):
@@ -52,6 +68,8 @@ def _encode(value: Any) -> Any:
 def _decode(node: dict[str, Any]) -> Any:
     ((kind, content),) = node.items()
     match kind:
+        case "value":
+            return value_encoding.decode([content, ()])
         case "dict":
             return dict(content)
         case "deque":

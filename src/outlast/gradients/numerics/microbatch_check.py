@@ -62,13 +62,15 @@ def combine_hashes(parts: Sequence[object]) -> int:
 def impure_error(number: int, first: tuple[float, int, int], second: tuple[float, int, int], changed: str) -> UserError:
     """Build the error for a microbatch whose loss, weight or gradient hash varies. It changes the names `changed`."""
     what = "loss" if repr(first[:2]) != repr(second[:2]) else "gradient"
-    suspects = (
-        f"it changes {changed}, which belongs outside the microbatch loop"
-        if changed
-        else "look for a data iterator or a private RNG in the microbatch loop"
-    )
+    if changed:
+        advice = f"it changes {changed}, which belongs in the update"
+    else:
+        advice = (
+            "look for a data iterator, a dataset that keeps its position, or a private RNG. Only if the difference "
+            f"comes from outside the program, as from a server, pass {remedies.option('check', False)}"
+        )
     return UserError(
         f"microbatch {number} was computed twice, as a check, and gave a different {what} the second time "
         f"(losses: {first[0]!r}, {second[0]!r}): expected a pure function of microbatch.number and the weights; "
-        f"{suspects}. If the program isn't meant to be reproducible, pass {remedies.option('check', False)}"
+        f"{advice}"
     )

@@ -11,6 +11,7 @@ import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import timedelta
 from enum import Enum
 from pathlib import Path, PurePath
 from typing import Any
@@ -23,6 +24,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from outlast.errors import DataError, UserError
 from outlast.parallel.shards import local
 from outlast.state.checkpoint.encoding_cache import BLOCK, SCALARS, EncodingCache
+from outlast.state.text_types import TEXT_PARSERS, TEXT_TYPES
 
 _COLLECTIONS = (list, tuple, set, frozenset, dict, OrderedDict, Counter, deque, bytes, bytearray)
 _BUILTINS: dict[str, Any] = {kind.__name__: kind for kind in (bool, int, float, str, *_COLLECTIONS)}
@@ -261,6 +263,10 @@ class _Encoder:
                 return {"range": [value.start, value.stop, value.step]}
             case PurePath():
                 return {"path": str(value)}
+            case timedelta():
+                return {"timedelta": [value.days, value.seconds, value.microseconds]}
+            case _ if type(value) in TEXT_TYPES:
+                return {"text": str(value), "type": type(value).__name__}
             case torch.dtype():
                 return {"torch.dtype": str(value)}
             case torch.device():
@@ -378,6 +384,10 @@ class _Decoder:
                 return range(*bounds)
             case {"path": path}:
                 return Path(path)
+            case {"timedelta": parts}:
+                return timedelta(*parts)
+            case {"text": text, "type": kind}:
+                return TEXT_PARSERS[kind](text)
             case {"torch.dtype": name}:
                 return dtype_named(name)
             case {"device": kind, "index": index}:

@@ -1,6 +1,7 @@
 """Which objects are inspected, and how their members are read and written. Reading never calls user code."""
 
 import argparse
+import ctypes
 import dataclasses
 import datetime
 import functools
@@ -8,6 +9,7 @@ import gc
 import io
 import logging
 import random
+import re
 import socket
 import sys
 import threading
@@ -30,13 +32,14 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from outlast.data.indexed_loader import Batches
 from outlast.gradients.numerics.rng import GENERATORS, load_generator_states
 from outlast.state.checkpoint.encoding_cache import SCALARS
+from outlast.state.text_types import TEXT_TYPES
 from outlast.utils.module_wrappers import unwrap
 from outlast.utils.user_sources import is_user_module
 
 MISSING: Any = object()
 
 _SCALARS = (type(None), int, float, complex, str, bytes, np.generic, Enum)
-_VALUES = (*_SCALARS, range, frozenset, PurePath, torch.dtype, torch.device, datetime.datetime, datetime.timedelta)
+_VALUES = (*_SCALARS, range, frozenset, PurePath, torch.dtype, torch.device, datetime.timedelta, *TEXT_TYPES)
 _HANDLES = (io.IOBase, socket.socket, threading.Thread, type(threading.Lock()), type(threading.RLock()))
 _RESOURCES = (*_HANDLES, BaseProcess, logging.Filterer, random.SystemRandom, np.memmap, torch.Stream, torch.Event)
 _OWNERS = (nn.Module, Optimizer, Dataset, Sampler, DataLoader, Batches, types.CellType)
@@ -47,6 +50,9 @@ _OPAQUE_PACKAGES = (
     *("lightning.fabric.loggers.", "matplotlib.", "wandb."),
 )
 """Packages that are known to run a process or to draw and log, whose objects don't all show that by what they hold."""
+_C_DATA = (ctypes._SimpleCData, ctypes.Array, ctypes.Structure)
+MAX_C_DATA_BYTES = 1 << 20
+"""The size of the largest ctypes object that is stored. Changes to a larger one are only named."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
 
 
@@ -118,6 +124,8 @@ class Scope:
             return Kind.OPAQUE
         if kind:
             return Kind.VARIABLES if cls is dict and "__builtins__" in value else kind
+        if (memory := c_memory(value)) is not None:
+            return Kind.OBJECT if memory.nbytes <= MAX_C_DATA_BYTES else Kind.OPAQUE
         if issubclass(cls, _CODE):
             module = attributes(value).get("__name__") if issubclass(cls, types.ModuleType) else value.__module__
             return Kind.OBJECT if self.follows_code and self.is_users(module) else Kind.OPAQUE
@@ -162,6 +170,8 @@ class Scope:
             found = dict(vars(value) if kind is Kind.OBJECT else value)
             found = {name: v for name, v in found.items() if not str(name).endswith("__") or callable(v)}
             return found | {"__bases__": value.__bases__} if kind is Kind.OBJECT else found
+        if (memory := c_memory(value)) is not None:
+            return {"value": bytes(memory)}
         if cls is Batches:
             return {"_loader": value._loader}
         if issubclass(cls, types.ModuleType):
@@ -227,6 +237,20 @@ def is_native_or_process(value: Any) -> bool:
     return is_native or issubclass(cls, BaseProcess)
 
 
+def c_memory(value: Any) -> memoryview | None:
+    """Return the bytes of a ctypes object, or of a `multiprocessing.Value` or `Array`, unless it holds a pointer."""
+    cls = type(value)
+    if cls.__module__ == "multiprocessing.sharedctypes" and "_obj" in attributes(value):
+        value = value.get_obj()
+    if not issubclass(type(value), _C_DATA) or not ctypes.sizeof(value):
+        return None
+    codes = re.sub(r":[^:]*:", "", memoryview(value).format)  # the codes of `struct`, without the names of fields
+    is_described = codes != "B"  # as a union and a packed structure are not
+    if not is_described or re.search(r"[PzZOX&]", codes):
+        return None
+    return memoryview((ctypes.c_ubyte * ctypes.sizeof(value)).from_buffer(value)).cast("B")
+
+
 def is_table(value: Any) -> bool:
     """Return whether an object is a data frame or a series of pandas."""
     return issubclass(type(value), getattr(sys.modules.get("pandas.core.generic"), "NDFrame", ()))
@@ -273,7 +297,9 @@ def assign(owner: Any, key: Any, value: Any) -> None:
     is_registered = isinstance(owner, nn.Module) and (
         isinstance(value, nn.Module | nn.Parameter) or key in owner._modules | owner._buffers | owner._parameters
     )
-    if isinstance(owner, dict | list | deque):
+    if (memory := c_memory(owner)) is not None:
+        memory[:] = value
+    elif isinstance(owner, dict | list | deque):
         if value is not MISSING:
             owner[key] = value
         elif key in owner:

@@ -1,6 +1,7 @@
 """The tracked objects of a program: where the search for them starts, what has changed, and how to change it back."""
 
 import dataclasses
+import sys
 import types
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -179,6 +180,18 @@ class TrackedProgram:
         owner = next((o for o in reversed(change.entry.owners) if o.kind in (Kind.OBJECT, Kind.VARIABLES)), None)
         return owner if owner and self.scope.is_in_library(owner.value) else None
 
+    def is_library_internal(self, change: Change) -> bool:
+        """Return whether a change is in a private attribute of an object whose class an installed package defines."""
+        owners = change.entry.owners
+        members = zip(owners, change.path[1:], strict=False)
+        attributes = [(owner, key) for owner, key in members if owner.kind in (Kind.OBJECT, Kind.VARIABLES)]
+        if not attributes:
+            return False
+        owner, key = attributes[-1]
+        package = str(type(owner.value).__module__).partition(".")[0]
+        is_library = not (package in sys.stdlib_module_names or self.scope.is_users(type(owner.value).__module__))
+        return is_library and str(key).startswith("_")
+
     def library_handle(self, change: Change) -> Entry | None:
         """Return the `library_owner` of a change if it had a file or a lock when the loop began."""
         owner = self.library_owner(change)
@@ -211,7 +224,8 @@ class TrackedProgram:
     def _is_made_on_demand(self, change: Change, record: Record) -> bool:
         """Return whether a new process makes a value if it needs one: a library's cache or helper, or a derived one."""
         is_new = change.action == "set" and (change.old is None or change.old is MISSING)
-        is_helper = is_new and record.problem not in ("", ITERATOR) and bool(self.library_owner(change))
+        is_librarys = bool(self.library_owner(change)) or self.is_library_internal(change)
+        is_helper = is_new and record.problem not in ("", ITERATOR) and is_librarys
         return is_helper or self.is_cache(change) or change.entry in self.derived
 
     def apply(self, records: Sequence[Record], roots: Collection[str]) -> list[Record]:

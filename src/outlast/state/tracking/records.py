@@ -8,19 +8,16 @@ A value is a JSON scalar, or a list that begins with a tag. These tags are added
 
 - `initial`, `saved`, `detached`, `id`: an object that every process has, an alias of its memory, or its `id()`.
 - `new`, `same`: the first mention of a mutable object, and a later one.
-- `view`: a tensor or array in the memory of another.
-- `keep`, `clock`, `device`: something of which each process has its own.
-- `object`, `subclass`, `with factory`, `generator`, `weakref`, `leaf`, `array`, `int`: further types.
+- `keep`: something that can't be stored, of which each process has its own.
+
+`record_types` has the tags of further types.
 """
 
 import dataclasses
 import json
-import math
-import random
 import weakref
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -33,11 +30,13 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.errors import UserError
-from outlast.parallel.devices import decode_device, encode_device
+from outlast.parallel.devices import encode_device
 from outlast.state.checkpoint.encoding_cache import SCALARS
-from outlast.state.checkpoint.serialization import class_path, find_class, flatten, memory_of
-from outlast.state.tracking.objects import MISSING, Kind, LoopNumber, assign, attributes, fill, holds_resource
-from outlast.state.tracking.ownership import CLOCKS, ClockReadings
+from outlast.state.checkpoint.serialization import flatten, memory_of
+from outlast.state.tracking import record_types
+from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
+from outlast.state.tracking.ownership import ClockReadings
+from outlast.state.tracking.record_types import DECODERS, KEEP, SUBCLASSED, Place, is_blank, standard_base
 from outlast.state.tracking.snapshot import (
     Change,
     Entry,
@@ -61,8 +60,6 @@ from outlast.state.value_encoding import (
 MAX_VALUES = 1_000_000
 """The most values that are stored for one variable or attribute. A tensor counts as 20."""
 ITERATOR = "holds an iterator"
-_SUBCLASSED = (dict, OrderedDict, list, set, random.Random)
-_BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 
 class Record(NamedTuple):
@@ -108,21 +105,23 @@ class _References:
     """The objects that every process has: those of a snapshot, and those in `saved`, by name."""
 
     def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
-        self._snapshot, self._saved = snapshot, saved
+        self.snapshot, self._saved = snapshot, saved
         self._saved_names = {id(value): name for name, value in saved.items()}
 
     @cached_property
     def _classes(self) -> set[type]:
-        entries = self._snapshot.entries.values()
+        entries = self.snapshot.entries.values()
         return {type(entry.value) for entry in entries if entry.kind not in (Kind.OPAQUE, Kind.RESOURCE)}
 
-    def _can_create_subclass(self, cls: type) -> bool:
-        is_allowed = self._snapshot.scope.is_users(cls.__module__) or cls in self._classes
-        return is_allowed and cls is not (base := _standard_base(cls)) and base in _SUBCLASSED
+    def can_create_subclass(self, cls: type) -> bool:
+        """Return whether decoding may create an instance of a subclass of a standard collection or of `Random`."""
+        is_allowed = self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
+        return is_allowed and cls is not (base := standard_base(cls)) and base in SUBCLASSED
 
-    def _can_create(self, cls: type) -> bool:
+    def can_create(self, cls: type) -> bool:
+        """Return whether decoding may create an instance of a class from its attributes."""
         is_known = issubclass(cls, nn.Module | Dataset | Sampler | DataLoader) or dataclasses.is_dataclass(cls)
-        is_allowed = is_known or self._snapshot.scope.is_users(cls.__module__) or cls in self._classes
+        is_allowed = is_known or self.snapshot.scope.is_users(cls.__module__) or cls in self._classes
         return cls is SimpleNamespace or (is_allowed and cls.__new__ is object.__new__)
 
 
@@ -172,7 +171,7 @@ class RecordWriter(_References, Encoder):
             if value is MISSING:
                 plain = self._unsupported(entry.value, entry.kind)
             elif entry.kind is Kind.ARRAY:
-                plain = self._array(value.detach() if isinstance(value, Tensor) else value)
+                plain = self.encode_elements(value.detach() if isinstance(value, Tensor) else value)
             elif action == "append":  # a restarted script may have loaded a longer list from a file of its own
                 plain = self.encode((len(entry.contents), value))
             elif entry.kind is Kind.SEQUENCE:
@@ -203,16 +202,20 @@ class RecordWriter(_References, Encoder):
 
     def _is_resource(self, value: Any, depth: int = 2) -> bool:
         """Return whether a value belongs to the process, or is a collection of such values."""
-        if (kind := self._snapshot.scope.kind_of(value)) in (Kind.SEQUENCE, Kind.SET, Kind.DICT) and depth:
-            parts = dict.values(value) if kind is Kind.DICT else self._snapshot.view(value).contents or ()
+        if (kind := self.snapshot.scope.kind_of(value)) in (Kind.SEQUENCE, Kind.SET, Kind.DICT) and depth:
+            parts = dict.values(value) if kind is Kind.DICT else self.snapshot.view(value).contents or ()
             return all(part is None or self._is_resource(part, depth - 1) for part in parts)
-        is_new_handle = self._snapshot.scope.is_in_library(value) and not self._can_create(type(value))
+        is_new_handle = self.snapshot.scope.is_in_library(value) and not self.can_create(type(value))
         return kind is Kind.RESOURCE or is_own_iterator(value) or (is_new_handle and holds_resource(value))
 
     def _member(self, name: str, value: Any, initial: Any = None) -> Any:
         if self._is_history or not (reading := self._clocks.describe(name, value, initial)):
             return self.encode(value)
-        return ["clock", *reading, Encoder.encode(self, value) if type(value) is datetime else 0.0]
+        return record_types.encode_clock(self, value, *reading)
+
+    def encode_attribute(self, name: str, value: Any) -> Any:
+        """Return an attribute of a new object as JSON."""
+        return self._member(f"{self._name}.{name}", value)
 
     def encode(self, value: Any) -> Any:
         """Return a value as JSON. A part that can't be stored is marked, so that the loading process keeps its own."""
@@ -220,12 +223,12 @@ class RecordWriter(_References, Encoder):
             return ["id", self._saved_names[value]] if type(value) is int and value in self._saved_names else value
         if (name := self._saved_names.get(id(value))) and not isinstance(value, nn.Module):
             return ["saved", name]
-        if (known := self._snapshot.entries.get(id(value))) and type(value) is not tuple:
+        if (known := self.snapshot.entries.get(id(value))) and type(value) is not tuple:
             return ["initial", [self.encode(owner.key) for owner in known.owners]]
         if seen := self._seen.get(id(value)) or self._earlier.get(id(value)):
             self._problems |= seen[2]
             return seen[1]
-        kind = self._snapshot.scope.kind_of(value)
+        kind = self.snapshot.scope.kind_of(value)
         kind = Kind.RESOURCE if kind is Kind.OBJECT and self._is_resource(value) else kind
         outer, self._problems = self._problems, {}
         try:
@@ -238,7 +241,7 @@ class RecordWriter(_References, Encoder):
             return ["new", number, self._mutable(value, kind)]
         except (UnsupportedValue, UserError, TypeError, ValueError, NotImplementedError):
             self._seen[id(value)] = value, self._unsupported(value, kind), self._problems
-            return ["keep"]
+            return KEEP
         finally:
             outer |= self._problems
             self._problems = outer
@@ -246,17 +249,17 @@ class RecordWriter(_References, Encoder):
     def _unsupported(self, value: Any, kind: Kind) -> list[str]:
         kind = Kind.RESOURCE if is_own_iterator(value) else kind
         self._problems[kind] = ITERATOR if kind is Kind.ITERATOR else f"holds an object of type {type(value).__name__}"
-        return ["keep"]
+        return KEEP
 
     def _immutable(self, value: Any) -> Any:
         try:
             return Encoder.encode(self, value)
         except UnsupportedValue:
             if isinstance(value, torch.device):
-                return ["device", encode_device(value)]
+                return record_types.encode_torch_device(value)
             if not isinstance(value, int):
                 raise
-            return ["int", int(value)]  # such as a `Step`
+            return record_types.encode_int(value)
 
     def _mutable(self, value: Any, kind: Kind) -> Any:
         cls, then = type(value), self._at and self._at.entries.get(id(value))
@@ -264,59 +267,53 @@ class RecordWriter(_References, Encoder):
             is_aliased = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
             if is_aliased and (name := self._saved_memory.get(memory_of(value.detach()))):
                 return ["detached", name]
-            plain = self._view(value) or self._array(value if not then or then.contents is None else then.contents)
+            plain = self._view(value) or self.encode_elements(
+                value if not then or then.contents is None else then.contents
+            )
             is_leaf = isinstance(value, Tensor) and (cls is nn.Parameter or (value.requires_grad and value.is_leaf))
-            return ["leaf", cls is nn.Parameter, value.requires_grad, plain] if is_leaf else plain
-        if cls is weakref.ref and isinstance(value(), Tensor):  # as an RNN has to its weights
-            return ["weakref", self.encode(value())]
-        if (contents := self._snapshot.view(value, self._at, kind).contents) is None or kind is Kind.VARIABLES:
+            return record_types.encode_leaf(value, plain) if is_leaf else plain
+        if cls is weakref.ref and isinstance(value(), Tensor):
+            return record_types.encode_weakref(self, value)
+        if (contents := self.snapshot.view(value, self._at, kind).contents) is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
-        if kind is not Kind.OBJECT and self._can_create_subclass(cls):
-            own = attributes(value)  # a dictionary may be its own `__dict__`
-            return ["subclass", class_path(value), self.encode(contents), self.encode(own)]
+        if kind is not Kind.OBJECT and self.can_create_subclass(cls):
+            return record_types.encode_subclass(self, value, contents)
         if kind is Kind.GENERATOR:
-            device = encode_device(value.device) if isinstance(value, torch.Generator) else None
-            return ["generator", cls.__name__, device, self.encode(contents)]
+            return record_types.encode_generator(self, value, contents)
         if cls is defaultdict and value.default_factory not in FACTORIES.values():
-            factory = value.default_factory
-            known = self.encode(factory) if id(factory) in self._snapshot.entries else ["keep"]
-            return ["with factory", known, self.encode(contents)]
+            return record_types.encode_with_factory(self, value, contents)
         if kind is not Kind.OBJECT:
             head, parts = split(value, contents)
             return [*head, [*map(self.encode, parts)]]
         if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
             raise UnsupportedValue
         has_hooks = isinstance(value, nn.Module) and bool(value._forward_hooks or value._forward_pre_hooks)
-        if not (can_create := self._can_create(cls) and id(value) not in self._saved_names and not has_hooks):
+        can_create = self.can_create(cls) and id(value) not in self._saved_names and not has_hooks
+        if not can_create:
             self._unsupported(value, kind)
-        buffers = attributes(value).get("_buffers", ()) if isinstance(value, nn.Module) else ()
-        persistent = {name: name not in value._non_persistent_buffers_set for name in buffers}
-        members = {
-            name: self._member(f"{self._name}.{name}", each) for name, each in contents.items() if name != "__class__"
-        }
-        return ["object", class_path(value), can_create, persistent, members]
+        return record_types.encode_object(self, value, contents, can_create)
 
     def _view(self, value: Any) -> list[Any] | None:
         """Return a tensor or array as a view of one that a restart has too, or None if it has its memory alone."""
         base, layout = self._memory.base_of(value) or (None, None)
         if base is not None and layout is None:
             self._problems[Kind.ARRAY] = "shares a part of its memory with another tensor or array"
-        return None if layout is None else ["view", self.encode(base), *layout]
+        return None if layout is None else record_types.encode_view(self, base, layout)
 
     @cached_property
     def _memory(self) -> Any:
         from outlast.state.tracking.views import SharedMemory
 
-        return SharedMemory([*self._saved.values(), *(entry.value for entry in self._snapshot.entries.values())])
+        return SharedMemory([*self._saved.values(), *(entry.value for entry in self.snapshot.entries.values())])
 
-    def _array(self, value: Any) -> Any:
+    def encode_elements(self, value: Any) -> Any:
+        """Return the elements of a tensor or array as JSON."""
         self._spend(20)
         if isinstance(value, np.ndarray):
             if value.size <= MAX_INLINE_ELEMENTS or value.dtype.kind not in "biuf":
                 return Encoder.encode(self, value)
-            native = np.require(value, value.dtype.newbyteorder("="), ["C", "W"])
-            return ["array", self._array(torch.from_numpy(native))]
+            return record_types.encode_array(self, value)
         flatten(value := value.detach(), "", {})  # raises for what a checkpoint can't hold
         if isinstance(value, DTensor) or value.layout is not torch.strided:
             self.tensors.append(value)
@@ -340,14 +337,20 @@ class RecordReader(_References):
     def __init__(self, snapshot: Snapshot, saved: Mapping[str, Any]) -> None:
         super().__init__(snapshot, saved)
         self._decoded, self._used = dict[tuple[str, int], Any](), set[int]()
+        self.factories: list[Any] = []
+        """The factories of the default dictionaries that enclose the value which is being decoded."""
+
+    def has_used(self, value: Any) -> bool:
+        """Return whether an object already stands for a decoded value."""
+        return id(value) in self._used
 
     def apply(self, record: Record) -> bool:
         """Make a recorded change. Return False if this process lacks the object, or a part that isn't stored."""
         self._name, self._decoder = record.name, Decoder(record.tensors)
         path, action, plain = json.loads(record.text)
         try:
-            *path, key = (*self._decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
-            if not (entry := self._snapshot.entries.get(id(self._snapshot.resolve(path)))):
+            *path, key = (*self.decode(path), *([] if action in ("set", "buffer", "delete") else [MISSING]))
+            if not (entry := self.snapshot.entries.get(id(self.snapshot.resolve(path)))):
                 return False
             self._apply(entry, action, key, plain)
         except (UnsupportedValue, UserError, LookupError, TypeError, ValueError, AttributeError):  # an edited program
@@ -356,28 +359,28 @@ class RecordReader(_References):
 
     def _apply(self, entry: Entry, action: str, key: Any, plain: Any) -> None:
         target, initial = entry.value, entry.contents
-        self._factories: list[Any] = [entry.value.default_factory] if isinstance(entry.value, defaultdict) else []
+        self.factories = [entry.value.default_factory] if isinstance(entry.value, defaultdict) else []
         if action == "append":
-            length, items = self._decode(plain, (None, [*target][len(initial) :]))
+            length, items = self.decode(plain, (None, [*target][len(initial) :]))
             fill(target, [*initial[:length], *items])
         elif action == "reorder":
             known = set(map(id, initial or ()))
-            positions, items = self._decode(plain, (None, [item for item in target if id(item) not in known]))
+            positions, items = self.decode(plain, (None, [item for item in target if id(item) not in known]))
             new = iter(items)
             fill(target, [next(new) if i < 0 else initial[i] for i in positions.tolist()])
         elif action == "fill":
-            fill(target, self._decode(plain, dict(target) if entry.kind is Kind.DICT else target))
+            fill(target, self.decode(plain, dict(target) if entry.kind is Kind.DICT else target))
         else:
-            present = member(self._snapshot.view(target, kind=entry.kind), key)
-            if (value := MISSING if action == "delete" else self._decode(plain, present)) is not present:
+            present = member(self.snapshot.view(target, kind=entry.kind), key)
+            if (value := MISSING if action == "delete" else self.decode(plain, present)) is not present:
                 if action == "buffer" and present is MISSING:
                     target.register_buffer(key, None, persistent=False)
                 assign(target, key, value)
 
     def _is_new(self, present: Any) -> bool:
-        return present is not MISSING and present is not None and id(present) not in self._snapshot.entries
+        return present is not MISSING and present is not None and id(present) not in self.snapshot.entries
 
-    def _decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
+    def decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
         """Rebuild a value. The `present` one at its place is kept if it is equal, because others may refer to it."""
         if type(plain) is not list:
             return plain
@@ -386,12 +389,12 @@ class RecordReader(_References):
         match plain:
             case ["new", number, inner]:
                 key = self._name, number
-                value = self._decoded[key] = self._decode(inner, present, lambda new: self._decoded.update({key: new}))
+                value = self._decoded[key] = self.decode(inner, present, lambda new: self._decoded.update({key: new}))
                 self._used.add(id(value))
                 return value
             case ["same", name, number]:
                 return self._decoded[name, number]
-            case ["initial", path] if (value := self._snapshot.resolve([*map(self._decode, path)])) is not MISSING:
+            case ["initial", path] if (value := self.snapshot.resolve([*map(self.decode, path)])) is not MISSING:
                 return value
             case ["saved" | "id" | "detached" as how, name]:
                 return {"saved": lambda each: each, "id": id, "detached": Tensor.detach}[how](self._saved[name])
@@ -399,90 +402,27 @@ class RecordReader(_References):
                 return present
             case ["keep"] | ["initial", _]:
                 raise UnsupportedValue
-            case ["clock", clock, offset_s, example]:
-                if type(present) is datetime or (type(present) is float and 0 < present < math.inf):
-                    return present
-                now = CLOCKS[clock]() + offset_s
-                return datetime.fromtimestamp(now, self._decode(example).tzinfo) if example else now
-            case ["device", device]:
-                is_like = isinstance(present, torch.device) and (present.type == "cpu") == (device is True)
-                return present if is_like else decode_device(device)
-            case ["int", number] if isinstance(present, LoopNumber):
-                vars(value := present if present == number else type(present)(number)).update(vars(present))
-                return value
-            case ["int", number]:
-                return number
-            case ["leaf", is_parameter, requires_grad, data]:
-                value = self._decode(data)
-                if is_free and isinstance(present, Tensor) and present.is_leaf and present.requires_grad:
-                    fill(present, value)
-                    return present.requires_grad_(requires_grad)
-                return nn.Parameter(value, requires_grad) if is_parameter else value.requires_grad_()
-            case ["generator", name, device, state]:
-                state, is_like = self._decode(state), is_free and type(present).__name__ == name
-                value = present if is_like else _new_generator(name, device, state)
-                fill(value, state)
-                return value
-            case ["with factory", factory, items]:
-                if factory == ["keep"] and not isinstance(present, defaultdict):
-                    present = self._factories[-1]()  # that of the enclosing dictionary
-                self._factories.append(present.default_factory if factory == ["keep"] else self._decode(factory))
-                items = self._decode(items, present)
-                return defaultdict(self._factories.pop(), items)
-            case ["view", base, *layout]:
-                from outlast.state.tracking.views import make_view
-
-                return make_view(self._decode(base), *layout)
-            case ["weakref", referent]:
-                return weakref.ref(self._decode(referent))
-            case ["object", name, can_create, persistent, members]:
-                is_like = is_new and class_path(present) == name
-                is_kept = is_like and id(present) not in self._used and (not can_create or _is_shared(present, members))
-                created(value := present if is_kept else self._create(name, can_create, persistent))
-                own = self._snapshot.scope.members(value, Kind.OBJECT)
-                for key, each in {key: self._decode(v, own.get(key, MISSING)) for key, v in members.items()}.items():
-                    if each is not own.get(key, MISSING):
-                        assign(value, key, each)
-                return value
-            case ["subclass", name, items, own]:
-                base = _standard_base(cls := find_class(name, object, self._can_create_subclass))
-                created(value := base.__new__(cls))
-                if base is OrderedDict:  # its constructor would call the subclass's `__setitem__`
-                    for key, item in self._decode(items).items():
-                        base.__setitem__(value, key, item)
-                else:
-                    (base.setstate if base is random.Random else base.__init__)(value, self._decode(items))
-                object.__setattr__(value, "__dict__", self._decode(own))
-                return value
-            case ["array", data]:
-                value = self._decode(data).numpy()
+            case [str(tag), *fields] if tag in DECODERS:
+                return DECODERS[tag](self, Place(present, is_new, is_free, created), *fields)
             case [*head, list(items)]:
                 return self._collection(head, items, present, is_free)
             case _:
                 value = self._decoder.decode(plain)
                 if isinstance(present, DTensor) and type(value) is Tensor:  # saved by an unsharded group
                     value = distribute_tensor(value, present.device_mesh, present.placements, src_data_rank=None)
-        return present if is_free and is_equal_array(present, value) else value
+                return present if is_free and is_equal_array(present, value) else value
 
     def _collection(self, head: Sequence[Any], items: Sequence[Any], present: Any, is_free: bool) -> Any:
         is_ordered = isinstance(present, list | tuple | dict)
         own = [p for item in present.items() for p in item] if isinstance(present, dict) else present
         own = [*own] if is_ordered else []
-        parts = [self._decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
+        parts = [self.decode(item, own[i] if i < len(own) else MISSING) for i, item in enumerate(items)]
         if type(value := assemble(head, parts)) is not type(present) or not is_free:
             return value
-        if isinstance(present, list | dict | set) and _is_blank(present):
+        if isinstance(present, list | dict | set) and is_blank(present):
             fill(present, value)
             return present
         return present if is_ordered and len(own) == len(parts) and all(map(is_same, own, parts)) else value
-
-    def _create(self, name: str, can_create: bool, buffers: Mapping[str, bool]) -> Any:
-        cls = find_class(name, object, lambda cls: can_create and self._can_create(cls))
-        if isinstance(value := cls.__new__(cls), nn.Module):
-            nn.Module.__init__(value)
-            for key, is_persistent in buffers.items():
-                value.register_buffer(key, None, is_persistent)
-        return value
 
 
 class TrialReader(RecordReader):
@@ -495,9 +435,9 @@ class TrialReader(RecordReader):
     def first_lost(self, change: Change, plain: Any, tensors: Sequence[Tensor]) -> Any:
         """Return a part of a change's value that can't be rebuilt or comes back as another type, or `MISSING`."""
         self._name, self._decoder, self._tensors, target = change.name, Decoder(()), iter(tensors), change.entry.value
-        self._factories, self._lost = [target.default_factory] if isinstance(target, defaultdict) else [], MISSING
+        self.factories, self._lost = [target.default_factory] if isinstance(target, defaultdict) else [], MISSING
         try:
-            self._decode(plain, change.entry.contents if change.action == "fill" else change.old)
+            self.decode(plain, change.entry.contents if change.action == "fill" else change.old)
         except Exception:  # also from the user's `__hash__`
             return change.value if self._lost is MISSING else self._lost
         return MISSING
@@ -505,27 +445,23 @@ class TrialReader(RecordReader):
     def _is_new(self, present: Any) -> bool:
         return False
 
-    def _decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
+    def decode(self, plain: Any, present: Any = MISSING, created: Callable[[Any], Any] = id) -> Any:
         match plain:
             case ["large tensor", _]:
                 return next(self._tensors, torch.empty(0, device="cpu")).detach()
-            case ["with factory", ["keep"], _] if self._factories and not isinstance(present, defaultdict):
-                return super()._decode(plain, defaultdict(dict))
+            case ["with factory", ["keep"], _] if self.factories and not isinstance(present, defaultdict):
+                return super().decode(plain, defaultdict(dict))
             case ["same", name, number]:
                 return self._originals[name, number]
             case ["new", number, _]:
                 outer, self._lost = self._lost, (original := self._originals[self._name, number])
-                value = original if hasattr(type(original), "__del__") else super()._decode(plain, present)
+                value = original if hasattr(type(original), "__del__") else super().decode(plain, present)
                 if type(value) is not type(original) and not isinstance(value, Tensor):
                     raise UnsupportedValue
                 self._lost = outer
                 return value
             case _:
-                return super()._decode(plain, present, created)
-
-
-def _standard_base(cls: type) -> Any:
-    return next(base for base in cls.__mro__ if base.__module__ in ("builtins", "collections", "random"))
+                return super().decode(plain, present, created)
 
 
 def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.ndarray, list[Any]]:
@@ -537,23 +473,3 @@ def _reordered(initial: Sequence[Any] | None, items: Sequence[Any]) -> tuple[np.
     positions = order[old[order].searchsorted(new).clip(max=len(old) - 1)]
     positions[old[positions] != new] = -1
     return positions, [items[i] for i in np.flatnonzero(positions < 0).tolist()]
-
-
-def _is_blank(items: Any) -> bool:
-    """Return whether a collection has only zeros and empty values, as one does that an epoch has made for a hook."""
-    values = items.values() if isinstance(items, dict) else items
-    return all(type(value) in (*SCALARS, list, dict, set) and not value for value in values)
-
-
-def _is_shared(value: Any, members: Mapping[str, Any]) -> bool:
-    """Return whether to update an object instead of replacing it, because hooks or resources may be tied to it."""
-    is_helper = callable(value) or hasattr(type(value), "state_dict")
-    return is_helper or _is_blank(attributes(value)) or '["keep"]' in json.dumps(members)
-
-
-def _new_generator(name: str, device: int | None, state: Any) -> Any:
-    if device is not None:
-        return torch.Generator(decode_device(device))
-    if name == "Generator":
-        return np.random.Generator(_BIT_GENERATORS[state["bit_generator"]]())  # pyright: ignore
-    return {"Random": random.Random, "RandomState": np.random.RandomState}[name]()

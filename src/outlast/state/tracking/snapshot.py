@@ -31,6 +31,7 @@ from outlast.state.tracking.objects import (
     Scope,
     assign,
     attributes,
+    c_memory,
     fill,
     is_table,
     kind_of_class,
@@ -271,6 +272,8 @@ class Snapshot:
             entry.signature = value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
         elif kind is Kind.OPAQUE and limits.hashed_bytes and type(value) in (bytearray, array.array):
             entry.signature = array_hash(np.frombuffer(value, np.uint8))
+        elif kind is Kind.OPAQUE and limits.hashed_bytes and (memory := c_memory(value)) is not None:
+            entry.signature = array_hash(np.frombuffer(memory, np.uint8))
         elif kind is Kind.ITERATOR:
             entry.signature = _position(value, 4)
         elif kind in _COLLECTIONS:

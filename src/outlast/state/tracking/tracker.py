@@ -71,6 +71,7 @@ class StateTracker:
         self._earlier = [o for o in objects.others if isinstance(o, EarlierFormat)]
         self._comparisons, self._digests = {"groups": Comparison(), "ranks": Comparison()}, dict[str, str]()
         self._epoch_starts, self._guards = dict[str, Sequence[Record]](), dict[str, str]()
+        self._library_internals = set[str]()
         self._unrestored, self._reported = list[Record](), set[tuple[str, str]]()
         self._changing: dict[int, Any] = {}
         """The RNGs and the objects that were seen to change, by id."""
@@ -203,6 +204,7 @@ class StateTracker:
     def report_saved(self) -> None:
         """List what a checkpoint holds for the first time, and what it leaves to each process."""
         names = [r.name for r in self.state().records if not r.problem and (r.tensors or not r.is_optional)]
+        names = [name for name in names if name not in self._library_internals]
         reasons = {name: "a reading of this process's clock" for name in names if name in self.program.clocks.names}
         saved = [name for name in names if name not in reasons]
         self.report(saved, f"also saving what training has changed: {{}}. To exclude a name, pass {_untracked()}")
@@ -218,6 +220,7 @@ class StateTracker:
         records = program.write(changes, self._committed)
         self._digests = {record.name: record.digest() for record in records}
         self._changing |= {id(c.entry.value): c.entry.value for c in changes if self._is_copied_in_steps(c.entry)}
+        self._library_internals = {change.name for change in changes if program.is_library_internal(change)}
         recorded = [*zip(changes, records, strict=True)]
         self._update_guards([(change, record) for change, record in recorded if change.name not in earlier], earlier)
         self._report_unrestorable(recorded, earlier)
@@ -237,7 +240,9 @@ class StateTracker:
         }
         others = [change for change, _ in new if change.key != "training"]
         flags = [change for change in others if type(change.value) is bool]
+        storable = [change for change, record in new if not record.problem]
         for change in (change for change, record in new if record.problem):
+            self._guards |= {other.name: change.name for other in storable if _is_set_up_with(other, change)}
             self._guards |= {flag.name: change.name for flag in flags if _guards(flag, change)}
             if handle := self.program.library_handle(change):  # as an image that has loaded
                 self._guards |= {other.name: change.name for other in others if handle in other.entry.owners}
@@ -368,6 +373,16 @@ def _within_budget(changes: Sequence[Change], records: Sequence[Record]) -> list
 
 def _reference(value: Any) -> Callable[[], Any]:
     return weakref.ref(value) if type(value).__weakrefoffset__ else lambda: value
+
+
+def _is_set_up_with(change: Change, function: Change) -> bool:
+    """Return whether an object has got its first value of an attribute together with a function that can't be stored.
+
+    With only the attribute restored, such as the function's name, the object would never set the function again.
+    """
+    is_same_object = change.entry is function.entry and change.entry.kind is Kind.OBJECT
+    were_unset = all(each.action == "set" and (each.old is None or each.old is MISSING) for each in (change, function))
+    return is_same_object and were_unset and callable(function.value)
 
 
 def _guards(flag: Change, change: Change) -> bool:
