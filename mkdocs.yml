@@ -17,6 +17,7 @@ nav:
       - rl.md
       - parallelism.md
       - huggingface.md
+      - accelerate.md
       - lightning.md
       - torchtitan.md
       - torchft.md

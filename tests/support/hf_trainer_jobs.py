@@ -25,11 +25,11 @@ import torch.nn.functional as F
 from accelerate import Accelerator
 
 torch.manual_seed(1)
-accelerator = Accelerator(cpu=True)
+EPOCHS = 10
+accelerator = Accelerator(cpu=True, gradient_accumulation_steps=8)
 model = torch.nn.Linear(6, 3)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
-rows = torch.utils.data.TensorDataset(torch.randn(64, 6), torch.arange(64) % 3)
+rows = torch.utils.data.TensorDataset(torch.randn(64, 6), torch.randn(64, 3))
 loader = torch.utils.data.DataLoader(rows, 4, shuffle=True)
 """
 """The definitions that the accelerate loop in the documentation assumes."""
@@ -85,7 +85,7 @@ class TrainerJobs:
             self.run(directory, SCRIPT, "model")
             script, args, chaos = EXAMPLE, [str(directory / "model"), "8"], "kill g1 at step 3"
         if case.startswith("accelerate"):
-            loop = code_block("huggingface", "accelerator.prepare").replace("steps=1000", "steps=20")
+            loop = code_block("accelerate", "accelerator.prepare(")
             (script := directory / "loop.py").write_text(ACCELERATE_PREAMBLE + loop)
             args, chaos = [], "kill g1 at step 3"  # this script doesn't wait for the restart
 

@@ -123,7 +123,7 @@ class DataCheck:
             state.origin = {**state.origin, "losses": {}}
         if self._engine.step == 0 and not state.origin:
             encoded = base64.b64encode(side_values.encode(self._user_values)).decode()
-            self._beginning = {"weights": self._weights(), "state": encoded}
+            self._beginning = {"weights": self._weights(), "state": encoded, "omits_cleared": True}
 
     def record(self, plan: StepPlan) -> None:
         """Record the first step's microbatch losses after its all-reduce, for a later resume to compare against."""
@@ -155,7 +155,11 @@ class DataCheck:
             self._user_values.clear()
             self._user_values.update(side_values.decode(base64.b64decode(origin["state"])))
             step = Step(origin["step"])
-            with assigned(engine, "events", NullEventLog(**engine.events.common)):
+            with (
+                assigned(engine, "events", NullEventLog(**engine.events.common)),
+                # Up to 0.3.0, the recorded losses included those of backward passes whose gradients were cleared.
+                assigned(self._driver.runner.watcher, "omits_cleared", origin.get("omits_cleared", False)),
+            ):
                 yield from self._driver.body(step, self._microbatches(step, [int(n) for n in origin["losses"]]))
             self._loop.accumulator.clear()
         self._state.origin = {**origin, "command": self._command}

@@ -1,6 +1,5 @@
-"""Overrides of what a script's own gradient accumulation asks of Accelerate, FSDP2 and pipeline stages."""
+"""Overrides of what a script's own gradient accumulation asks of FSDP2 and pipeline stages."""
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -8,37 +7,9 @@ from typing import Any
 from torch.distributed.fsdp import FSDPModule
 
 from outlast.errors import UserError
-from outlast.utils.patching import assigned, replaced
+from outlast.utils.patching import replaced
 
 _DEFERRALS = ("set_requires_gradient_sync", "set_requires_all_reduce", "set_is_last_backward")
-
-
-@contextmanager
-def without_accumulation(log: Callable[[str], None]) -> Iterator[int]:
-    """Context manager that sets `gradient_accumulation_steps` to 1 in every `Accelerator`, as the run accumulates.
-
-    Otherwise `accelerator.backward` divides a gradient that the run averages anyway, and `accelerator.accumulate` makes
-    optimizers and schedulers skip their step depending on how many microbatches this process has computed.
-
-    It gives the original number of steps.
-
-    Args:
-        log: Receives one line if an `Accelerator` was accumulating.
-    """
-    module = sys.modules.get("accelerate.state")
-    if module is None or not module.GradientState._shared_state:
-        yield 1
-        return
-    state = module.GradientState()  # shared by all accelerators, optimizers and schedulers of the process
-    steps = state.num_steps
-    if steps != 1:
-        log(
-            f"Accelerator(gradient_accumulation_steps={steps}) is set to 1 during the run: "
-            "outlast.run(microbatches=…) accumulates and averages the gradient"
-        )
-    state.sync_gradients = True
-    with assigned(state, "plugin_kwargs", {**state.plugin_kwargs, "num_steps": 1}):
-        yield steps
 
 
 @contextmanager

@@ -46,7 +46,8 @@ class LossScaling:
             if issubclass(type(o), GradScaler) and o.is_enabled() and not holds_reference([loop.objects.others], o):
                 loop.engine.log(
                     f"warning: the script uses a {type(o).__name__} that wasn't passed to outlast.run, so it "
-                    "doesn't see overflows: pass it (with accelerate, `accelerator.scaler`) after the optimizer"
+                    "doesn't see overflows: pass it after the optimizer. With Accelerate, pass "
+                    "accelerator=accelerator, or accelerator.scaler"
                 )
 
     @contextmanager

@@ -288,7 +288,7 @@ class MicrobatchRunner:
                 stack.enter_context(hook.recording(records[hook.key], slot))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
-            with self.watcher.collecting() as losses, ExitStack() as folding:
+            with self.watcher.collecting(loop.gradients.params) as losses, ExitStack() as folding:
                 # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
                 is_alone = microbatch.is_void or self.is_hashed
                 folding.enter_context(loop.accumulator.computing(is_alone, is_watched=not is_marked, slot=slot))
@@ -297,8 +297,8 @@ class MicrobatchRunner:
                 if not is_marked:
                     folding.enter_context(loop.gradients.watching_reads())
                 yield microbatch
-            if len(losses) > 1 and loop.gradients.has_freed_gradients:  # the script may have cleared the first's
-                loop.accumulator.folder.disable()
+            if self.watcher.num_passes > 1 and loop.gradients.has_freed_gradients:
+                loop.accumulator.folder.disable()  # the script may have cleared the first pass's gradients
             if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
                 losses.clear()
             reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then

@@ -1,23 +1,36 @@
 """Finds the losses of a script that calls `loss.backward()` itself and reports nothing to its microbatch."""
 
 import functools
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from outlast.parallel.shards import local
 from outlast.utils.patching import assigned, replaced
+
+_GRAD: Any = Tensor.grad
+"""Reads `p.grad` unseen by the watchers that wait for the script to use it."""
 
 
 class BackwardWatcher:
-    """Records the tensors on which a microbatch runs backward. It doesn't change the backward pass."""
+    """Records the tensors on which a microbatch runs backward. It doesn't change the backward pass.
+
+    Attributes:
+        hooks: The names of the hooks that microbatches have registered on tensors.
+        num_passes: The number of backward passes in the current or last microbatch.
+        omits_cleared: Whether a loss is dropped if the microbatch clears all gradients before its next backward pass.
+    """
 
     def __init__(self) -> None:
         self._losses: list[Tensor] | None = None
-        self.hooks = set[str]()
-        """The names of the hooks that microbatches have registered on tensors."""
+        self._params: Sequence[Tensor] = ()
+        self._sample: tuple[Tensor, weakref.ref[Tensor], int] | None = None
+        """A parameter with a gradient after the last backward pass, that gradient, and its version."""
+        self.hooks, self.num_passes, self.omits_cleared = set[str](), 0, True
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -32,17 +45,37 @@ class BackwardWatcher:
 
         @functools.wraps(original)
         def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
+            if self._losses and self.omits_cleared and self._has_cleared_gradients():
+                self._losses.clear()
             with assigned(self, "_losses", None):  # activation checkpointing runs backward within backward
                 original(tensors, grad_tensors, *args, **kwargs)
             if self._losses is not None:
                 self._losses.append(_differentiated(tensors, grad_tensors))
+                self.num_passes += 1
+                self._sample = next(((p, weakref.ref(g), g._version) for p, g in self._gradients()), None)
 
         with replaced(torch.autograd, "backward", backward), replaced(Tensor, "register_hook", register_hook):
             yield
 
+    def _gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
+        return ((p, grad) for p in self._params if (grad := _GRAD.__get__(p)) is not None)
+
+    def _has_cleared_gradients(self) -> bool:
+        """Return whether the last backward pass left gradients, and the script has removed or zeroed all of them."""
+        if self._sample is None:
+            return False
+        p, earlier, version = self._sample
+        if (grad := _GRAD.__get__(p)) is not None and grad is earlier() and grad._version == version:
+            return False
+        return not any(local(grad).any() for _, grad in self._gradients())
+
     @contextmanager
-    def collecting(self) -> Iterator[list[Tensor]]:
-        """Context manager that gives a list, which receives the loss of each backward pass in the block."""
+    def collecting(self, params: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+        """Context manager that gives a list, which receives the loss of each backward pass in the block.
+
+        `params` are the trained parameters.
+        """
+        self._params, self._sample, self.num_passes = params, None, 0
         self._losses = losses = []
         try:
             yield losses

@@ -22,6 +22,7 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from outlast.api.accelerate_loops import accumulation_steps, with_scaler
 from outlast.api.arguments import (
     check_flag,
     check_mesh_options,
@@ -90,6 +91,7 @@ def run(
     accumulate_in_backward: bool = False,
     mesh: DeviceMesh | None = None,
     untracked: Sequence[str] = (),
+    accelerator: Any = None,
     units: int | None = None,
     save_every: int | None = None,
 ) -> Run:
@@ -116,7 +118,7 @@ def run(
         exact: Whether to sum gradients as integers, which gives the same bits for any number of groups and ranks.
             False sums floats in a fixed order, with the memory and speed of plain PyTorch. Default: exact, unless the
             launcher has `--data-parallel` or `--training.accumulation=float`.
-        allow_change: What may differ from the run that is resumed, such as `["steps"]` to train for longer.
+        allow_change: What may differ from the run that is resumed, such as `"steps"` to train for longer, or a list.
         check: Whether to verify that microbatches are reproducible. Each process computes its first one twice more,
             and a group that has healed recomputes one of a peer's. `"buffers"` only verifies that the first microbatch
             leaves the model unchanged.
@@ -138,22 +140,27 @@ def run(
             `ep` and `cp`, each rank reports its own targets; along `tp`, the same; along `pp`, one stage reports them.
         untracked: Variables and attributes that belong to the process, such as `["started", "timer.used"]`, by the
             names that the log shows, or `"*"` for all. Everything else that training changes is saved and restored.
+        accelerator: The script's `accelerate.Accelerator`. The run takes `microbatches` from its
+            `gradient_accumulation_steps`, saves its loss scaler, and makes `log` and `save_state` act only in the
+            leader.
         units: The original name of `microbatches`.
         save_every: The original name of `checkpoint_every`.
     """
     with closing(ExitStack()) as settings, exit_on_user_error():
-        microbatches = either("microbatches", microbatches, "units", units, default=1)
+        default_microbatches = 1 if accelerator is None else accumulation_steps(accelerator, microbatches or units)
+        microbatches = either("microbatches", microbatches, "units", units, default=default_microbatches)
         seed, notices = (0, unused_seed_notices()) if seed is None else (seed, [])
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
         check_model(model)
         check_flag("accumulate_in_backward", accumulate_in_backward)
         others = tuple(o for o in others if o is not None)
+        others = others if accelerator is None else with_scaler(others, accelerator)
         run_class = RUN_CLASS.get()
         front_end = run_class.front_end
         microbatches *= 1 if front_end.multiplies_batch_size else batch_multiplier()
         config, incarnation = _process_config(str(run_dir), settings)
         interval = checkpoint_interval(checkpoint_every, save_every, config.checkpoint.interval)
-        allow_change = [*config.checkpoint.allow_change, *allow_change]
+        allow_change = [*config.checkpoint.allow_change, *sorted(check_names("allow_change", allow_change))]
         allow_change += ["steps"] * ("epochs" in allow_change)
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
@@ -233,7 +240,7 @@ def run(
         loop.tracker.program.skip_variables(variables)
         if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
             loop.tracker.program.scope.package = caller
-        return run_class(loop, built_in, check, check_data, epochs, settings)
+        return run_class(loop, built_in, check, check_data, epochs, settings, accelerator)
 
 
 def _has_other_batch(

@@ -14,11 +14,11 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from outlast.api import accelerate_loops
 from outlast.api.built_in_objects import BuiltInObjects
 from outlast.api.collectives import warn_at_start
 from outlast.api.diagnostics import hint_for, rejecting_cuda_graphs, warning_if_concurrent
 from outlast.api.epochs import Epoch, EpochLoop
-from outlast.api.gradient_sync import without_accumulation
 from outlast.api.items import ItemMapper
 from outlast.api.microbatch_runner import Check, MicrobatchRunner
 from outlast.api.rank_agreement import (
@@ -76,6 +76,7 @@ class Run:
         check_data: bool,
         epochs: int | None,
         settings: ExitStack,
+        accelerator: Any = None,
     ) -> None:
         changes, feed = built_in.changes, built_in.feed
         self._loop, self._engine, self._ranks, self._changes = loop, loop.engine, loop.engine.ranks, changes
@@ -98,12 +99,14 @@ class Run:
         self._epochs = None
         if feed:
             self._epochs = EpochLoop(loop, sequence, driver, feed, built_in.epoch_variables, lambda: self.is_leader)
-            loop.side_effects.watch_data(feed.source, [feed.data])
+            loop.side_effects.watch_data(feed.source, [feed.data], is_checked=check is not False)
         self._verifies = bool(check) and (check_data or self.front_end.hashes_data)
         if changes:
             changes.log = loop.engine.log
         self._until_exit, self._uses_gpu = settings.pop_all(), torch.cuda.is_initialized()
         self._resumed_values: dict[str, Any] = {}
+        if accelerator is not None:
+            accelerate_loops.restrict_to_leader(accelerator, lambda: self.is_leader_group)
         self._leads_after_end: bool | None = None
         """Once the run is finished, the leader is the group that marked it so."""
 
@@ -149,8 +152,12 @@ class Run:
 
     leads, group_leads, aside = is_leader, is_leader_group, without_waiting  # the first released names
 
-    def evaluation(self, units: int) -> Evaluation:
-        """Return an evaluation of `units` microbatches, which the groups share. Call it after the microbatch loop.
+    def evaluation(self, microbatches: int | None = None, *, units: int | None = None) -> Evaluation:
+        """Return an evaluation whose microbatches the groups share. Call it after the microbatch loop.
+
+        Args:
+            microbatches: The number of microbatches.
+            units: The original name of `microbatches`.
 
         Example:
             ```python
@@ -161,16 +168,19 @@ class Run:
             print(validation.loss)
             ```
         """
-        if units > MAX_EVALUATION_MICROBATCHES:
+        count = units if microbatches is None else microbatches
+        if count is None or None not in (microbatches, units):
+            raise ConfigError("run.evaluation: expected one argument, the number of microbatches")
+        if count > MAX_EVALUATION_MICROBATCHES:
             raise ConfigError(
-                f"run.evaluation({units}): expected at most {MAX_EVALUATION_MICROBATCHES:,} microbatches; use "
+                f"run.evaluation({count}): expected at most {MAX_EVALUATION_MICROBATCHES:,} microbatches; use "
                 "larger ones"
             )
         step = self._sequence.current
         is_shared = step is not None and step.settled and not (self._sequence.is_checking_data or step.is_replaced)
         seed = partial(self._loop.seed, EVALUATION, self.step)
         return Evaluation(
-            self._loop, units, seed, step if is_shared else None, is_logged=not self._sequence.is_repeating
+            self._loop, count, seed, step if is_shared else None, is_logged=not self._sequence.is_repeating
         )
 
     def end(self) -> None:
@@ -264,7 +274,7 @@ class Run:
             if self._changes:
                 until_exit.enter_context(self._changes.watch())
             if not self.front_end.marks_microbatches:
-                self._runner.accelerate_steps = until_exit.enter_context(without_accumulation(engine.log))
+                self._runner.accelerate_steps = until_exit.enter_context(accelerate_loops.adapting(self._loop))
                 until_exit.enter_context(self._runner.watcher.installed())
                 until_exit.enter_context(self._runner.overriding_accumulation())
             if self._feed:

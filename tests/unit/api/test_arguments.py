@@ -76,3 +76,18 @@ def test_a_new_run_says_that_it_ignores_the_seed_of_torch(tmp_path, capsys, torc
     for _ in range(2):
         train(tmp_path, torch_seed, check_data=False, **arguments)
     assert capsys.readouterr().out.count("pass seed=7") == count
+
+
+def test_allow_change_takes_one_name_and_an_evaluation_takes_microbatches(tmp_path):
+    for steps in (1, 2):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        with outlast.run(tmp_path, model, steps=steps, allow_change="steps") as run:
+            for step in run:
+                for _ in step:
+                    model(torch.ones(1)).sum().backward()
+                evaluations = run.evaluation(3), run.evaluation(microbatches=3), run.evaluation(units=3)
+                for evaluation in evaluations:
+                    for microbatch in evaluation:
+                        microbatch.count(float(microbatch.number), 1)
+        assert run.step == steps and [evaluation.loss for evaluation in evaluations] == [1.0] * 3

@@ -1,0 +1,1 @@
+"""A loop that uses Accelerate, before and after its conversion."""
