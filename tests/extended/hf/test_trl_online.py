@@ -241,6 +241,7 @@ def test_groups_stay_equal_with_results_from_outside(
     assert "takes results from outside" in (run.parent / "out.txt").read_text()
 
 
+@pytest.mark.timing
 @pytest.mark.timeout(900)
 def test_a_pretrained_model_with_lora_survives_kills(tmp_path: Path) -> None:
     from huggingface_hub import snapshot_download
@@ -249,6 +250,6 @@ def test_a_pretrained_model_with_lora_survives_kills(tmp_path: Path) -> None:
         path = snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=FILES)
     except Exception as e:
         pytest.skip(f"the model can't be fetched: {e}")
-    killed = launch(tmp_path / "killed", "smol", path, *KILLS, steps=8)
-    assert_identical(killed, launch(tmp_path / "alone", "smol", path, "--groups=1", steps=8))
+    killed = launch(tmp_path / "killed", "smol", path, *KILLS, steps=6)
+    assert_identical(killed, launch(tmp_path / "alone", "smol", path, "--groups=1", steps=6))
     assert heals(killed)

@@ -102,7 +102,8 @@ class Host(Shell):
         return self.says("SIGTERM")
 
     def leaves(self) -> None:
-        assert self.end() == EXIT_STOPPED and " lost" not in self.output(), self.output()
+        assert self.end() == EXIT_STOPPED, self.output()
+        assert " lost" not in self.output().replace("time lost to failures", ""), self.output()
 
     def crash_during_stop(self) -> "Host":
         (self.disk / "in-step").touch()
