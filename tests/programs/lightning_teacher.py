@@ -22,8 +22,9 @@ class Pair(L.LightningModule):
         self.prototypes = nn.Linear(2, 3, bias=False)
 
     def training_step(self, x, index):
+        is_due = index % 2 or "EVERY_OTHER_BATCH" not in os.environ
         for mean, p in zip(self.teacher.parameters(), self.student.parameters(), strict=True):
-            mean.data.lerp_(p.data, 0.1)
+            mean.data.lerp_(p.data, 0.1 if is_due else 0.0)
         if "NORMALIZES" in os.environ:
             self.prototypes.weight.data = nn.functional.normalize(self.prototypes.weight.data)
         return (self.prototypes(self.student(x)) - self.teacher(x.flip(1)).sum(1, keepdim=True)).square().mean()

@@ -82,6 +82,11 @@ def check_loss(
     return not is_equal
 
 
+def _has_drawn_on_gpu() -> bool:
+    """Return whether a GPU's global generator has been used since it was seeded."""
+    return torch.cuda.is_initialized() and any(generator.get_offset() for generator in torch.cuda.default_generators)
+
+
 def _processor(machine: str) -> str:
     """Return the GPU or CPU in the description of a machine, without the version of torch."""
     return machine.rpartition(", torch ")[0]
@@ -123,7 +128,7 @@ class DataCheck:
             state.origin = {**state.origin, "losses": {}}
         if self._engine.step == 0 and not state.origin:
             encoded = base64.b64encode(side_values.encode(self._user_values)).decode()
-            self._beginning = {"weights": self._weights(), "state": encoded, "omits_cleared": True}
+            self._beginning = {"weights": self._weights(), "state": encoded}
 
     def record(self, plan: StepPlan) -> None:
         """Record the first step's microbatch losses after its all-reduce, for a later resume to compare against."""
@@ -155,11 +160,7 @@ class DataCheck:
             self._user_values.clear()
             self._user_values.update(side_values.decode(base64.b64decode(origin["state"])))
             step = Step(origin["step"])
-            with (
-                assigned(engine, "events", NullEventLog(**engine.events.common)),
-                # Up to 0.3.0, the recorded losses included those of backward passes whose gradients were cleared.
-                assigned(self._driver.runner.watcher, "omits_cleared", origin.get("omits_cleared", False)),
-            ):
+            with assigned(engine, "events", NullEventLog(**engine.events.common)):
                 yield from self._driver.body(step, self._microbatches(step, [int(n) for n in origin["losses"]]))
             self._loop.accumulator.clear()
         self._state.origin = {**origin, "command": self._command}
@@ -167,10 +168,12 @@ class DataCheck:
     def _microbatches(self, step: Step, numbers: Sequence[int]) -> Generator[Microbatch, None, None]:
         self._driver.begin_microbatches(step)
         engine, accumulator, plan = self._engine, self._loop.accumulator, StepPlan(lambda _: iter(()))
-        tasks = accumulator.rank_tasks(range(len(numbers)))
+        tasks, has_drawn = accumulator.rank_tasks(range(len(numbers))), False
         for task in accumulate_locally(engine, plan, lambda: tasks, lambda: accumulator.settle(units=len(numbers))):
             with engine.coordinator.busy():
                 yield from self._driver.runner.accumulate(task, numbers[task.index], plan.is_redo)
+            has_drawn |= _has_drawn_on_gpu()
+        has_drawn = engine.ranks.any(has_drawn)
         epsilon = max(engine.ranks.all(accumulator.epsilon)) * engine.allows_rounding
         origin, machine = self._state.origin, self._machine()
         try:
@@ -182,7 +185,7 @@ class DataCheck:
                         f"that{likely_kernels()}, but so might similar data"
                     )
         except UserError as error:
-            if engine.ranks.device.type != "cuda" or _processor(machine) == _processor(origin["machine"]):
+            if not has_drawn or _processor(machine) == _processor(origin["machine"]):
                 raise
             self._on_other_gpu(error, f"{_processor(origin['machine'])}, and this host has {_processor(machine)}")
         self._driver.begin_update(step, plan.totals)

@@ -82,6 +82,8 @@ class CustomLoopState:
         self.is_ending = self.is_healed = False
         self.last_rates: dict[str, list[float]] = {}
         self.origin: dict[str, Any] = {}
+        self.omits_cleared_losses = True
+        """See `BackwardWatcher.collecting`. A run of 0.3.0 or earlier keeps the losses that it has recorded."""
         initial = self._fingerprint.get(INITIAL_STATE)
         self.end_salt = [xxhash.xxh3_64_intdigest(initial.encode()) >> 11] if initial else []
         self.keep_initial: Callable[[Mapping[str, Any]], bool] = lambda _: False
@@ -262,6 +264,7 @@ class CustomLoopState:
         return {
             "ends": self.is_ending,
             "origin": self.origin,
+            "omits_cleared_losses": self.omits_cleared_losses,
             "end_salt": self.end_salt,
             "loss": self.loss if math.isfinite(self.loss) else None,
             "losses": [],
@@ -278,6 +281,7 @@ class CustomLoopState:
             self._captured = self.objects.capture()
         self.origin, self.end_salt = metadata.get("origin", {}), metadata.get("end_salt", [])
         self.loss = math.nan if metadata["loss"] is None else metadata["loss"]
+        self.omits_cleared_losses = metadata.get("omits_cleared_losses", False)
         self.last_rates = metadata.get("last_rates", {})
         self.verifier.load_metadata(metadata, _is_checkpoint(metadata))
         self.gradients.load_state_dict(metadata.get("ranges", {}))

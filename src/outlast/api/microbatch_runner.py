@@ -288,7 +288,8 @@ class MicrobatchRunner:
                 stack.enter_context(hook.recording(records[hook.key], slot))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
-            with self.watcher.collecting(loop.gradients.params) as losses, ExitStack() as folding:
+            clearable = loop.gradients.params if loop.state.omits_cleared_losses else ()
+            with self.watcher.collecting(clearable) as losses, ExitStack() as folding:
                 # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
                 is_alone = microbatch.is_void or self.is_hashed
                 folding.enter_context(loop.accumulator.computing(is_alone, is_watched=not is_marked, slot=slot))

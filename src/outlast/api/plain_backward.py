@@ -22,7 +22,6 @@ class BackwardWatcher:
     Attributes:
         hooks: The names of the hooks that microbatches have registered on tensors.
         num_passes: The number of backward passes in the current or last microbatch.
-        omits_cleared: Whether a loss is dropped if the microbatch clears all gradients before its next backward pass.
     """
 
     def __init__(self) -> None:
@@ -30,7 +29,7 @@ class BackwardWatcher:
         self._params: Sequence[Tensor] = ()
         self._sample: tuple[Tensor, weakref.ref[Tensor], int] | None = None
         """A parameter with a gradient after the last backward pass, that gradient, and its version."""
-        self.hooks, self.num_passes, self.omits_cleared = set[str](), 0, True
+        self.hooks, self.num_passes = set[str](), 0
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -45,7 +44,7 @@ class BackwardWatcher:
 
         @functools.wraps(original)
         def backward(tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any) -> None:
-            if self._losses and self.omits_cleared and self._has_cleared_gradients():
+            if self._losses and self._has_cleared_gradients():
                 self._losses.clear()
             with assigned(self, "_losses", None):  # activation checkpointing runs backward within backward
                 original(tensors, grad_tensors, *args, **kwargs)
@@ -73,7 +72,7 @@ class BackwardWatcher:
     def collecting(self, params: Sequence[Tensor]) -> Iterator[list[Tensor]]:
         """Context manager that gives a list, which receives the loss of each backward pass in the block.
 
-        `params` are the trained parameters.
+        The earlier losses are dropped if the block clears the gradients of all `params` before a further pass.
         """
         self._params, self._sample, self.num_passes = params, None, 0
         self._losses = losses = []

@@ -29,7 +29,14 @@ from outlast.audit.semisync_history import RoundHistory, round_history
 from outlast.audit.suspects import find_suspect_steps
 from outlast.errors import EXIT_FAILED, EXIT_UNSAVED
 from outlast.events.suspect_steps import SuspectSteps
-from outlast.state.storage.run_identity import NUMERICS_KEY, UNSAID, describe_changes, differences, numerics_version
+from outlast.state.storage.run_identity import (
+    NUMERICS_KEY,
+    ROUNDED_BATCHES,
+    UNSAID,
+    describe_changes,
+    differences,
+    numerics_version,
+)
 
 COMPARED_FIELDS = ("samples", "data", "tokens", "lr", "loss", "grad_norm", "skipped")
 """The fields of a committed step that must be bitwise identical for two runs to count as the same."""
@@ -331,6 +338,8 @@ def _config_difference(a: Audit, b: Audit) -> Difference | None:
     config_a, config_b = {**UNSAID, **a.trajectory}, {**UNSAID, **b.trajectory}
     if numerics_version(config_a) != numerics_version(config_b):
         return next((Difference(0, key, *values) for key, values in differences(config_a, config_b).items()), None)
+    for config in (config_a, config_b):
+        config.pop(ROUNDED_BATCHES, None)  # which earlier releases didn't record
     key = first_difference(config_a, config_b)
     return None if key is None else Difference(0, key, config_a.get(key), config_b.get(key))
 

@@ -3,7 +3,6 @@
 import dataclasses
 import re
 from collections.abc import Mapping
-from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -57,18 +56,7 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
         hashed["the dataset"] = samples
     elif source.is_indexed:
         hashed["the last batch"] = source.read(0, source.available(0, 0, steps.length) - 1, {})
-    return FingerprintEntries(hashed, settings, partial(_unpadded, trainer))
-
-
-def _unpadded(trainer: Any, batch: Any) -> Any:
-    """Return a batch's tokens without the padding, if TRL may have chosen that by the GPU, and otherwise the batch."""
-    processor = trainer.processing_class
-    pad_id = getattr(getattr(processor, "tokenizer", processor), "pad_token_id", None)
-    pad_id = getattr(trainer.data_collator, "pad_token_id", pad_id)
-    tokens = batch.get("input_ids") if isinstance(batch, Mapping) else None
-    if hasattr(trainer.args, "pad_to_multiple_of") and isinstance(tokens, Tensor) and pad_id is not None:
-        return tokens[tokens != pad_id]
-    return batch
+    return FingerprintEntries(hashed, settings)
 
 
 def _adapter(config: Any) -> dict[str, Any]:

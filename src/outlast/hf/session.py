@@ -95,8 +95,11 @@ class Session:
         return original
 
     def before_loader(self) -> None:
-        """Set the batch sizes from which the trainer's loop is about to build its DataLoader."""
+        """Set the batch sizes and the padding from which the trainer's loop is about to build its DataLoader."""
         self.wants_loader = True
+        if self.ranks.first(trl.pads_by_gpu(self._trainer)):
+            stored = stored_metadata(self._starting_point.run_dir, self._store) or {}
+            trl.use_common_padding(self._trainer, self.ranks.first(stored.get("trajectory", {})), self._stack)
         if trl.generates_completions(self._trainer):
             stored = stored_metadata(self._starting_point.run_dir, self._store) or {}
             scale_generation_batch(self._trainer, self.ranks.first(stored.get("trajectory", {})), self._stack)

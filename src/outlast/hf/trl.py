@@ -12,9 +12,10 @@ from outlast.api.integrations.rejection import reject_unsupported
 from outlast.api.integrations.subclasses import is_from, user_attributes
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError
+from outlast.state.storage.run_identity import PADDING
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.log import logger
-from outlast.utils.patching import replaced
+from outlast.utils.patching import assigned, replaced
 from outlast.utils.startup_notices import FEWER_RANKS
 
 OPTIONS = ("reproducible", "prompts_per_item")
@@ -30,6 +31,8 @@ _TOTALS = (
 """The sums that GOLD and IW-OPD keep for their next log line."""
 _EXTERNAL = ("use_vllm", "use_transformers_continuous_batching", "rollout_func", "tools", "environment_factories")
 """The attributes that are set if completions may depend on more than the prompts, the weights and the RNGs."""
+_CUDNN_PADDING = 128
+"""The multiple to which TRL pads on some GPUs. That is for cuDNN's attention, which a run turns off."""
 _MAX_REFUSALS, _UPDATE_S = 32, 600.0
 """How often a vLLM server is asked to start a weight update, and how long it may take to answer."""
 
@@ -114,6 +117,22 @@ def moving_teacher(trainer: Any) -> list[Any]:
         if getattr(callback, "_initialized", None) is False and hasattr(callback, "teacher_adapter_name"):
             callback._initialize_teacher_adapter()
     return [] if trainer.teacher_model is trainer.model else [trainer.teacher_model]
+
+
+def pads_by_gpu(trainer: Any) -> bool:
+    """Return whether TRL may have chosen a trainer's padding by the GPU, and the run's hosts may have other GPUs."""
+    args, ft = trainer.args, launch_context.config.fault_tolerance
+    is_automatic = getattr(type(args), "pad_to_multiple_of", None) == "auto"
+    may_differ = ft.mixed_hardware or launch_context.is_semi_sync
+    return may_differ and is_automatic and args.pad_to_multiple_of in (None, _CUDNN_PADDING)
+
+
+def use_common_padding(trainer: Any, stored: Mapping[str, Any], stack: ExitStack) -> None:
+    """Pad as the run with the fingerprint `stored` has, and otherwise not at all, until `stack` closes."""
+    padding = _CUDNN_PADDING if stored.get(PADDING) == repr(_CUDNN_PADDING) else None
+    for owner in (trainer, trainer.args, trainer.data_collator):
+        if getattr(owner, "pad_to_multiple_of", "absent") in (None, _CUDNN_PADDING):
+            stack.enter_context(assigned(owner, "pad_to_multiple_of", padding))
 
 
 def keep_base_weights(trainer: Any, stack: ExitStack) -> None:

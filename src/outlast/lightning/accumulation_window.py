@@ -38,7 +38,7 @@ from outlast.lightning.data import TrainingData
 from outlast.lightning.hooks import BATCH_HOOKS, Phase, has_hook, reseed
 from outlast.lightning.multiplied_batches import device_multiplier
 from outlast.lightning.shared_clock import SharedClock
-from outlast.lightning.weight_changes import Weights, recording_writes, writable_parameters
+from outlast.lightning.weight_changes import Weights, recording_writes, tensor_signature, writable_parameters
 from outlast.state.tracking.snapshot import Snapshot
 from outlast.state.value_encoding import UnsupportedValue, encode
 from outlast.utils.log import logger
@@ -46,6 +46,8 @@ from outlast.utils.patching import replaced
 
 Gradients = list[tuple[Tensor, Tensor]]
 WRITTEN_WEIGHTS = "a weight that training_step writes"
+WATCHED_STEPS = 16
+"""A run looks for writes to a teacher in its first steps. One that starts as a copy changes only after an update."""
 
 
 class StateReplaced(Exception):
@@ -134,6 +136,8 @@ class Window:
         self._is_watching = size > 1 and sharing.is_automatic and not span.leased
         if self._is_watching and has_hook(trainer, "on_after_backward", "backward"):
             self._dependency = "on_after_backward or backward is overridden, and sees the accumulated gradient"
+        if self._is_watching and sharing.writes_weights:
+            self._dependency = "training_step writes to weights"
         self._shared = min(1, size) if (sharing.is_sequential and not span.leased) or self._dependency else size
         """How many of the step's batches are divided among the groups. Every group computes the rest."""
         context.buffers.begin_step(has_several_records=self._shared > 1 and not span.leased)
@@ -183,7 +187,11 @@ class Window:
             if self._dependency and i < self._shared > 1:
                 self._fall_back(i)
                 self._context.buffers.begin_step(has_several_records=False)
-        result = self._compute_shared(i, closure, run) if i < self._shared else self._compute_in_order(i, run)
+        if i < self._shared:
+            result = self._compute_shared(i, closure, run)
+        else:
+            with self._noting_writes():
+                result = self._compute_in_order(i, run)
         if index == self.span.indices[-1] or (i >= self._shared - 1 and self.num_shares == 1):
             add_gradients(self._residual)
             self._residual = []
@@ -271,19 +279,31 @@ class Window:
 
     # Writes to weights -------------------------------------------------------------------------------
 
-    def _recording_writes(self) -> AbstractContextManager[dict[Tensor, Tensor]]:
-        """Return the context manager for a microbatch that undoes its writes to parameters, if it may make any.
-
-        A run looks for such writes in its first steps. A teacher that starts as a copy first changes in the second.
-        """
-        is_in_order = self._shared == 1 and self._trainer.world_size == 1 and not self.span.leased
-        is_known = self._context.sharing.writes_weights
-        if not is_in_order or self._has_zero_grad_hook or not (is_known or self._step <= TRIAL_STEPS):
-            return nullcontext({})
+    def _writable_parameters(self) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the trained and the other parameters to which `training_step` may write in this step."""
+        if self._shared != 1 or self._trainer.world_size > 1 or self.span.leased or self._has_zero_grad_hook:
+            return [], []
         optimized = [p for o in self._trainer.optimizers for group in o.param_groups for p in group["params"]]
-        trained, others = writable_parameters(self._trainer.lightning_module, [p for p in optimized if p.requires_grad])
+        return writable_parameters(self._trainer.lightning_module, [p for p in optimized if p.requires_grad])
+
+    def _recording_writes(self) -> AbstractContextManager[dict[Tensor, Tensor]]:
+        """Return the context manager for a microbatch that undoes its writes to parameters, if it may make any."""
+        is_known = self._context.sharing.writes_weights
+        if not is_known and self._step > WATCHED_STEPS:
+            return nullcontext({})
+        trained, others = self._writable_parameters()
         # Once the optimizer has its state, a copy of the trained weights would raise the peak memory.
         return recording_writes([*trained, *others] if is_known or self._step == 1 else others, is_known)
+
+    @contextmanager
+    def _noting_writes(self) -> Iterator[None]:
+        """Context manager for a batch that every group computes, which notes if it writes to a parameter."""
+        is_watched = not self._context.sharing.writes_weights and self._step <= TRIAL_STEPS
+        parameters = [*chain(*self._writable_parameters())] if is_watched else []
+        signatures = [tensor_signature(p.data) for p in parameters]
+        yield
+        if signatures != [tensor_signature(p.data) for p in parameters]:
+            self._note_written_weights()
 
     def _note_written_weights(self) -> None:
         self._context.sharing.writes_weights = True
@@ -299,8 +319,6 @@ class Window:
         """Return why the step's batches can't be computed independently, or an empty string if they can."""
         if is_edited:
             return "on_train_batch_start changes the batch"
-        if self._context.sharing.writes_weights:
-            return "training_step writes to weights"
         name = self._changed_weights or self._context.buffers.written
         for path, action, value in batch_changes(self._start):
             if not name and path[0] == "module" and action != "append":

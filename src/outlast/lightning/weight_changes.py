@@ -7,10 +7,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from outlast.errors import UserError
 from outlast.state.tracking.snapshot import is_equal_array
 
 _SAMPLES = 16
 _SPARE_BYTES = 256 << 20
+MAX_WRITABLE_BYTES = 4 << 30
+"""The total size of the parameters that are copied to undo the writes of `training_step`."""
 
 
 def is_dense(tensor: Tensor) -> bool:
@@ -96,11 +99,17 @@ def writable_parameters(module: nn.Module, trained: Collection[Tensor]) -> tuple
     """Return the parameters to which `training_step` may write: those in `trained`, and the others.
 
     A teacher is about as large as its student. If the others are much larger, as under LoRA, none of them is returned.
+    Nothing is returned for a model above `MAX_WRITABLE_BYTES`.
     """
     ids, dense = set(map(id, trained)), [p for p in module.parameters() if is_dense(p)]
     students, others = [p for p in dense if id(p) in ids], [p for p in dense if id(p) not in ids]
-    may_be_teacher = sum(p.nbytes for p in others) <= 2 * sum(p.nbytes for p in students) + _SPARE_BYTES
-    return students, others if may_be_teacher else []
+    if _size(others) > 2 * _size(students) + _SPARE_BYTES:
+        others = []
+    return (students, others) if _size([*students, *others]) <= MAX_WRITABLE_BYTES else ([], [])
+
+
+def _size(tensors: Collection[Tensor]) -> int:
+    return sum(tensor.nbytes for tensor in tensors)
 
 
 @contextmanager
@@ -111,15 +120,23 @@ def recording_writes(parameters: Collection[Tensor], are_expected: bool) -> Iter
         parameters: The parameters.
         are_expected: Whether the block is known to write to some. It then gets copies, so that peers still fetch the
             committed values, and all count as written. Otherwise they are compared with copies in host memory.
+
+    Raises:
+        UserError: The block has written to a parameter's memory through another tensor, and so not to its copy.
     """
     writes: dict[Tensor, Tensor] = {}
     if are_expected:
-        staged = StagedWeights(parameters)
+        signatures, staged = [tensor_signature(p.data) for p in parameters], StagedWeights(parameters)
         try:
             yield writes
             writes |= {p: p.data for p in parameters}
         finally:
             staged.discard()
+        if signatures != [tensor_signature(p.data) for p in parameters]:
+            raise UserError(
+                "training_step writes to a weight through a tensor that it took from the parameter earlier, such as a "
+                "stored p.data: expected a write through the parameter; or move that code to on_train_batch_end"
+            )
         return
     originals = [(p, p.data, p.data.to("cpu", copy=True)) for p in parameters]
     yield writes

@@ -41,6 +41,8 @@ def _flash_attention_layers(modules: Iterable[nn.Module]) -> dict[tuple[str, int
     """Return one of transformers' attention layers for each FlashAttention implementation and head size in use."""
     layers: dict[tuple[str, int], nn.Module] = {}
     for module in modules:
+        if not any(p.requires_grad for p in module.parameters()):  # such as a text encoder, which runs no backward
+            continue
         for layer in module.modules():
             attributes = vars(layer)
             implementation = str(getattr(attributes.get("config"), "_attn_implementation", ""))

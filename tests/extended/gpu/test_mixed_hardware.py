@@ -58,7 +58,7 @@ def sft(gpu, tmp_path):
 
 
 @pytest.mark.timing
-def test_trl_resumes_on_a_gpu_for_which_it_pads_differently(sft):
+def test_trl_keeps_its_padding_on_another_gpu(sft):
     first = sft("H100", ["--groups=1"], 2, 9)
     assert first.code == 0, first.output
     if "padding: 128" not in first.output:
@@ -72,7 +72,7 @@ def test_trl_resumes_on_a_gpu_for_which_it_pads_differently(sft):
 
 
 @pytest.mark.timing
-def test_trl_groups_train_together_although_they_pad_differently(sft):
+def test_trl_groups_on_different_gpus_pad_alike(sft):
     result = sft("H100,", ["--groups=2", "--fault_tolerance.min_replica_size=2", FLAG], 3, 9)
     assert result.code == 0, result.output
 

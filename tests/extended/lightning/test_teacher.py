@@ -4,7 +4,7 @@ import sys
 
 import pytest
 import torch
-from lightning_teacher import main
+from lightning_teacher import Pair, main
 from paths import PROGRAMS_DIR
 from runs import Shell
 
@@ -12,13 +12,25 @@ from outlast.lightning import survive
 
 
 @pytest.mark.parametrize("check", [True, "buffers"])
-@pytest.mark.parametrize("normalizes", [False, True])
+@pytest.mark.parametrize("variant", ["PLAIN", "NORMALIZES", "EVERY_OTHER_BATCH"])
 @pytest.mark.parametrize("accumulated", [1, 2])
-def test_one_process_has_the_weights_of_lightning(tmp_path, monkeypatch, accumulated, normalizes, check):
+def test_one_process_has_the_weights_of_lightning(tmp_path, monkeypatch, accumulated, variant, check):
     monkeypatch.chdir(tmp_path)
-    if normalizes:
-        monkeypatch.setenv("NORMALIZES", "1")
+    monkeypatch.setenv(variant, "1")
     torch.testing.assert_close(main(accumulated, lambda trainer: survive(trainer, check=check)), main(accumulated))
+
+
+def test_a_write_through_an_alias_is_rejected(tmp_path, monkeypatch, capsys):
+    def training_step(self, x, index):
+        self.aliases[0].lerp_(self.student.weight.data, 0.1)
+        return self.student(x).square().mean()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Pair, "on_fit_start", lambda self: vars(self).update(aliases=[self.teacher.weight.data]))
+    monkeypatch.setattr(Pair, "training_step", training_step)
+    with pytest.raises(SystemExit, match="2"):
+        main(1, survive)
+    assert "through a tensor that it took from the parameter earlier" in capsys.readouterr().err
 
 
 def test_a_kill_changes_no_bit(tmp_path, monkeypatch):

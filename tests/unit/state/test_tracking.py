@@ -223,6 +223,13 @@ RESTORED = {
         "tail": "values += [kind(value) for kind, value in kinds.items() if epoch == 0]",
         "result": "share, price, [(type(value).__name__, value) for value in values]",
     },
+    "a subclass of Counter that each epoch creates": {
+        "setup": "history = []\nclass Tally(collections.Counter):\n    n = 0",
+        "head": "tally = Tally()",
+        "update": "tally[i % 2] += 1; tally.n += 1",
+        "tail": "history.append((tally.n, dict(tally)))",
+        "result": "history",
+    },
     "a replaced loader": {
         "setup": "held_out, sums = DataLoader(Subset(dataset, [0])), []",
         "tail": "sums.append(sum(b.sum() for b in held_out))\n"

@@ -36,7 +36,14 @@ from outlast.replication.protocol.recheck import (
     plan_rechecks,
 )
 from outlast.replication.protocol.splitting import Division, divide_step
-from outlast.state.storage.run_identity import DERIVED_ENTRIES, HARDWARE_ENTRIES, INITIAL_STATE, MIXED_HARDWARE
+from outlast.state.storage.run_identity import (
+    BATCH_KEYS,
+    HARDWARE_ENTRIES,
+    INITIAL_STATE,
+    MIXED_HARDWARE,
+    PADDING,
+    ROUNDED_BATCHES,
+)
 
 if TYPE_CHECKING:
     from outlast.replication.protocol.leases import LeaseTable
@@ -47,7 +54,7 @@ MAX_CATCH_UPS = 3  # catch-up passes in the background, after which the peers wa
 FAILURES_BEFORE_EXCLUSION = 3  # consecutive failed attempts before a member is excluded; one if any was before
 START_WAIT_QUORUMS = 50  # quorums for which fresh groups wait for the remaining expected groups
 # The fingerprint keys that may differ with mixed hardware.
-ROUNDING_KEYS = {"numerics probe", ALL_REDUCE_PROBE, *HARDWARE_ENTRIES, *DERIVED_ENTRIES}
+ROUNDING_KEYS = {"numerics probe", ALL_REDUCE_PROBE, *HARDWARE_ENTRIES, *BATCH_KEYS, PADDING}
 HARDWARE_KEYS = {*ROUNDING_KEYS, "ranks per group", "device type", "torch"}  # those that may in semi-sync mode
 UNREGISTERED_STATE = (
     "has a different loss or gradient here than on its peer. The likely cause is state that training changes but "
@@ -550,6 +557,8 @@ def semi_sync_hint(local: Mapping[str, str], peer: Mapping[str, str]) -> str:
     These help if the two groups' run fingerprints differ only in hardware, rank count or torch version.
     """
     differing = {key for key in local.keys() & peer.keys() if local[key] != peer[key]}
+    if PADDING in differing:  # which changes the rounded batches too
+        differing.discard(ROUNDED_BATCHES)
     if differing <= {INITIAL_STATE} or differing - HARDWARE_KEYS:
         return ""
     if differing <= ROUNDING_KEYS:

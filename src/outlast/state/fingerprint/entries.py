@@ -3,7 +3,7 @@
 import inspect
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import PurePath
 from typing import Any
@@ -41,24 +41,18 @@ class FingerprintEntries:
         hashed: Name -> a module, whose layers are hashed, or data of any structure, whose contents are hashed.
         settings: Name -> a plain value, or a nested collection of them. Each becomes a readable entry, such as
             `hparams.penalty = 3.0`. Paths, timestamps, devices and the like are omitted.
-        unpadded: Returns what a batch holds besides its padding, if that depends on the hardware.
     """
 
     _outlast_label = "Given"
 
-    def __init__(
-        self,
-        hashed: Mapping[str, Any],
-        settings: Mapping[str, Any] | None = None,
-        unpadded: Callable[[Any], Any] = lambda batch: batch,
-    ) -> None:
+    def __init__(self, hashed: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> None:
         self.entries: dict[str, str] = {}
         self.left_out: dict[str, Any] = {}
         for name, value in (settings or {}).items():
             self.entries |= settings_entries(name, value, left_out=self.left_out)
         for name, value in hashed.items():
             self.entries[name] = f"#{short_hash(_contents(value, set()))}"
-        if batches := [unpadded(hashed[name]) for name in BATCH_KEYS if name in hashed]:
+        if batches := [hashed[name] for name in BATCH_KEYS if name in hashed]:
             self.entries[ROUNDED_BATCHES] = f"#{short_hash(_contents(batches, set(), rounds=True))}"
         self.previous = {k: f"#{short_hash([_layers(repr(v))])}" for k, v in hashed.items() if isinstance(v, nn.Module)}
         """The hashes of modules before numerics version 0.3.0, which included their wrappers."""

@@ -33,6 +33,7 @@ from outlast.state.storage.run_identity import (
     display_name,
     is_allowed,
     is_fixed,
+    may_be_due_to_hardware,
     numerics_version,
     primary_changes,
 )
@@ -405,7 +406,7 @@ def check_changes(
         )
     if rejected := [key for key in primary_changes(out) if not is_allowed(key, allowed)]:
         found = describe_differences({key: out[key] for key in rejected})
-        if gpu_difference and not differences(stored, {**current, MIXED_HARDWARE: True}).keys() & rejected:
+        if gpu_difference and may_be_due_to_hardware(rejected, stored, current):
             raise UserError(
                 f"{where} was trained with {found}. The checkpoint and this host differ in {gpu_difference}: to "
                 f"resume on this GPU, use outlast launch --{MIXED_HARDWARE}"

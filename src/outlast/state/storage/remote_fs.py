@@ -214,8 +214,9 @@ class RemoteFS:
 
         def copy(fs: Any, root: str, progress: _Progress) -> None:
             source, destination = f"{root}/{name}", f"{root}/{to}"
+            num_bytes = fs.size(source)
             fs.cp_file(source, destination)
-            while fs.size(destination) < fs.size(source):  # adlfs only starts the copy, which needs its source
+            while fs.size(destination) < num_bytes:  # adlfs only starts the copy, which needs its source
                 if error := progress.check():
                     raise error
                 time.sleep(COPY_POLL_S)

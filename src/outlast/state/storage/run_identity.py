@@ -29,9 +29,9 @@ HARDWARE_ENTRIES = ("threads", FUSED_RANKS, INITIAL_STATE)
 """The entries that a run with mixed hardware omits. The same seed draws other numbers on another type of device."""
 BATCH_KEYS = ("data", "the first batch", "the last batch")
 ROUNDED_BATCHES = "the rounded batches"
-"""A hash of the same batches that ignores their padding and rounding. It only says what a difference in those means."""
-DERIVED_ENTRIES = (*BATCH_KEYS, "args.pad_to_multiple_of")
-"""The entries that libraries derive from the hardware: TRL pads by the GPU, and transforms round by the CPU."""
+"""A hash of the same batches without their rounding, which may depend on the CPU. It is never a difference itself."""
+PADDING = "args.pad_to_multiple_of"
+"""The entry that TRL derives from the GPU. If the hardware may differ, all hosts use one value instead."""
 BATCH_SIZE_ENTRIES = ("batch_size", "args.per_device_train_batch_size", "loader.batch_size")
 """The names of the entries, of a script and of the integrations, that hold the samples per microbatch."""
 REDEFINED = (*BATCH_KEYS, INITIAL_STATE, FROZEN, "parameter groups", "the model", "the module")
@@ -84,23 +84,31 @@ def numerics_version(fingerprint: Mapping[str, Any]) -> tuple[int, ...]:
 def ignored_entries(*fingerprints: Mapping[str, Any]) -> list[str]:
     """Return the entries in which fingerprints of one run may differ, because of mixed hardware or hash functions."""
     ignored = [ROUNDED_BATCHES, *incomparable_entries(*fingerprints)]
-    rounded = [each.get(ROUNDED_BATCHES) for each in fingerprints]  # which earlier releases didn't record
     if any(each.get(MIXED_HARDWARE) for each in fingerprints):
         ignored += [MIXED_HARDWARE, *HARDWARE_ENTRIES]
-        if None in rounded or len(set(rounded)) == 1:
-            ignored += DERIVED_ENTRIES
-    elif all(each.get(SEMI_SYNC_METHOD) for each in fingerprints) and None not in rounded and len(set(rounded)) == 1:
-        ignored += DERIVED_ENTRIES
+    rounded = {each.get(ROUNDED_BATCHES) for each in fingerprints}  # which earlier releases didn't record
+    if any(map(_may_mix_hardware, fingerprints)) and len(rounded) == 1 and None not in rounded:
+        ignored += BATCH_KEYS
     return ignored
+
+
+def _may_mix_hardware(fingerprint: Mapping[str, Any]) -> bool:
+    return bool(fingerprint.get(MIXED_HARDWARE) or fingerprint.get(SEMI_SYNC_METHOD))
 
 
 def shared_entries(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries that are equal on all hosts of a run. If their hardware may differ, batches are rounded."""
-    may_differ = fingerprint.get(MIXED_HARDWARE) or fingerprint.get(SEMI_SYNC_METHOD)
-    if not may_differ or ROUNDED_BATCHES not in fingerprint:
+    if not _may_mix_hardware(fingerprint) or ROUNDED_BATCHES not in fingerprint:
         return dict(fingerprint)
-    rounded = {key: fingerprint[ROUNDED_BATCHES] for key in BATCH_KEYS if key in fingerprint}
-    return {key: value for key, value in fingerprint.items() if key not in DERIVED_ENTRIES} | rounded
+    return {key: fingerprint[ROUNDED_BATCHES] if key in BATCH_KEYS else value for key, value in fingerprint.items()}
+
+
+def may_be_due_to_hardware(keys: Collection[str], stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    """Return whether the differences of two fingerprints in these entries would go away with mixed hardware."""
+    explained = {*ignored_entries(stored, {**current, MIXED_HARDWARE: True})}
+    if PADDING in keys:
+        explained |= {PADDING, *BATCH_KEYS, ROUNDED_BATCHES}
+    return explained.issuperset(keys)
 
 
 def incomparable_entries(*fingerprints: Mapping[str, Any]) -> list[str]:

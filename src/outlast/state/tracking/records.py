@@ -421,8 +421,10 @@ class RecordReader(_References):
             return value
         if isinstance(present, list | dict | set) and is_blank(present):
             fill(present, value)
+            attributes(present).update(attributes(value))
             return present
-        return present if is_ordered and len(own) == len(parts) and all(map(is_same, own, parts)) else value
+        is_comparable = is_ordered and head[0] != "derived"  # whose parts are its contents and its attributes
+        return present if is_comparable and len(own) == len(parts) and all(map(is_same, own, parts)) else value
 
 
 class TrialReader(RecordReader):

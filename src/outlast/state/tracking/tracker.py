@@ -6,6 +6,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from enum import Enum
 from typing import Any
 
 import numpy as np
@@ -376,13 +377,13 @@ def _reference(value: Any) -> Callable[[], Any]:
 
 
 def _is_set_up_with(change: Change, function: Change) -> bool:
-    """Return whether an object has got its first value of an attribute together with a function that can't be stored.
+    """Return whether an object has got a name together with a function that can't be stored.
 
-    With only the attribute restored, such as the function's name, the object would never set the function again.
+    With only the name restored, the object would never set the function again. A number or a tensor is state instead.
     """
     is_same_object = change.entry is function.entry and change.entry.kind is Kind.OBJECT
     were_unset = all(each.action == "set" and (each.old is None or each.old is MISSING) for each in (change, function))
-    return is_same_object and were_unset and callable(function.value)
+    return is_same_object and were_unset and callable(function.value) and isinstance(change.value, str | Enum)
 
 
 def _guards(flag: Change, change: Change) -> bool:

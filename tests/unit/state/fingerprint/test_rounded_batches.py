@@ -43,7 +43,7 @@ def test_equal_hardware_needs_equal_bits():
 def test_a_stored_run_without_the_rounded_hash_resumes_and_is_not_rolled_back_again(settings):
     current = fingerprint(0, settings)
     stored = {key: value for key, value in current.items() if key != ROUNDED_BATCHES}
-    assert not differences(stored, current)
+    assert not differences(stored, current) and [*differences(stored, fingerprint(1, settings))] == ["data"]
     assert load_step_key(3, current, [Rollback(load_step_key(3, stored, []), 3)]) is None
 
 
