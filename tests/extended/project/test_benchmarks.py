@@ -18,6 +18,7 @@ def run_benchmark(script: str, *args: str) -> list[dict]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
+@pytest.mark.timing
 def test_the_link_benchmark_counts_the_bytes_of_equivalent_training() -> None:
     sizes = ["--microbatches=2", "--steps=4", "--layer-size=65536", "--compute-s=0.2"]
     variants = ["--variants", "ddp", "data-parallel", "exact-deferred"]
