@@ -9,9 +9,9 @@ from typing import Any
 from torch import Tensor
 
 from outlast.errors import UserError
-from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_bytes
+from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
-from outlast.state.checkpoint.serialization import dtype_named, flatten, unflatten
+from outlast.state.checkpoint.serialization import flatten, unflatten
 
 
 def encode(values: Mapping[str, Any], what: str = "microbatch.values") -> bytes:

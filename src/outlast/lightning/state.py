@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from outlast.lightning.shared_clock import SharedClock
-from outlast.state.checkpoint.encoding_cache import SCALARS
+from outlast.utils.stored_types import SCALARS
 
 _PATIENCE = "configured patience"
 _CLOCK = "shared clock"

@@ -14,9 +14,10 @@ from torch.distributed.tensor import DTensor
 
 from outlast.config import remedies
 from outlast.errors import DataError, StorageError, UserError
+from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel import first_line
 from outlast.parallel.devices import decode_device
-from outlast.state.checkpoint.serialization import dtype_named, flatten, memory_of, unflatten
+from outlast.state.checkpoint.serialization import flatten, memory_of, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe, matches
 from outlast.state.constant_tensors import agreed, content_hash, content_hashes

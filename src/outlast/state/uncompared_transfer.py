@@ -6,9 +6,9 @@ from typing import Any
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_bytes
+from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
-from outlast.state.checkpoint.serialization import dtype_named, unflatten
+from outlast.state.checkpoint.serialization import unflatten
 from outlast.state.export_restore import load_object
 from outlast.state.stateful_objects import CapturedState, StatefulObjects, display_name
 

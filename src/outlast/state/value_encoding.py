@@ -17,11 +17,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from outlast.gradients.numerics.tensor_hash import tensor_bytes, tensor_from_bytes
+from outlast.gradients.numerics.tensor_hash import dtype_named, tensor_bytes, tensor_from_bytes
 from outlast.parallel.devices import decode_device, encode_device
-from outlast.state.checkpoint.encoding_cache import SCALARS
-from outlast.state.checkpoint.serialization import dtype_named, find_class
-from outlast.state.text_types import TEXT_PARSERS, TEXT_TYPES
+from outlast.utils.stored_types import SCALARS, TEXT_PARSERS, TEXT_TYPES, find_class
 from outlast.utils.user_sources import is_user_module
 
 MAX_INLINE_ELEMENTS = 256

@@ -21,8 +21,9 @@ from torch.optim import Optimizer
 
 from outlast.errors import ConfigError, DataError, UserError
 from outlast.gradients.numerics.rng import seed_torch
+from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel import Ranks
-from outlast.state.checkpoint.serialization import References, dtype_named, flatten, unflatten
+from outlast.state.checkpoint.serialization import References, flatten, unflatten
 from outlast.state.checkpoint.state_dict import StoredState, named_state
 from outlast.state.checkpoint.tensor_specs import Allocator, Spec, describe
 from outlast.state.constant_tensors import content_hashes

@@ -74,9 +74,7 @@ def _compiled(forward: Callable[..., Any], device: torch.device) -> Callable[...
     Shapes are static: otherwise a second shape would trigger a dynamic graph that then serves the first shape too. On a
     GPU, kernels aren't selected by timing, except in torch 2.9, which has no option for that.
     """
-    from torch._inductor import list_options  # slow to import
-
-    is_deterministic = device.type == "cuda" and "deterministic" in list_options()
+    is_deterministic = device.type == "cuda" and torch.__version__ >= "2.10"
     return torch.compile(forward, dynamic=False, options={"deterministic": True} if is_deterministic else None)
 
 

@@ -24,6 +24,7 @@ LAYERS = (
     ("config",),
     ("events.checks", "state.storage", "parallel"),
     ("gradients.numerics", "state.outputs"),
+    ("state.value_encoding",),
     ("data",),
     ("state.checkpoint",),
     ("gradients", "state", "lifecycle.last_checkpoint"),

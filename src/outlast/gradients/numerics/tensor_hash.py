@@ -53,6 +53,18 @@ def host_bytes(tensors: Sequence[Tensor]) -> list[memoryview]:
     return [result[i] for i in range(len(tensors))]
 
 
+def dtype_named(name: str) -> torch.dtype:
+    """Return the dtype with the given name, such as "torch.float32".
+
+    Raises:
+        ValueError: There is no such dtype.
+    """
+    dtype = vars(torch).get(name.removeprefix("torch."))
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"{name!r} is not a dtype; expected a name such as torch.float32")
+    return dtype
+
+
 def tensor_from_bytes(data: bytes, dtype: torch.dtype = torch.uint8, shape: Sequence[int] = (-1,)) -> Tensor:
     """Return a CPU tensor with a copy of some bytes. This reverses `tensor_bytes`."""
     flat = torch.frombuffer(bytearray(data), dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")

@@ -14,11 +14,11 @@ from outlast.errors import ConfigError, exit_for_error, exit_on_user_error
 from outlast.launch.unmodified.detection import imports_outlast
 from outlast.launch.unmodified.plain_loop import TRAINER_MODULES
 from outlast.launch.unmodified.titan_builds import TitanBuilds
-from outlast.state.checkpoint.serialization import all_subclasses
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.log import logger
 from outlast.utils.patching import replaced
 from outlast.utils.startup_notices import SURVIVE_APPLIED
+from outlast.utils.stored_types import all_subclasses
 
 _HF, _LIGHTNING, _TITAN = "outlast.hf", "outlast.lightning", "outlast.titan"
 _TRAINING_METHODS = {_HF: ("train", "hyperparameter_search"), _LIGHTNING: ("fit",), _TITAN: ("train",)}

@@ -26,9 +26,9 @@ import xxhash
 from torch import Tensor
 
 from outlast.config import job_token
+from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.replication.transfer.server import CHUNK, token_proof
 from outlast.state.checkpoint.host_buffer import allocate_buffer
-from outlast.state.checkpoint.serialization import dtype_named
 
 _MAX_MANIFEST = 64 << 20
 """Enough to list about 500,000 tensors. Large metadata doesn't count, because it is downloaded in chunks."""

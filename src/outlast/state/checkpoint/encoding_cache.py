@@ -14,9 +14,10 @@ from typing import Any
 
 from torch import Tensor
 
+from outlast.utils.stored_types import SCALARS
+
 BLOCK = 256
 """The number of elements that are compared and encoded together. Shorter collections aren't cached."""
-SCALARS = frozenset({type(None), bool, int, float, str})
 _MARSHAL_VERSION = 2  # later versions depend on reference counts
 
 

@@ -7,10 +7,9 @@ of classes that the process has already defined.
 import argparse
 import copy
 import dataclasses
-import sys
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from enum import Enum
 from pathlib import Path, PurePath
@@ -22,9 +21,10 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Replicate
 
 from outlast.errors import DataError, UserError
+from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel.shards import local
-from outlast.state.checkpoint.encoding_cache import BLOCK, SCALARS, EncodingCache
-from outlast.state.text_types import TEXT_PARSERS, TEXT_TYPES
+from outlast.state.checkpoint.encoding_cache import BLOCK, EncodingCache
+from outlast.utils.stored_types import SCALARS, TEXT_PARSERS, TEXT_TYPES, class_path, find_class
 
 _COLLECTIONS = (list, tuple, set, frozenset, dict, OrderedDict, Counter, deque, bytes, bytearray)
 _BUILTINS: dict[str, Any] = {kind.__name__: kind for kind in (bool, int, float, str, *_COLLECTIONS)}
@@ -145,18 +145,6 @@ def memory_of(t: Tensor) -> tuple[Any, ...]:
     """Return a key that is equal for two tensors if they are the same view of the same storage."""
     part = local(t)
     return part.untyped_storage()._cdata, part.storage_offset(), part.dtype, part.shape, part.stride()
-
-
-def dtype_named(name: str) -> torch.dtype:
-    """Return the dtype with the given name, such as "torch.float32".
-
-    Raises:
-        ValueError: There is no such dtype.
-    """
-    dtype = vars(torch).get(name.removeprefix("torch."))
-    if not isinstance(dtype, torch.dtype):
-        raise ValueError(f"{name!r} is not a dtype; expected a name such as torch.float32")
-    return dtype
 
 
 class _Encoder:
@@ -457,31 +445,3 @@ def _is_plain_instance(value: Any) -> bool:
         and hasattr(value, "__dict__")
         and all(getattr(kind, name) is getattr(object, name) for name in ("__reduce__", "__getstate__"))
     )
-
-
-def class_path(value: Any) -> str:
-    """Return the name under which `find_class` finds a value's class."""
-    return f"{type(value).__module__}:{type(value).__qualname__}"
-
-
-def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any:
-    """Look up an already defined class by name. If a function defined several under one name, return the newest."""
-    module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if not isinstance(found, type):
-        named = [kind for kind in all_subclasses(base) if kind.__qualname__ == path and kind.__module__ == module]
-        found = named[-1] if named else None
-    if found is None or not is_allowed(found):
-        raise DataError(
-            f"the stored state holds a {path}, which isn't defined yet: define that class before calling outlast.run()"
-        )
-    return found
-
-
-def all_subclasses(base: type) -> Iterator[type]:
-    """Yield the direct and indirect subclasses of a class, each before its own."""
-    for kind in type.__subclasses__(base):
-        yield kind
-        yield from all_subclasses(kind)

@@ -9,8 +9,9 @@ from torch import Tensor
 from torch.distributed import tensor as dtensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.parallel.devices import gpu_offset
-from outlast.state.checkpoint.serialization import dtype_named, memory_of
+from outlast.state.checkpoint.serialization import memory_of
 
 Spec = Mapping[str, Any]
 """JSON that describes a tensor by `name`, `dtype` and `shape`, and optionally:

@@ -31,9 +31,8 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.data.indexed_loader import Batches
 from outlast.gradients.numerics.rng import GENERATORS, load_generator_states
-from outlast.state.checkpoint.encoding_cache import SCALARS
-from outlast.state.text_types import TEXT_TYPES
 from outlast.utils.module_wrappers import unwrap
+from outlast.utils.stored_types import SCALARS, TEXT_TYPES
 from outlast.utils.user_sources import is_user_module
 
 MISSING: Any = object()

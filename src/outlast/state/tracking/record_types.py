@@ -11,22 +11,18 @@ import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from outlast.parallel.devices import decode_device, encode_device
-from outlast.state.checkpoint.encoding_cache import SCALARS
-from outlast.state.checkpoint.serialization import class_path, find_class
 from outlast.state.tracking.objects import MISSING, Kind, LoopNumber, assign, attributes, fill
 from outlast.state.tracking.ownership import CLOCKS
-from outlast.state.tracking.snapshot import is_equal_array
+from outlast.state.tracking.snapshot import Snapshot, is_equal_array
 from outlast.state.value_encoding import Encoder
-
-if TYPE_CHECKING:
-    from outlast.state.tracking.records import RecordReader, RecordWriter
+from outlast.utils.stored_types import SCALARS, class_path, find_class
 
 KEEP = ["keep"]
 """Stands for a part that can't be stored, so that the loading process keeps its own."""
@@ -37,6 +33,33 @@ DECODERS: dict[str, Callable[..., Any]] = {}
 _BIT_GENERATORS = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Writer(Protocol):
+    """What the encoders use of a `RecordWriter`, which documents it."""
+
+    snapshot: Snapshot
+
+    def encode(self, value: Any) -> Any: ...
+
+    def encode_attribute(self, name: str, value: Any) -> Any: ...
+
+    def encode_elements(self, value: Any) -> Any: ...
+
+
+class Reader(Protocol):
+    """What the decoders use of a `RecordReader`, which documents it."""
+
+    snapshot: Snapshot
+    factories: list[Any]
+
+    def decode(self, plain: Any, present: Any = MISSING) -> Any: ...
+
+    def has_used(self, value: Any) -> bool: ...
+
+    def can_create(self, cls: type) -> bool: ...
+
+    def can_create_subclass(self, cls: type) -> bool: ...
 
 
 class Place(NamedTuple):
@@ -73,7 +96,7 @@ def encode_clock(encoder: Encoder, value: float | datetime, clock: str, offset_s
 
 
 @_decodes("clock")
-def _decode_clock(reader: "RecordReader", place: Place, clock: str, offset_s: float, example: Any) -> Any:
+def _decode_clock(reader: Reader, place: Place, clock: str, offset_s: float, example: Any) -> Any:
     present = place.present
     if type(present) is datetime or (type(present) is float and 0 < present < math.inf):
         return present
@@ -87,7 +110,7 @@ def encode_torch_device(device: torch.device) -> list[Any]:
 
 
 @_decodes("device")
-def _decode_torch_device(_: "RecordReader", place: Place, device: int) -> torch.device:
+def _decode_torch_device(_: Reader, place: Place, device: int) -> torch.device:
     is_alike = isinstance(place.present, torch.device) and (place.present.type == "cpu") == (device is True)
     return place.present if is_alike else decode_device(device)
 
@@ -98,7 +121,7 @@ def encode_int(value: int) -> list[Any]:
 
 
 @_decodes("int")
-def _decode_int(_: "RecordReader", place: Place, number: int) -> int:
+def _decode_int(_: Reader, place: Place, number: int) -> int:
     present = place.present
     if not isinstance(present, LoopNumber):
         return number
@@ -110,14 +133,14 @@ def _decode_int(_: "RecordReader", place: Place, number: int) -> int:
 # Tensors and arrays ------------------------------------------------------------------------------
 
 
-def encode_array(writer: "RecordWriter", array: np.ndarray) -> list[Any]:
+def encode_array(writer: Writer, array: np.ndarray) -> list[Any]:
     """Encode a large NumPy array of numbers as a tensor."""
     native = np.require(array, array.dtype.newbyteorder("="), ["C", "W"])
     return ["array", writer.encode_elements(torch.from_numpy(native))]
 
 
 @_decodes("array")
-def _decode_array(reader: "RecordReader", place: Place, tensor: Any) -> np.ndarray:
+def _decode_array(reader: Reader, place: Place, tensor: Any) -> np.ndarray:
     value = reader.decode(tensor).numpy()
     return place.present if place.is_free and is_equal_array(place.present, value) else value
 
@@ -128,7 +151,7 @@ def encode_leaf(tensor: Tensor, data: Any) -> list[Any]:
 
 
 @_decodes("leaf")
-def _decode_leaf(reader: "RecordReader", place: Place, is_parameter: bool, requires_grad: bool, data: Any) -> Tensor:
+def _decode_leaf(reader: Reader, place: Place, is_parameter: bool, requires_grad: bool, data: Any) -> Tensor:
     value, present = reader.decode(data), place.present
     if place.is_free and isinstance(present, Tensor) and present.is_leaf and present.requires_grad:
         fill(present, value)
@@ -136,39 +159,39 @@ def _decode_leaf(reader: "RecordReader", place: Place, is_parameter: bool, requi
     return nn.Parameter(value, requires_grad) if is_parameter else value.requires_grad_()
 
 
-def encode_view(writer: "RecordWriter", base: Any, layout: Sequence[Any]) -> list[Any]:
+def encode_view(writer: Writer, base: Any, layout: Sequence[Any]) -> list[Any]:
     """Encode a tensor or array in the memory of `base`."""
     return ["view", writer.encode(base), *layout]
 
 
 @_decodes("view")
-def _decode_view(reader: "RecordReader", _: Place, base: Any, *layout: Any) -> Any:
+def _decode_view(reader: Reader, _: Place, base: Any, *layout: Any) -> Any:
     from outlast.state.tracking.views import make_view  # most runs have no view
 
     return make_view(reader.decode(base), *layout)
 
 
-def encode_weakref(writer: "RecordWriter", reference: "weakref.ref[Tensor]") -> list[Any]:
+def encode_weakref(writer: Writer, reference: "weakref.ref[Tensor]") -> list[Any]:
     """Encode a weak reference to a tensor, as an RNN has to its weights."""
     return ["weakref", writer.encode(reference())]
 
 
 @_decodes("weakref")
-def _decode_weakref(reader: "RecordReader", _: Place, referent: Any) -> Any:
+def _decode_weakref(reader: Reader, _: Place, referent: Any) -> Any:
     return weakref.ref(reader.decode(referent))
 
 
 # Random number generators ------------------------------------------------------------------------
 
 
-def encode_generator(writer: "RecordWriter", generator: Any, state: Any) -> list[Any]:
+def encode_generator(writer: Writer, generator: Any, state: Any) -> list[Any]:
     """Encode a generator of Python, NumPy or PyTorch that has this state."""
     device = encode_device(generator.device) if isinstance(generator, torch.Generator) else None
     return ["generator", type(generator).__name__, device, writer.encode(state)]
 
 
 @_decodes("generator")
-def _decode_generator(reader: "RecordReader", place: Place, name: str, device: int | None, encoded: Any) -> Any:
+def _decode_generator(reader: Reader, place: Place, name: str, device: int | None, encoded: Any) -> Any:
     state = reader.decode(encoded)
     if place.is_free and type(place.present).__name__ == name:
         value = place.present
@@ -185,7 +208,7 @@ def _decode_generator(reader: "RecordReader", place: Place, name: str, device: i
 # Collections -------------------------------------------------------------------------------------
 
 
-def encode_with_factory(writer: "RecordWriter", value: "defaultdict[Any, Any]", items: Any) -> list[Any]:
+def encode_with_factory(writer: Writer, value: "defaultdict[Any, Any]", items: Any) -> list[Any]:
     """Encode a `defaultdict` whose factory isn't a built-in type. A factory that training has created isn't stored."""
     factory = value.default_factory
     encoded_factory = writer.encode(factory) if id(factory) in writer.snapshot.entries else KEEP
@@ -193,7 +216,7 @@ def encode_with_factory(writer: "RecordWriter", value: "defaultdict[Any, Any]", 
 
 
 @_decodes("with factory")
-def _decode_with_factory(reader: "RecordReader", place: Place, factory: Any, items: Any) -> Any:
+def _decode_with_factory(reader: Reader, place: Place, factory: Any, items: Any) -> Any:
     present = place.present
     if factory == KEEP and not isinstance(present, defaultdict):
         present = reader.factories[-1]()  # that of the enclosing dictionary
@@ -207,13 +230,13 @@ def standard_base(cls: type) -> Any:
     return next(base for base in cls.__mro__ if base.__module__ in ("builtins", "collections", "random"))
 
 
-def encode_subclass(writer: "RecordWriter", value: Any, contents: Any) -> list[Any]:
+def encode_subclass(writer: Writer, value: Any, contents: Any) -> list[Any]:
     """Encode an instance of a subclass of one of `SUBCLASSED`. A dictionary may be its own `__dict__`."""
     return ["subclass", class_path(value), writer.encode(contents), writer.encode(attributes(value))]
 
 
 @_decodes("subclass")
-def _decode_subclass(reader: "RecordReader", place: Place, name: str, contents: Any, own_attributes: Any) -> Any:
+def _decode_subclass(reader: Reader, place: Place, name: str, contents: Any, own_attributes: Any) -> Any:
     cls = find_class(name, object, reader.can_create_subclass)
     base = standard_base(cls)
     value = base.__new__(cls)
@@ -238,7 +261,7 @@ def is_blank(items: Any) -> bool:
 # Other objects -----------------------------------------------------------------------------------
 
 
-def encode_object(writer: "RecordWriter", value: Any, members: Mapping[str, Any], can_create: bool) -> list[Any]:
+def encode_object(writer: Writer, value: Any, members: Mapping[str, Any], can_create: bool) -> list[Any]:
     """Encode an object by its attributes. Unless `can_create`, it can only update one that the loading process has."""
     buffers = attributes(value).get("_buffers", ()) if isinstance(value, nn.Module) else ()
     persistent = {name: name not in value._non_persistent_buffers_set for name in buffers}
@@ -248,7 +271,7 @@ def encode_object(writer: "RecordWriter", value: Any, members: Mapping[str, Any]
 
 @_decodes("object")
 def _decode_object(
-    reader: "RecordReader",
+    reader: Reader,
     place: Place,
     name: str,
     can_create: bool,

@@ -31,7 +31,6 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from outlast.errors import UserError
 from outlast.parallel.devices import encode_device
-from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.checkpoint.serialization import flatten, memory_of
 from outlast.state.tracking import record_types
 from outlast.state.tracking.objects import MISSING, Kind, assign, attributes, fill, holds_resource
@@ -56,6 +55,7 @@ from outlast.state.value_encoding import (
     assemble,
     split,
 )
+from outlast.utils.stored_types import SCALARS
 
 MAX_VALUES = 1_000_000
 """The most values that are stored for one variable or attribute. A tensor counts as 20."""

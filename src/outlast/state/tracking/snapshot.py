@@ -23,7 +23,6 @@ from outlast.data.batch_contents import hash_batch
 from outlast.gradients.numerics.rng import generator_states
 from outlast.gradients.numerics.tensor_hash import device_hash
 from outlast.parallel.shards import local
-from outlast.state.checkpoint.encoding_cache import SCALARS
 from outlast.state.tracking.objects import (
     MISSING,
     Kind,
@@ -36,6 +35,7 @@ from outlast.state.tracking.objects import (
     is_table,
     kind_of_class,
 )
+from outlast.utils.stored_types import SCALARS
 
 MAX_OBJECTS = 100_000
 """How many objects a snapshot has. Those closest to the roots come first."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from outlast.state.checkpoint.serialization import dtype_named
+from outlast.gradients.numerics.tensor_hash import dtype_named
 from outlast.state.tracking.snapshot import is_readable
 
 

@@ -29,10 +29,10 @@ from outlast.data.sample_orders import SampleOrders
 from outlast.errors import EXIT_STOPPED
 from outlast.gradients.numerics.rng import RngState, generator_states, global_generators, seed_all
 from outlast.parallel.shards import local
-from outlast.state.checkpoint.serialization import all_subclasses
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.rank_env import RankEnv
+from outlast.utils.stored_types import all_subclasses
 
 _SAMPLED_ELEMENTS = 4096
 

@@ -1,0 +1,54 @@
+"""How stored values name their types: scalars, types that are stored as text, and classes."""
+
+import sys
+from collections.abc import Callable, Iterator
+from datetime import date, datetime, time
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any
+from uuid import UUID
+
+from outlast.errors import DataError
+
+SCALARS = frozenset({type(None), bool, int, float, str})
+"""The types that JSON keeps."""
+_PARSERS: dict[type, Callable[[str], Any]] = {
+    date: date.fromisoformat,
+    datetime: datetime.fromisoformat,
+    time: time.fromisoformat,
+    Decimal: Decimal,
+    Fraction: Fraction,
+    UUID: UUID,
+}
+TEXT_TYPES = tuple(_PARSERS)
+"""The immutable types of the standard library that are stored as their `str`."""
+TEXT_PARSERS = {kind.__name__: parse for kind, parse in _PARSERS.items()}
+"""The name of each type, which is part of stored formats -> the function that rebuilds a value from its `str`."""
+
+
+def class_path(value: Any) -> str:
+    """Return the name under which `find_class` finds a value's class."""
+    return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
+def find_class(name: str, base: type, is_allowed: Callable[[type], bool]) -> Any:
+    """Look up an already defined class by name. If a function defined several under one name, return the newest."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in path.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    if not isinstance(found, type):
+        named = [kind for kind in all_subclasses(base) if kind.__qualname__ == path and kind.__module__ == module]
+        found = named[-1] if named else None
+    if found is None or not is_allowed(found):
+        raise DataError(
+            f"the stored state holds a {path}, which isn't defined yet: define that class before calling outlast.run()"
+        )
+    return found
+
+
+def all_subclasses(base: type) -> Iterator[type]:
+    """Yield the direct and indirect subclasses of a class, each before its own."""
+    for kind in type.__subclasses__(base):
+        yield kind
+        yield from all_subclasses(kind)
