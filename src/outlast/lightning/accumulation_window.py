@@ -288,17 +288,17 @@ class Window:
 
     def _recording_writes(self) -> AbstractContextManager[dict[Tensor, Tensor]]:
         """Return the context manager for a microbatch that undoes its writes to parameters, if it may make any."""
-        is_known = self._context.sharing.writes_weights
-        if not is_known and self._step > WATCHED_STEPS:
+        is_known, num_committed = self._context.sharing.writes_weights, self._context.run.step
+        if not is_known and num_committed >= WATCHED_STEPS:
             return nullcontext({})
         trained, others = self._writable_parameters()
         # Once the optimizer has its state, a copy of the trained weights would raise the peak memory.
-        return recording_writes([*trained, *others] if is_known or self._step == 1 else others, is_known)
+        return recording_writes([*trained, *others] if is_known or num_committed == 0 else others, is_known)
 
     @contextmanager
     def _noting_writes(self) -> Iterator[None]:
         """Context manager for a batch that every group computes, which notes if it writes to a parameter."""
-        is_watched = not self._context.sharing.writes_weights and self._step <= TRIAL_STEPS
+        is_watched = not self._context.sharing.writes_weights and self._context.run.step < TRIAL_STEPS
         parameters = [*chain(*self._writable_parameters())] if is_watched else []
         signatures = [tensor_signature(p.data) for p in parameters]
         yield

@@ -101,7 +101,7 @@ def writable_parameters(module: nn.Module, trained: Collection[Tensor]) -> tuple
     A teacher is about as large as its student. If the others are much larger, as under LoRA, none of them is returned.
     Nothing is returned for a model above `MAX_WRITABLE_BYTES`.
     """
-    ids, dense = set(map(id, trained)), [p for p in module.parameters() if is_dense(p)]
+    ids, dense = set(map(id, trained)), list[Tensor](filter(is_dense, module.parameters()))
     students, others = [p for p in dense if id(p) in ids], [p for p in dense if id(p) not in ids]
     if _size(others) > 2 * _size(students) + _SPARE_BYTES:
         others = []

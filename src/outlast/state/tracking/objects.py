@@ -293,12 +293,13 @@ def resolve(roots: Any, path: Sequence[Any]) -> Any:
 
 def assign(owner: Any, key: Any, value: Any) -> None:
     """Set an item or an attribute, or delete it if `value` is `MISSING`."""
+    if (memory := c_memory(owner)) is not None:
+        memory[:] = value
+        return
     is_registered = isinstance(owner, nn.Module) and (
         isinstance(value, nn.Module | nn.Parameter) or key in owner._modules | owner._buffers | owner._parameters
     )
-    if (memory := c_memory(owner)) is not None:
-        memory[:] = value
-    elif isinstance(owner, dict | list | deque):
+    if isinstance(owner, dict | list | deque):
         if value is not MISSING:
             owner[key] = value
         elif key in owner:
