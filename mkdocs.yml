@@ -44,7 +44,6 @@ nav:
   - Concepts:
       - concepts.md
       - faults.md
-      - architecture.md
   - Reference:
       - supported.md
       - api.md
@@ -55,6 +54,13 @@ nav:
       - troubleshooting.md
       - stability.md
       - benchmarks.md
+  - Contributing:
+      - architecture.md
+      - protocol.md
+      - gradients.md
+      - design.md
+      - patches.md
+      - libraries.md
 
 validation:
   omitted_files: warn

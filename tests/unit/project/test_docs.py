@@ -18,11 +18,25 @@ def page(name: str) -> str:
     return (ROOT / "docs" / f"{name}.md").read_text()
 
 
-def test_architecture_and_benchmarks_name_existing_files() -> None:
-    paths = re.findall(r"`([\w/]+(?:\.py|/))[` ]", page("architecture") + page("benchmarks"))
+@pytest.mark.parametrize("name", ["architecture", "protocol", "gradients", "design", "patches", "benchmarks"])
+def test_pages_name_existing_files(name: str) -> None:
+    paths = re.findall(r"`(?!RUN/|STORE/)([\w/]+(?:\.py|/))[` ]", page(name))
     files = [file for top in ("src/outlast", "bench", "tests", "examples") for file in (ROOT / top).rglob("*.py")]
     known = "\n".join(f"/{file.relative_to(ROOT)}" for file in files)
     assert paths and not [path for path in paths if f"/{path}" not in known]
+
+
+def test_architecture_names_existing_methods() -> None:
+    methods = {
+        f"{node.name}.{member.name}"
+        for file in (ROOT / "src/outlast").rglob("*.py")
+        for node in ast.parse(file.read_text()).body
+        if isinstance(node, ast.ClassDef)
+        for member in node.body
+        if isinstance(member, ast.FunctionDef)
+    }
+    named = set(re.findall(r"`([A-Z]\w+\.\w+)`", page("architecture")))
+    assert named and not named - methods
 
 
 def test_events_example_prints_the_committed_losses(
