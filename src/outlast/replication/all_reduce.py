@@ -21,8 +21,8 @@ from outlast.replication.deadlines import Deadlines
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.lighthouse.membership import MembershipWatcher
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.quorum import Attempt
 from outlast.replication.transport.cross_group import CrossGroupTransport, TimedExchange, TransportError
 
 if TYPE_CHECKING:

@@ -40,9 +40,10 @@ from outlast.replication.lighthouse.client import LighthouseError
 from outlast.replication.lighthouse.heartbeat import Heartbeat
 from outlast.replication.peer_links import bucket_links, direct_links, open_bucket
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.decisions import Attempt, Finish
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.history import ROOT_LINEAGE, History
-from outlast.replication.protocol.quorum import Attempt, Finish, next_lineage
+from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.quorum_client import LighthouseConnection, QuorumClient

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from statistics import median_low
 
 from outlast.config import FaultToleranceSettings
-from outlast.replication.protocol.quorum import Attempt
+from outlast.replication.protocol.decisions import Attempt
 from outlast.utils.sockets import interfaces, is_loopback
 
 TIMED_STEPS = 20

@@ -8,8 +8,8 @@ from outlast.engine.core import Engine
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
 from outlast.gradients.microbatch_stats import TOKENS
+from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
-from outlast.replication.protocol.quorum import Attempt
 from outlast.replication.protocol.splitting import SplitInfo
 from outlast.utils.memory import available_memory
 from outlast.utils.startup_notices import WHOLE_SHARES

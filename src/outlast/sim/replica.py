@@ -8,9 +8,10 @@ from typing import Any
 
 from outlast.errors import StorageError, UserError
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.decisions import Finish
 from outlast.replication.protocol.effects import Failed
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import Finish, next_lineage
+from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.splitting import SplitInfo
 from outlast.sim.all_reduce import SimAllReduce

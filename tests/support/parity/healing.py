@@ -18,8 +18,8 @@ from outlast.config.rank_plan import RankPlan
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.decisions import Heal, Replay
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import Heal, Replay
 from outlast.replication.protocol.replica import EffectGenerator, Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
 from outlast.replication.recovery import Recovery

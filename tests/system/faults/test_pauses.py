@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import QuorumResult
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import Attempt
 from outlast.replication.protocol.state_machine import AwaitQuorum, StepStateMachine
 
 

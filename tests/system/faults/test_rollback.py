@@ -12,8 +12,9 @@ from tiny_runs import tiny_config, tiny_trainer, trained
 from outlast.audit import audit
 from outlast.errors import UserError
 from outlast.events import rollback_log
+from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Leave, RollBack, Verify
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
-from outlast.replication.protocol.quorum import Attempt, Decision, Finish, Leave, RollBack, Verify, decide
+from outlast.replication.protocol.quorum import decide
 from outlast.state.checkpoint import state_dict
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.checkpoint_store import CheckpointStore

@@ -42,7 +42,7 @@ CONSTANTS = {
     "Side effects of a Lightning batch": "lightning/batch_effects.py:MAX_BYTES",
     "Outputs that a replay copies in advance": "tools/replay/mirror_tree.py:MAX_COPIED_BYTES",
     "Files searched for those outputs": "tools/replay/mirror_tree.py:MAX_SEARCHED_FILES",
-    "Failed heals": "replication/protocol/quorum.py:MAX_HEALS",
+    "Failed heals": "replication/protocol/planning.py:MAX_HEALS",
     "Consecutive failed attempts at a step": "replication/protocol/state_machine.py:MAX_FAILURES",
     "Consecutive exclusions by peers": "replication/protocol/state_machine.py:MAX_EXCLUSIONS",
     "Consecutive failures at the same point": "launch/restart_policy.py:MAX_FAILURES",

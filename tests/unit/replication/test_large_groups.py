@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from outlast.replication.protocol.decisions import RollBack
 from outlast.replication.protocol.effects import QuorumResult
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import RollBack
 from outlast.replication.protocol.state_machine import MAX_DETAILED, StepStateMachine
 
 

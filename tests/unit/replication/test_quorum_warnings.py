@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from outlast.replication.protocol.quorum import Attempt, decide
+from outlast.replication.protocol.decisions import Attempt
+from outlast.replication.protocol.quorum import decide
 from outlast.replication.quorum_warnings import TIMED_STEPS, QuorumWarnings, slow_exchange_warning
 from outlast.trainer.config import FaultTolerance
 from tests.unit.replication.protocol.test_protocol import make_member, make_rules

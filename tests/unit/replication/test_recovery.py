@@ -21,9 +21,10 @@ from outlast.events import EventLog
 from outlast.replication.coordinator import ReplicatedCoordinator
 from outlast.replication.deadlines import Deadlines
 from outlast.replication.protocol import effects
+from outlast.replication.protocol.decisions import Heal, Leave, Replay
 from outlast.replication.protocol.effects import Compute, QuorumResult
 from outlast.replication.protocol.member_info import ProtocolRules
-from outlast.replication.protocol.quorum import Heal, Leave, Replay, next_lineage
+from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import ROOT_LINEAGE, Action, AwaitQuorum, StepStateMachine
 from outlast.replication.recovery import Recovery

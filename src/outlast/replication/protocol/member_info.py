@@ -1,18 +1,17 @@
 """A replica's fixed settings, and validation of what quorum members report about themselves."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import MISSING, Field, dataclass, field, fields, replace
+from typing import Annotated, Any, get_args
 
-from outlast.config import MAX_LEASED
-from outlast.events import from_ranges
-from outlast.events.suspect_steps import UncheckedWork, parse_unchecked
+from outlast.events.suspect_steps import UncheckedWork
 from outlast.gradients.numerics.rounding import Summary
 from outlast.gradients.shares import Shares
+from outlast.replication.protocol import wire_format as wire
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.protocol.splitting import SplitInfo
 
-PROTOCOL_VERSION = 15  # raise when old and new code would plan differently; versions then reject each other
+PROTOCOL_VERSION = 16  # raise when old and new code would plan differently; versions then reject each other
 LINEAGE_WINDOW = 8  # number of recent commits whose lineage a member reports
 
 
@@ -72,56 +71,99 @@ class ProtocolRules:
 
 @dataclass(frozen=True)
 class MemberInfo:
-    """A replica group's progress and health, as it reported them in its quorum request."""
+    """A replica group's progress and health, as it reported them in its quorum request.
+
+    This class declares the request. A field with a codec is sent under its own name, unless it has its default value.
+    The others are part of torchft's message. Fields that also exist in `ProtocolRules` are documented there.
+
+    Attributes:
+        step: The number of steps that it has committed.
+        nonce: The number of its request, by which it recognizes the reply.
+        window: Step -> lineage, for its most recent commits.
+        held: The microbatches of the next step that it has accumulated.
+        process_group: The ID of its connected process group.
+        num_quorums: The number of quorums that it has received.
+        heals: Its failed heals since its last commit.
+        failures: Its failed attempts since its last commit.
+        exclusions: How often it was excluded since its last commit.
+        ran: Whether it has taken part in an attempt.
+        pace: Its microseconds per microbatch, or 0 if unknown.
+        cached_from: The first step whose update it has cached, if any.
+        catch_ups: Its heals and replays since its last commit.
+        unresponsive: The ID of its last attempt -> the number of connections that stopped responding.
+        first_update: Whether its last update was a custom loop's first since a start or a heal.
+        values: Values after that loop's last update, such as the learning rate.
+        untried: Whether its custom loop has yet to make an update after a start or a heal.
+        trained: Its committed microbatches. Only semi-synchronous histories can differ in that, so it is 0 otherwise.
+        gradient_hashes: See `recheck.GradientHashes`.
+        summaries: See `recheck.compare_summaries`.
+        verified_steps: Machine -> the last step at which that was verified.
+        rollbacks: Rollback key -> step; see `events.rollback_log`.
+        state_hash: A hash of its complete state at this step. It is empty unless a checkpoint is due.
+        digest: Its digest at this step, if it has one. That covers frozen parameters too.
+        tensor_hashes: Short hashes of the tensors that it hashed last; see `state_machine.MAX_DETAILED`.
+        verified: The last step at which its state was compared with its peers', loaded or copied.
+        checkpoint: The step of the newest checkpoint that it knows of, in any group's run directory.
+        stopping: Whether it only asks to have its state verified, and takes no part in the next step.
+        needs_snapshot: Whether its last update was excluded, or the bucket's log doesn't lead on from its state.
+        unchecked: The unchecked work that it knows of. It is only sent if `StepStateMachine.may_find_fault`.
+        exchange_us: The microseconds from its last microbatch to the end of that all-reduce. It is reported once.
+        restorable: The steps of the checkpoints that it could roll back to. They are sent with `unchecked`.
+        changed_at: The last step after which a setting was deliberately changed. It is sent with `unchecked`.
+        step_us: Its microseconds per step, or 0 if unknown.
+        items_hash: A hash of the items' results that its microbatches use, or None before those begin.
+        term_size: This, `share_size` and `reproducible` are part of the state, so a group that is behind may differ.
+        split: None if it can't compute pieces of shares.
+    """
 
     name: str
     step: int
-    nonce: int
-    fingerprint: Mapping[str, str]
-    window: Mapping[int, str]
-    held: frozenset[int]  # microbatches of the next step that it has accumulated
-    process_group: str | None  # ID of its connected process group
-    num_quorums: int  # quorums that it has received
-    heals: int  # failed heals since its last commit
-    failures: int  # failed attempts since its last commit
-    exclusions: int  # times that it was excluded since its last commit
-    ran: bool  # it has taken part in an attempt
-    floor: int  # as in `ProtocolRules`
-    pace: int  # microseconds per microbatch; 0 if unknown
-    cached_from: int | None  # the first step whose update it has cached, if any
-    catch_ups: int  # heals and replays since its last commit
     address: str
     store: str
-    unresponsive: Mapping[str, int] = field(default_factory=dict)  # ID of its last attempt -> unresponsive connections
-    first_update: bool = False  # its last update was a custom loop's first since a start or a heal
-    values: Mapping[str, str] = field(default_factory=dict)  # values after that loop's last update, such as the LR
-    untried: bool = False  # its custom loop hasn't made an update since a start or a heal
-    ranks: int = 1  # as in `ProtocolRules`
-    kind: str = ""  # as in `ProtocolRules`
-    trained: int = 0  # committed microbatches; only in semi-synchronous mode, where histories can differ in this
-    machine: str = ""  # as in `ProtocolRules`
-    gradient_hashes: Mapping[int, tuple[int, ...]] = field(default_factory=dict)  # see `recheck.GradientHashes`
-    summaries: Mapping[int, tuple[Summary, ...]] = field(default_factory=dict)  # see `recheck.compare_summaries`
-    verified_steps: Mapping[str, int] = field(default_factory=dict)  # machine -> the last step at which it was verified
-    rollbacks: Mapping[str, int] = field(default_factory=dict)  # rollback key -> step; see `events.rollback_log`
-    state_hash: str = ""  # hash of its complete state at this step; empty unless a checkpoint is due
-    digest: str = ""  # its digest at this step, if it has one. That covers frozen parameters too
-    tensor_hashes: str = ""  # short hashes of the tensors that it hashed last; see `state_machine.MAX_DETAILED`
-    verified: int = 0  # the last step at which its state was compared with its peers', loaded or copied
-    checkpoint: int = 0  # step of the newest checkpoint that it knows of, in any group's run directory
-    stopping: bool = False  # it only asks to have its state verified, and takes no part in the next step
-    needs_snapshot: bool = False  # its last update was excluded, or the bucket's log doesn't lead on from its state
-    unchecked: UncheckedWork = field(default_factory=dict)  # only sent if `StepStateMachine.may_find_fault`
-    exchange_us: int = 0  # microseconds from its last microbatch to the end of that all-reduce; reported once
-    restorable: tuple[int, ...] = ()  # steps of the checkpoints that it could roll back to; sent with `unchecked`
-    changed_at: int = 0  # the last step after which a setting was deliberately changed; sent with `unchecked`
-    step_us: int = 0  # microseconds per step; 0 if unknown
-    nondeterminism: str = ""  # as in `ProtocolRules`
-    items_hash: str | None = None  # hash of the items' results that its microbatches use; None before those begin
-    term_size: int = 1  # as in `ProtocolRules`; it is part of the state, so a group that is behind may have another
-    share_size: int = 1  # likewise
-    reproducible: bool = True  # likewise
-    split: SplitInfo | None = None  # None if it can't compute pieces of shares
+    nonce: Annotated[int, wire.INT]
+    fingerprint: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)]
+    window: Annotated[Mapping[int, str], wire.mapping(int, wire.STR)]
+    held: Annotated[frozenset[int], wire.MICROBATCHES]
+    process_group: Annotated[str | None, wire.optional(wire.STR)]
+    num_quorums: Annotated[int, wire.INT]
+    heals: Annotated[int, wire.INT]
+    failures: Annotated[int, wire.INT]
+    exclusions: Annotated[int, wire.INT]
+    ran: Annotated[bool, wire.BOOL]
+    floor: Annotated[int, wire.INT]
+    pace: Annotated[int, wire.PACE]
+    cached_from: Annotated[int | None, wire.optional(wire.INT)]
+    catch_ups: Annotated[int, wire.INT]
+    unresponsive: Annotated[Mapping[str, int], wire.mapping(str, wire.INT)] = field(default_factory=dict)
+    first_update: Annotated[bool, wire.BOOL] = False
+    values: Annotated[Mapping[str, str], wire.mapping(str, wire.STR)] = field(default_factory=dict)
+    untried: Annotated[bool, wire.BOOL] = False
+    ranks: Annotated[int, wire.INT] = 1
+    kind: Annotated[str, wire.STR] = ""
+    trained: Annotated[int, wire.INT] = 0
+    machine: Annotated[str, wire.STR] = ""
+    gradient_hashes: Annotated[Mapping[int, tuple[int, ...]], wire.HASHES] = field(default_factory=dict)
+    summaries: Annotated[Mapping[int, tuple[Summary, ...]], wire.SUMMARIES] = field(default_factory=dict)
+    verified_steps: Annotated[Mapping[str, int], wire.mapping(str, wire.INT)] = field(default_factory=dict)
+    rollbacks: Annotated[Mapping[str, int], wire.mapping(str, wire.INT)] = field(default_factory=dict)
+    state_hash: Annotated[str, wire.STR] = ""
+    digest: Annotated[str, wire.STR] = ""
+    tensor_hashes: Annotated[str, wire.STR] = ""
+    verified: Annotated[int, wire.INT] = 0
+    checkpoint: Annotated[int, wire.INT] = 0
+    stopping: Annotated[bool, wire.BOOL] = False
+    needs_snapshot: Annotated[bool, wire.BOOL] = False
+    unchecked: Annotated[UncheckedWork, wire.UNCHECKED_WORK] = field(default_factory=dict)
+    exchange_us: Annotated[int, wire.MICROSECONDS] = 0
+    restorable: Annotated[tuple[int, ...], wire.tuple_of(wire.INT)] = ()
+    changed_at: Annotated[int, wire.INT] = 0
+    step_us: Annotated[int, wire.MICROSECONDS] = 0
+    nondeterminism: Annotated[str, wire.STR] = ""
+    items_hash: Annotated[str | None, wire.optional(wire.STR)] = None
+    term_size: Annotated[int, wire.SIZE] = 1
+    share_size: Annotated[int, wire.SIZE] = 1
+    reproducible: Annotated[bool, wire.BOOL] = True
+    split: Annotated[SplitInfo | None, wire.optional(wire.SPLIT_INFO)] = None
 
     @property
     def lineage(self) -> str:
@@ -129,76 +171,44 @@ class MemberInfo:
         return self.window[self.step]
 
 
-def parse_member(p: Participant) -> MemberInfo:
+def _default_of(declared: Field[Any]) -> object:
+    """Return a field's default value, or `MISSING`."""
+    return declared.default if declared.default_factory is MISSING else declared.default_factory()
+
+
+_DEFAULTS = {declared.name: _default_of(declared) for declared in fields(MemberInfo)}
+CODECS: Mapping[str, wire.Codec] = {
+    declared.name: annotation
+    for declared in fields(MemberInfo)
+    for annotation in get_args(declared.type)
+    if isinstance(annotation, wire.Codec)
+}
+"""The name of each field that a request's JSON can have -> its codec."""
+
+
+def encode_member(values: Mapping[str, Any], run_id: str) -> Participant:
+    """Return a group's quorum request, given a value for each field of `MemberInfo`. Other values are ignored."""
+    data = {name: codec.encode(values[name]) for name, codec in CODECS.items() if values[name] != _DEFAULTS[name]}
+    data |= {"format": PROTOCOL_VERSION, "run": run_id}
+    return Participant(values["name"], values["step"], values["address"], values["store"], data)
+
+
+def parse_member(participant: Participant) -> MemberInfo:
     """Parse and validate the untrusted data that a quorum participant reported about itself.
 
     Raises:
         ValueError: The participant isn't an outlast group with this protocol version.
     """
-    d = p.data
     try:
-        if d["format"] != PROTOCOL_VERSION:
+        if participant.data["format"] != PROTOCOL_VERSION:
             raise ValueError("unsupported protocol version")
-        window = {int(s): str(h) for s, h in d["window"].items()}
-        if p.step not in window or len(window) > LINEAGE_WINDOW + 1:
+        values = {name: CODECS[name].decode(value) for name, value in participant.data.items() if name in CODECS}
+        member = MemberInfo(participant.name, participant.step, participant.address, participant.store, **values)
+        if member.step not in member.window or len(member.window) > LINEAGE_WINDOW + 1:
             raise ValueError("the lineage window doesn't match the step")
-        return MemberInfo(
-            name=p.name,
-            step=p.step,
-            nonce=int(d["nonce"]),
-            fingerprint={str(k): str(v) for k, v in d["fingerprint"].items()},
-            window=window,
-            held=frozenset(from_ranges(d["held"], MAX_LEASED)),
-            process_group=None if d["live"] is None else str(d["live"]),
-            num_quorums=int(d["asks"]),
-            heals=int(d["heals"]),
-            failures=int(d["failures"]),
-            exclusions=int(d["benched"]),
-            ran=bool(d["ran"]),
-            floor=int(d["floor"]),
-            pace=min(max(int(d["pace"]), 0), 1 << 40),
-            cached_from=None if d["kept"] is None else int(d["kept"]),
-            catch_ups=int(d["passes"]),
-            unresponsive={str(k): int(v) for k, v in d.get("apart", {}).items()},
-            address=p.address,
-            store=p.store,
-            first_update=bool(d.get("young")),
-            values={str(k): str(v) for k, v in d.get("values", {}).items()},
-            untried=bool(d.get("untried")),
-            ranks=int(d.get("ranks", 1)),
-            kind=str(d.get("kind", "")),
-            trained=int(d.get("trained", 0)),
-            machine=str(d.get("machine", "")),
-            gradient_hashes={int(u): tuple(map(int, hashes)) for u, hashes in d.get("seen", {}).items()},
-            summaries={int(u): tuple(map(Summary.decode, texts)) for u, texts in d.get("summaries", {}).items()},
-            verified_steps={str(k): int(v) for k, v in d.get("sound", {}).items()},
-            rollbacks={str(k): int(v) for k, v in d.get("barred", {}).items()},
-            state_hash=str(d.get("state_hash", "")),
-            digest=str(d.get("digest", "")),
-            tensor_hashes=str(d.get("tensor_hashes", "")),
-            verified=int(d.get("verified", 0)),
-            checkpoint=int(d.get("checkpoint", 0)),
-            stopping=bool(d.get("stopping")),
-            needs_snapshot=bool(d.get("needs_snapshot")),
-            unchecked=parse_unchecked(d.get("unchecked", {})),
-            exchange_us=min(max(int(d.get("exchange_us", 0)), 0), 1 << 50),
-            restorable=tuple(map(int, d.get("restorable", ()))),
-            changed_at=int(d.get("changed_at", 0)),
-            step_us=min(max(int(d.get("step_us", 0)), 0), 1 << 50),
-            nondeterminism=str(d.get("nondeterminism", "")),
-            items_hash=None if d.get("items") is None else str(d["items"]),
-            term_size=max(int(d.get("term_size", 1)), 1),
-            share_size=max(int(d.get("share_size", 1)), 1),
-            reproducible=bool(d.get("reproducible", True)),
-            split=_parse_split(d["split"]) if d.get("split") else None,
-        )
     except (KeyError, TypeError, AttributeError, ValueError, OverflowError) as e:
-        raise ValueError(f"{p.name}: {type(e).__name__}: {e}") from None
-
-
-def _parse_split(fields: Sequence[Any]) -> SplitInfo:
-    piece_us, max_pieces, is_checked, obstacle = fields
-    return SplitInfo(min(max(int(piece_us), 0), 1 << 50), int(max_pieces), bool(is_checked), str(obstacle))
+        raise ValueError(f"{participant.name}: {type(e).__name__}: {e}") from None
+    return member
 
 
 def conflicting_protocol_version(me: MemberInfo, num_compatible: int, participants: Sequence[Participant]) -> int:

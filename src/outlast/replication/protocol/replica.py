@@ -23,8 +23,7 @@ from outlast.lifecycle.takeover import may_claim
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.assignment import pace_after_idle_round, pace_after_idle_step, smoothed_pace
 from outlast.replication.protocol.catch_up import CatchUp
-from outlast.replication.protocol.effects import Failed
-from outlast.replication.protocol.quorum import (
+from outlast.replication.protocol.decisions import (
     Attempt,
     Faulty,
     Finish,
@@ -34,8 +33,9 @@ from outlast.replication.protocol.quorum import (
     RollBack,
     Undecidable,
     Verify,
-    next_lineage,
 )
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.state_machine import (
     LONG_PAUSE_S,
     SEAL_MISMATCH,

@@ -6,27 +6,13 @@ the state machine, both in real runs and in the simulator. `quorum.py` decides w
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from outlast.events import to_ranges
 from outlast.events.suspect_steps import StepRange, merge
 from outlast.gradients.numerics.rounding import OTHER_ROUNDING
 from outlast.replication.protocol import effects
-from outlast.replication.protocol.divergence import has_diverged_host
-from outlast.replication.protocol.history import ROOT_LINEAGE, History
-from outlast.replication.protocol.member_info import (
-    LINEAGE_WINDOW,
-    PROTOCOL_VERSION,
-    MemberInfo,
-    ProtocolRules,
-    conflicting_protocol_version,
-    parse_member,
-)
-from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
-from outlast.replication.protocol.quorum import (
-    MAX_HEALS,
-    START_WAIT_QUORUMS,
+from outlast.replication.protocol.decisions import (
     Attempt,
     Finish,
     Heal,
@@ -35,10 +21,22 @@ from outlast.replication.protocol.quorum import (
     RollBack,
     Verify,
     Wait,
-    decide,
-    next_lineage,
     process_group_id,
 )
+from outlast.replication.protocol.divergence import has_diverged_host
+from outlast.replication.protocol.history import ROOT_LINEAGE, History
+from outlast.replication.protocol.member_info import (
+    LINEAGE_WINDOW,
+    PROTOCOL_VERSION,
+    MemberInfo,
+    ProtocolRules,
+    conflicting_protocol_version,
+    encode_member,
+    parse_member,
+)
+from outlast.replication.protocol.planning import MAX_HEALS
+from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
+from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next_lineage
 from outlast.replication.protocol.splitting import SplitInfo
 
 if TYPE_CHECKING:
@@ -181,58 +179,21 @@ class StepStateMachine:
         return AwaitQuorum(self.request(), cancel, pause_s, reason, away)
 
     def request(self) -> effects.Participant:
-        """Return this group's description of itself for a quorum request."""
-        r = self.rules
-        data = {
-            "format": PROTOCOL_VERSION,
-            "nonce": self.nonce,
-            "run": r.run_id,
-            "fingerprint": dict(r.fingerprint),
-            "window": {str(s): h for s, h in self.window.items()},
-            "held": to_ranges(self.held),
-            "live": self.process_group,
-            "asks": self.num_quorums,
-            "heals": self.heals,
-            "failures": self.failures,
-            "benched": self.exclusions,
-            "ran": self.ran,
-            "floor": r.floor,
-            "pace": self.pace,
-            "kept": self.cached_from,
-            "passes": self.catch_ups,
-            "apart": self.unresponsive,
-            "young": self.first_update,
-            "values": dict(self.values),
+        """Return this group's description of itself for a quorum request.
+
+        A field of `MemberInfo` has the value of the rule or attribute with its name, unless it is computed here.
+        """
+        computed: dict[str, object] = {
             "untried": self.custom_loop and not self.has_updated,
-            "ranks": r.ranks,
-            "kind": r.kind,
             "trained": self.work.committed if self.work else 0,
-            "machine": r.machine,
-            "seen": {str(unit): list(hashes) for unit, hashes in self.gradient_hashes.items()},
-            "summaries": {str(unit): [*texts] if len(texts) > 1 else [] for unit, texts in self.summaries.items()},
-            "sound": dict(self.verified_steps) if self.is_detailed or self.may_find_fault else {},
-            "barred": dict(self.rollbacks),
-            "state_hash": self.state_hash,
-            "digest": self.digest,
-            "tensor_hashes": " ".join(self.tensor_hashes.values()) if self.is_detailed else "",
-            "verified": self.verified,
-            "checkpoint": self.checkpoint,
-            "exchange_us": self.exchange_us,
-            "stopping": self.stopping,
-            "needs_snapshot": self.needs_snapshot,
             "step_us": self.measured_step_us or self.step_us,
-            "nondeterminism": r.nondeterminism,
-            "items": self.items_hash,
-            "term_size": r.term_size,
-            "share_size": r.share_size,
-            "reproducible": r.reproducible,
+            "summaries": {unit: texts if len(texts) > 1 else () for unit, texts in self.summaries.items()},
+            "tensor_hashes": " ".join(self.tensor_hashes.values()) if self.is_detailed else "",
+            "verified_steps": self.verified_steps if self.is_detailed or self.may_find_fault else {},
         }
-        if self.split:
-            data["split"] = [*astuple(self.split)]
-        if self.may_find_fault:
-            data |= {"unchecked": {host: [*steps] for host, steps in self.unchecked.items()}}
-            data |= {"restorable": [*self.restorable], "changed_at": self.changed_at}
-        return effects.Participant(r.name, self.step, r.address, r.store, data)
+        if not self.may_find_fault:
+            computed |= {"unchecked": {}, "restorable": (), "changed_at": 0}
+        return encode_member(vars(self.rules) | vars(self) | computed, self.rules.run_id)
 
     @property
     def may_find_fault(self) -> bool:
@@ -269,14 +230,7 @@ class StepStateMachine:
 
     def on_quorum(self, quorum: effects.QuorumResult) -> Action:
         """Decide what a quorum from the lighthouse means for this group, and return the next action."""
-        members: list[MemberInfo] = []
-        for p in quorum.participants:
-            if self.rules.run_id and p.data.get("run") not in ("", self.rules.run_id):
-                continue  # an earlier run in the same store must neither donate nor be the reference
-            try:
-                members.append(parse_member(p))
-            except ValueError:
-                continue  # not an outlast group; the lighthouse admits any client
+        members = self._parse_members(quorum)
         me = next((m for m in members if m.name == self.rules.name), None)
         if me is None or me.nonce != self.nonce:
             return self.on_failure("the lighthouse's reply belongs to a different request")
@@ -285,11 +239,13 @@ class StepStateMachine:
                 f"outlast's protocol is {PROTOCOL_VERSION} here and {peer_version} there: use one version on all groups"
             )
             return Leave(f"rejected by the run: {problem}", retryable=False)
+
         self.num_quorums += 1
         self.unresponsive, self.exchange_us = {}, 0  # reported only once, because the next attempt may succeed
         self.key, self.is_retry = quorum.key, any(m.failures for m in members)
         if reason := max(m.nondeterminism for m in members if m.fingerprint == me.fingerprint):
             self.rules, self.gradient_hashes, self.summaries = self.rules.with_nondeterminism(reason), {}, {}
+
         decision = decide(me, members, self.rules, self.work, self.tensor_hashes)
         if isinstance(decision, Attempt | Heal | Finish):
             self.checkpoint = max(m.checkpoint for m in members if _same_history(m, me))
@@ -297,42 +253,59 @@ class StepStateMachine:
             hosts = sorted(members, key=lambda m: (m.items_hash is None, m.name))
             self.peers = {m.name: m.address for m in hosts if m.name in decision.active}
         match decision:
-            case Wait(reason) if reason == OTHER_ROUNDING:
-                self.rules, self.has_found_rounding = self.rules.with_nondeterminism(reason), True
-                return self._await_quorum(reason, cancel=True)
-            case Wait(reason, excluded=True):
-                self.exclusions += 1
-                if self.exclusions > MAX_EXCLUSIONS:
-                    return Leave(
-                        f"the other groups excluded this group {MAX_EXCLUSIONS} times in a row after failed "
-                        "all-reduces; check its network connection to them",
-                        retryable=True,
-                    )
-                return self._await_quorum(
-                    reason, cancel=True, pause_s=EXCLUSION_S * 4 ** (self.exclusions - 1), away=True
-                )
-            case Wait(reason):
-                return self._await_quorum(
-                    reason, cancel=True, pause_s=0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
-                )
+            case Wait():
+                return self._wait(decision)
             case Heal():  # keep the held microbatches until the state arrives: the donors may be gone
                 self.process_group, self.heal = None, decision
                 return decision
             case Attempt():
-                self.plan, self.is_detailed = decision, me.name in decision.active[:MAX_DETAILED]
-                self.ran, self.needs_snapshot = True, False
-                self.rollbacks |= {**decision.rollbacks, **dict.fromkeys(decision.faulty.values(), self.step)}
-                self.unchecked, self.step_us = merge(self.unchecked, decision.unchecked), decision.step_us
-                if decision.verified:
-                    self.verified, self.state_hash = self.step, ""
-                for machine in decision.machines.values():
-                    self.verified_steps.setdefault(machine, self.step)  # it hasn't contributed to the current state
-                if decision.connect and decision.exchange:
-                    rank = decision.active.index(self.rules.name)
-                    return effects.Connect(quorum.key, decision.store, rank, decision.active)
-                return self._compute()
+                return self._begin_attempt(decision)
             case _:
                 return decision
+
+    def _parse_members(self, quorum: effects.QuorumResult) -> list[MemberInfo]:
+        """Return the participants that are outlast groups of this run."""
+        members: list[MemberInfo] = []
+        for participant in quorum.participants:
+            if self.rules.run_id and participant.data.get("run") not in ("", self.rules.run_id):
+                continue  # an earlier run in the same store must neither donate nor be the reference
+            try:
+                members.append(parse_member(participant))
+            except ValueError:
+                continue  # not an outlast group; the lighthouse admits any client
+        return members
+
+    def _wait(self, decision: Wait) -> AwaitQuorum | Leave:
+        """Return the next quorum request after a suitable pause, or give up if this group keeps being excluded."""
+        if decision.reason == OTHER_ROUNDING:
+            self.rules, self.has_found_rounding = self.rules.with_nondeterminism(decision.reason), True
+            return self._await_quorum(decision.reason, cancel=True)
+        if not decision.excluded:
+            pause_s = 0.1 if self.num_quorums <= START_WAIT_QUORUMS else LONG_PAUSE_S
+            return self._await_quorum(decision.reason, cancel=True, pause_s=pause_s)
+        self.exclusions += 1
+        if self.exclusions > MAX_EXCLUSIONS:
+            return Leave(
+                f"the other groups excluded this group {MAX_EXCLUSIONS} times in a row after failed all-reduces; "
+                "check its network connection to them",
+                retryable=True,
+            )
+        pause_s = EXCLUSION_S * 4 ** (self.exclusions - 1)
+        return self._await_quorum(decision.reason, cancel=True, pause_s=pause_s, away=True)
+
+    def _begin_attempt(self, plan: Attempt) -> effects.Connect | effects.Compute:
+        """Adopt what the groups of an attempt have agreed on, and return its first action."""
+        self.plan, self.is_detailed = plan, self.rules.name in plan.active[:MAX_DETAILED]
+        self.ran, self.needs_snapshot = True, False
+        self.rollbacks |= {**plan.rollbacks, **dict.fromkeys(plan.faulty.values(), self.step)}
+        self.unchecked, self.step_us = merge(self.unchecked, plan.unchecked), plan.step_us
+        if plan.verified:
+            self.verified, self.state_hash = self.step, ""
+        for machine in plan.machines.values():
+            self.verified_steps.setdefault(machine, self.step)  # it hasn't contributed to the current state
+        if plan.connect and plan.exchange:
+            return effects.Connect(self.key, plan.store, plan.active.index(self.rules.name), plan.active)
+        return self._compute()
 
     def on_quorum_failure(self, reason: str) -> Action:
         """Return the action after a quorum request got no reply, which is to request again."""
@@ -450,7 +423,9 @@ class StepStateMachine:
         assert self.plan is not None
         me, hashes = self.rules.name, self.gradient_hashes
         checks = [check for check in self.plan.checks if check.unit in hashes]
-        return sum(hashes[check.unit][-1] * ((check.owner == me) - (check.checker == me)) for check in checks)
+        as_owner = sum(hashes[check.unit][-1] for check in checks if check.owner == me)
+        as_checker = sum(hashes[check.unit][-1] for check in checks if check.checker == me)
+        return as_owner - as_checker
 
     def on_all_reduced(self, seal: int, commit_hash: str) -> Action:
         """Return the action after an all-reduce: apply the update, or retry if the summed checksum `seal` is wrong."""

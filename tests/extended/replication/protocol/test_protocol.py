@@ -7,14 +7,9 @@ from hypothesis import strategies as st
 
 from outlast.config import MAX_UNITS
 from outlast.replication.protocol.assignment import accept_held, assign_units
+from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Leave
 from outlast.replication.protocol.effects import Participant
 from outlast.replication.protocol.member_info import LINEAGE_WINDOW, MemberInfo, parse_member
-from outlast.replication.protocol.quorum import (
-    Attempt,
-    Finish,
-    Heal,
-    Leave,
-)
 from tests.system.replication.protocol.test_protocol import quorums
 from tests.unit.replication.protocol.test_protocol import (
     FIELDS,
@@ -106,7 +101,7 @@ def participants(draw: st.DrawFn) -> Participant:
     for key in draw(st.sets(st.sampled_from(FIELDS), max_size=2)):
         data[key] = draw(odd_values | json_values)
     for key in draw(st.sets(st.sampled_from(FIELDS), max_size=1)):
-        data.pop(key)
+        data.pop(key, None)
     if draw(st.booleans()):
         data["window"] = draw(
             st.dictionaries(st.sampled_from(["0", "1", "-1", "x", "1.5", ""]), odd_values, max_size=4)

@@ -7,17 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from outlast.replication.protocol import quorum
+from outlast.replication.protocol.decisions import Attempt, Heal, Leave, Replay, Wait
 from outlast.replication.protocol.member_info import MemberInfo
-from outlast.replication.protocol.quorum import (
-    MAX_CATCH_UPS,
-    MAX_DONORS,
-    MAX_HEALS,
-    Attempt,
-    Heal,
-    Leave,
-    Replay,
-    Wait,
-)
+from outlast.replication.protocol.planning import MAX_CATCH_UPS, MAX_DONORS, MAX_HEALS
 from tests.unit.replication.protocol.test_protocol import NAMES, STEPS, UNITS, decide_all, make_member
 
 

@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from outlast.replication.protocol.quorum import Attempt, Leave, RollBack, decide
+from outlast.replication.protocol.decisions import Attempt, Leave, RollBack
+from outlast.replication.protocol.quorum import decide
 from outlast.replication.protocol.recheck import Recheck
 from tests.unit.replication.protocol.test_protocol import decide_all, make_member, make_rules
 

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 
 from outlast.replication.protocol import items
+from outlast.replication.protocol.decisions import Attempt, Leave
 from outlast.replication.protocol.effects import ApplyUpdate
 from outlast.replication.protocol.items import ItemClient, ItemQueue, ItemReply, ItemRequest
-from outlast.replication.protocol.quorum import Attempt, Leave
 from tests.unit.replication.protocol.test_protocol import NAMES, decide_all, deliver_quorum, make_machine, make_member
 
 EXPIRY_S = 50.0

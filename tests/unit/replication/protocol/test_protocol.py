@@ -13,20 +13,11 @@ from hypothesis import strategies as st
 from outlast.events import to_ranges
 from outlast.replication.protocol import quorum, state_machine
 from outlast.replication.protocol.assignment import assign_units, pace_after_idle_step, smoothed_pace
+from outlast.replication.protocol.decisions import Attempt, Decision, Finish, Heal, Leave, Wait
 from outlast.replication.protocol.effects import AllReduce, ApplyUpdate, Compute, Connect, Participant, QuorumResult
 from outlast.replication.protocol.leases import LeaseTable
-from outlast.replication.protocol.member_info import LINEAGE_WINDOW, MemberInfo, ProtocolRules, parse_member
-from outlast.replication.protocol.quorum import (
-    START_WAIT_QUORUMS,
-    Attempt,
-    Decision,
-    Finish,
-    Heal,
-    Leave,
-    Wait,
-    decide,
-    next_lineage,
-)
+from outlast.replication.protocol.member_info import CODECS, LINEAGE_WINDOW, MemberInfo, ProtocolRules, parse_member
+from outlast.replication.protocol.quorum import START_WAIT_QUORUMS, decide, next_lineage
 from outlast.replication.protocol.state_machine import ROOT_LINEAGE, AwaitQuorum, StepStateMachine
 
 UNITS, STEPS = 8, 6
@@ -230,7 +221,7 @@ json_values: st.SearchStrategy[Any] = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=4), inner, max_size=3),
     max_leaves=6,
 )
-FIELDS = tuple(StepStateMachine(make_rules("x")).request().data)
+FIELDS = ("format", "run", *CODECS)
 
 
 @pytest.mark.parametrize("field", by_check(["format"], full=FIELDS))

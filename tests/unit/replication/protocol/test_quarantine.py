@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from outlast.events.rollback_log import doubt_key, rollback_key
 from outlast.events.suspect_steps import ANY_HOST, find_suspects, stored_unchecked
+from outlast.replication.protocol.decisions import Attempt, Decision, Faulty, RollBack, Undecidable
 from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
 from outlast.replication.protocol.quarantine import retained_ranges, rollback_targets
-from outlast.replication.protocol.quorum import Attempt, Decision, Faulty, RollBack, Undecidable, decide
+from outlast.replication.protocol.quorum import decide
 from outlast.state.storage.checkpoint_files import superseded
 from tests.unit.replication.protocol.test_protocol import make_member
 

@@ -12,9 +12,9 @@ from tiny_runs import tiny_config, tiny_trainer, trained
 from outlast.audit import audit, compare
 from outlast.errors import UserError
 from outlast.events import EventLog, read_events
+from outlast.replication.protocol.decisions import Leave
 from outlast.replication.protocol.effects import QuorumResult
 from outlast.replication.protocol.member_info import PROTOCOL_VERSION
-from outlast.replication.protocol.quorum import Leave
 from outlast.state.storage import checkpoint_files
 from outlast.trainer import Trainer
 from outlast.trainer.data_order import REFERENCE_DATA_ORDER, data_order_hash

@@ -1,0 +1,186 @@
+"""What a replica group can decide to do after a quorum. `quorum.decide` returns one of these values."""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from outlast.events.suspect_steps import Suspects, UncheckedWork
+from outlast.replication.protocol.recheck import Recheck
+
+
+@dataclass(frozen=True)
+class Heal:
+    """The decision that this group is behind, and must copy the training state from up-to-date peers (donors).
+
+    The group leaves the process group, fetches the state, then drops its accumulated gradients.
+
+    Attributes:
+        donors: Name -> address. Each donor has the complete state.
+        step: The number of committed steps in that state.
+        lineage: The lineage of its last commit.
+        away: Whether the peers keep training meanwhile, so that the lighthouse needn't wait for this group.
+        reason: A human-readable explanation.
+        units: This group's share of the next step. The peers compute theirs meanwhile.
+        worthwhile_s: If the heal takes longer than this, the peers finish the step sooner without this group.
+        unsharded: Whether to transfer full tensors, because the groups have different numbers of ranks.
+        active: All groups that have that state.
+    """
+
+    donors: Mapping[str, str]
+    step: int
+    lineage: str
+    away: bool
+    reason: str
+    units: frozenset[int] = frozenset()
+    worthwhile_s: float = 0.0
+    unsharded: bool = False
+    active: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Replay(Heal):
+    """The decision that this group catches up by applying the updates that it missed, which peers have cached."""
+
+
+@dataclass(frozen=True)
+class RollBack:
+    """The decision to roll the run back to a checkpoint at `step` or earlier.
+
+    `keys` maps group names to the keys under which the rollback is logged; see `events.rollback_log`. `suspects` are
+    the steps up to `step` that contain unchecked work of the machines that it quarantines.
+    """
+
+    step: int
+    keys: Mapping[str, str]
+    detail: str = ""  # for the message only; it may differ between members
+    suspects: Suspects = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Finish:
+    """The decision to end training, because every live group is at the last step or this group is stopping.
+
+    Attributes:
+        is_leader: Whether this group is the leader.
+        reason: A human-readable explanation.
+        active: The groups that finish together.
+    """
+
+    is_leader: bool
+    reason: str
+    active: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Leave:
+    """The decision that this group exits with an error. `retryable` is set if a restart may succeed."""
+
+    reason: str
+    retryable: bool
+
+
+@dataclass(frozen=True)
+class Faulty(Leave):
+    """The decision that this group exits because its machine was just found to be faulty."""
+
+
+@dataclass(frozen=True)
+class Undecidable(Leave):
+    """The decision that all groups exit after `step`, because an unknown one of the hosts in `suspects` is faulty."""
+
+    step: int
+    suspects: Suspects
+
+
+@dataclass(frozen=True)
+class Wait:
+    """The decision to wait for another quorum. `excluded` is set if the peers continue without this group."""
+
+    reason: str
+    excluded: bool = False
+
+
+@dataclass(frozen=True)
+class Verify:
+    """The decision to request another quorum, so that a stopping group can compare state hashes with its peers.
+
+    If `hashes` is set, this group must hash its own state first.
+    """
+
+    hashes: bool
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """The decision to compute the next step: which groups take part, and which microbatches each gets.
+
+    Attributes:
+        active: The participating groups.
+        assignment: Member -> its microbatches.
+        drop: Whether this group must drop its accumulated gradients.
+        connect: Whether a new process group is needed.
+        exchange: Whether the attempt ends in an all-reduce. If not, the groups compute and request another quorum.
+        joiners: The groups that fetch this group's state.
+        store: The address of the rendezvous store.
+        leader: The group that logs and writes checkpoints for the run.
+        reason: A human-readable explanation.
+        lanes: The number of ranks per group that all-reduce with their counterparts: all of them, or only rank 0 if the
+            groups differ in size.
+        unsharded: Whether joiners need the state as full tensors.
+        longest_s: The time that the slowest of heterogeneous groups needs for its microbatches. 0 if the groups are
+            homogeneous, infinite if unknown.
+        checks: The microbatches that are computed twice.
+        disputed: Microbatches whose gradients differed between two groups. All recompute them and skip the all-reduce.
+        faulty: Member -> machine, for members that were just found to be faulty. They don't take part.
+        machines: Member -> machine, for the active members.
+        replaying: Members that catch up through updates that active groups have cached.
+        verified: Whether all active groups are known to have the same complete state.
+        checkpoint: Whether the leader may start a checkpoint now. That can be slow, so all groups request another
+            quorum before the all-reduce.
+        hash_next: Whether all groups hash their state after this step, because only some knew that a checkpoint is due.
+        rollbacks: The rollbacks that any active group knows of; see `MemberInfo.rollbacks`.
+        unchecked: The unchecked work of this attempt, and any that the groups have reported.
+        step_us: The groups' typical microseconds per step, or 0 if unknown.
+        exchange_us: How long the last all-reduce went on after the slowest group had computed, or 0 if unknown.
+        pace: The fastest group's microseconds per microbatch, or 0 if unknown.
+        is_split: Whether several groups compute parts of one share.
+        checks_order: See `Division`.
+        split_obstacle: As `Division.obstacle`.
+    """
+
+    active: tuple[str, ...]
+    assignment: Mapping[str, frozenset[int]]
+    drop: bool
+    connect: bool
+    exchange: bool
+    joiners: tuple[str, ...]
+    store: str
+    leader: str
+    reason: str
+    lanes: int = 1
+    unsharded: bool = False
+    longest_s: float = 0.0
+    checks: tuple[Recheck, ...] = ()
+    disputed: frozenset[int] = frozenset()
+    faulty: Mapping[str, str] = field(default_factory=dict)
+    machines: Mapping[str, str] = field(default_factory=dict)
+    replaying: tuple[str, ...] = ()
+    verified: bool = False
+    checkpoint: bool = False
+    hash_next: bool = False
+    rollbacks: Mapping[str, int] = field(default_factory=dict)
+    unchecked: UncheckedWork = field(default_factory=dict)
+    step_us: int = 0
+    exchange_us: int = 0
+    pace: int = 0
+    is_split: bool = False
+    checks_order: bool = False
+    split_obstacle: str = ""
+
+
+Decision = Wait | Verify | Attempt | Heal | RollBack | Finish | Leave
+
+
+def process_group_id(key: str, active: Sequence[str]) -> str:
+    """Return the ID of a process group, from the key of the quorum that created it and its members."""
+    return f"{key}/{hashlib.sha256(' '.join(active).encode()).hexdigest()[:12]}"

@@ -1,0 +1,265 @@
+"""The last stage of `quorum.decide`: what each of the remaining groups does in the next step."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_high
+from typing import TYPE_CHECKING
+
+from outlast.events.suspect_steps import UncheckedWork, merge
+from outlast.replication.protocol.assignment import accept_held
+from outlast.replication.protocol.decisions import Attempt, Finish, Heal, Replay, process_group_id
+from outlast.replication.protocol.member_info import MemberInfo, ProtocolRules
+from outlast.replication.protocol.quarantine import new_unchecked_work, typical_step_us
+from outlast.replication.protocol.recheck import GroupLoad, Recheck, heal_checks, plan_rechecks
+from outlast.replication.protocol.splitting import Division, divide_step
+
+if TYPE_CHECKING:
+    from outlast.replication.protocol.leases import LeaseTable
+
+MAX_HEALS = 3  # failed heals after which a group gives up, and the others stop waiting for it
+MAX_DONORS = 4  # maximum number of groups that serve their state to lagging peers
+MAX_CATCH_UPS = 3  # catch-up passes in the background, after which the peers wait for the lagging group
+
+
+@dataclass(frozen=True)
+class RemainingGroups:
+    """The groups that remain after the exclusions, and what the exclusions have found.
+
+    Attributes:
+        active: The groups that have the chosen history, sorted by name. There is at least one.
+        behind: The groups that must catch up with them, sorted by name.
+        disputed: See `Attempt`.
+        faulty: See `Attempt`.
+        unchecked: The unchecked work that the groups have reported, including those that were just excluded.
+    """
+
+    active: Sequence[MemberInfo]
+    behind: Sequence[MemberInfo]
+    disputed: frozenset[int]
+    faulty: Mapping[str, str]
+    unchecked: Sequence[UncheckedWork]
+
+    @property
+    def step(self) -> int:
+        """The number of steps that the active groups have committed."""
+        return self.active[0].step
+
+    @property
+    def active_names(self) -> tuple[str, ...]:
+        """The names of the active groups."""
+        return tuple(m.name for m in self.active)
+
+    @property
+    def joiners(self) -> list[MemberInfo]:
+        """The groups that are behind, without those that have failed to heal too often."""
+        return [m for m in self.behind if m.heals < MAX_HEALS]
+
+    @property
+    def differ_in_size(self) -> bool:
+        """Whether the groups have different numbers of ranks, so that a heal must transfer full tensors."""
+        return len({m.ranks for m in (*self.active, *self.behind)}) > 1
+
+    def are_done(self, rules: ProtocolRules, work: "LeaseTable | None") -> bool:
+        """Return whether the active groups have committed the run's last step or round."""
+        return work.done if work else self.step == rules.steps
+
+
+def plan_next_step(
+    me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None"
+) -> Attempt | Heal | Finish:
+    """Return whether `me` catches up, finishes the run, or computes its part of the next step."""
+    if me not in groups.active:
+        return _plan_catch_up(me, groups, rules, work)
+    if groups.are_done(rules, work) and not groups.joiners:
+        reason = f"all {len(groups.active)} live groups are at the last step"
+        return Finish(is_leader=groups.active[0] is me, reason=reason, active=groups.active_names)
+    return _plan_attempt(me, groups, rules, work)
+
+
+# --- Groups that are behind ------------------------------------------------------------------------
+
+
+def _plan_catch_up(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> Heal:
+    """Return how a lagging group catches up: by replaying cached updates if it can, or else by copying the state."""
+    active, assignment = groups.active, _divide(groups, rules, work).assignment
+    replay_donors = _replay_donors(me, active, rules)
+    max_catch_ups = 1 if work else MAX_CATCH_UPS  # one semi-synchronous pass follows the peers to the newest round
+    can_catch_up = me.catch_ups < max_catch_ups and not rules.mixed_hardware
+    own_units = assignment.get(me.name, frozenset())
+    decision_type = Replay if replay_donors else Heal
+    return decision_type(
+        donors={m.name: m.address for m in replay_donors or active[:MAX_DONORS]},
+        step=groups.step,
+        lineage=active[0].lineage,
+        away=can_catch_up and len(active) >= rules.min_groups and not groups.are_done(rules, work),
+        reason=f"{active[0].name} is at step {groups.step}, this group at {me.step}",
+        units=own_units,
+        worthwhile_s=_worthwhile_heal_s(len(own_units), active, assignment),
+        unsharded=groups.differ_in_size,
+        active=groups.active_names,
+    )
+
+
+def _worthwhile_heal_s(num_units: int, active: Sequence[MemberInfo], assignment: Mapping[str, frozenset[int]]) -> float:
+    """Return the longest heal after which a joiner computes its `num_units` microbatches before its peers would."""
+    own_work_s = max(len(assignment[m.name] - m.held) * m.pace for m in active) / 1e6
+    unit_s = max(m.pace for m in active) / 1e6
+    can_split = all(m.split and m.split.pays_at(m.pace) for m in active)
+    indivisible_units = 1 if can_split else active[0].term_size
+    units_per_peer = math.ceil(num_units / indivisible_units / len(active)) * indivisible_units
+    return own_work_s + (units_per_peer - num_units) * unit_s
+
+
+def _replay_donors(m: MemberInfo, active: Sequence[MemberInfo], rules: ProtocolRules) -> list[MemberInfo]:
+    """Return the up-to-date groups that have cached every update that the lagging group `m` missed.
+
+    Only the lagging group can tell how far back a bucket's log reaches, so it tries that once.
+    """
+    if rules.has_log:
+        is_worth_trying = m.step < active[0].step and not m.needs_snapshot
+        return [a for a in active if a.cached_from is not None][:MAX_DONORS] if is_worth_trying else []
+    if rules.mixed_hardware or m.needs_snapshot or active[0].window.get(m.step) != m.lineage:
+        return []  # it would round differently, or its state is corrupt or isn't part of their recent history
+    return [a for a in active if a.cached_from is not None and a.cached_from <= m.step + 1][:MAX_DONORS]
+
+
+# --- Groups that are up to date --------------------------------------------------------------------
+
+
+def _plan_attempt(me: MemberInfo, groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> Attempt:
+    """Return the next attempt at a step, as the active group `me` takes part in it."""
+    active, joiners = groups.active, groups.joiners
+    division = _divide(groups, rules, work)
+    recheck_fraction = 0.0 if groups.disputed else rules.recheck
+    checks = _rechecks(active, division.assignment, division.accepted, groups.step, rules, recheck_fraction)
+
+    # Groups hash their state when a checkpoint is due. Equal hashes have just verified it.
+    all_have_hashed = all(m.state_hash for m in active)
+    is_verified = len(active) == 1 or all_have_hashed
+    exchanges = not joiners and not groups.disputed and not all_have_hashed
+    unchecked = list(groups.unchecked)
+    if exchanges and not work:
+        unchecked.append(new_unchecked_work(active, division.assignment, checks, rules.units))
+
+    replaying = tuple(m.name for m in joiners if _replay_donors(m, active, rules))
+    fetching = tuple(m.name for m in joiners if m.name not in replaying)
+    return Attempt(
+        active=groups.active_names,
+        assignment=division.assignment,
+        drop=bool(me.held) and me.name not in division.accepted,
+        connect=not _share_process_group(active),
+        exchange=exchanges,
+        joiners=fetching if me in active[:MAX_DONORS] else (),
+        store=active[0].store,
+        leader=next((m.name for m in active if not m.untried), active[0].name),
+        reason=_describe_attempt(groups, division),
+        lanes=me.ranks if len({m.ranks for m in active}) == 1 else 1,
+        unsharded=groups.differ_in_size,
+        longest_s=_longest_work_s(_paces_by_kind(groups, work), division.assignment),
+        checks=checks,
+        disputed=groups.disputed,
+        faulty=groups.faulty,
+        machines={m.name: m.machine for m in active},
+        replaying=replaying,
+        verified=is_verified,
+        checkpoint=all_have_hashed,
+        hash_next=any(m.state_hash for m in active) and not is_verified,
+        rollbacks={key: step for m in active for key, step in m.rollbacks.items()},
+        unchecked=merge(*unchecked),
+        step_us=typical_step_us(active),
+        exchange_us=min(m.exchange_us for m in active) if len(active) > 1 and not work else 0,
+        pace=min((m.pace for m in active if m.pace), default=0),
+        is_split=division.is_split,
+        checks_order=division.checks_order,
+        split_obstacle=division.obstacle,
+    )
+
+
+def _share_process_group(active: Sequence[MemberInfo]) -> bool:
+    """Return whether exactly these groups are still connected in one process group."""
+    process_groups = {m.process_group or "" for m in active}
+    members_suffix = process_group_id("", [m.name for m in active])
+    return len(process_groups) == 1 and process_groups.pop().endswith(members_suffix)
+
+
+def _describe_attempt(groups: RemainingGroups, division: Division) -> str:
+    parts = [f"{len(groups.active)} at step {groups.step}"]
+    if groups.joiners:
+        parts.append(f"{len(groups.joiners)} healing")
+    if division.accepted:
+        parts.append(f"{sum(map(len, division.accepted.values()))} microbatches kept")
+    return ", ".join(parts)
+
+
+def _longest_work_s(paces: Mapping[str, int], assignment: Mapping[str, frozenset[int]]) -> float:
+    """Return the seconds that the slowest group in `paces` needs for its microbatches. An unknown pace is infinite."""
+    durations_s = [len(assignment[name]) * pace / 1e6 if pace else math.inf for name, pace in paces.items()]
+    return max(durations_s, default=0.0)
+
+
+# --- Dividing the work -----------------------------------------------------------------------------
+
+
+def _divide(groups: RemainingGroups, rules: ProtocolRules, work: "LeaseTable | None") -> Division:
+    """Return which group computes which microbatches of the next step or round."""
+    active, term_size = groups.active, groups.active[0].term_size
+    claims = {m.name: m.held for m in active if len(active) == 1 or _may_keep_held(m, rules)}
+    if groups.are_done(rules, work):
+        return Division(accept_held(claims), dict.fromkeys(groups.active_names, frozenset[int]()))
+    if work:
+        accepted = accept_held(claims)
+        return Division(accepted, work.assign(accepted, groups.active_names, _paces_by_kind(groups, work)))
+    # Joiners may catch up before the others finish, so they get a share unless that leaves a peer idle.
+    num_spare_terms = max(0, rules.units // term_size - len(active))
+    paces = {m.name: m.pace for m in (*active, *groups.joiners[:num_spare_terms])}
+    reports = [m.split for m in active]
+    return divide_step(rules.units, claims, paces, rules.validation_units_after(groups.step), term_size, reports)
+
+
+def _may_keep_held(member: MemberInfo, rules: ProtocolRules) -> bool:
+    """Return False if every microbatch must be rechecked, but the member accumulated one without hashing it."""
+    return rules.recheck < 1 or all(unit in member.gradient_hashes for unit in member.held if unit < rules.units)
+
+
+def _paces_by_kind(groups: RemainingGroups, work: "LeaseTable | None") -> dict[str, int]:
+    """Return for each group the median microseconds per microbatch among groups on the same type of hardware.
+
+    The result is empty unless a semi-synchronous round follows on several types. Groups of one type get the same
+    number of steps, which keeps the run reproducible.
+    """
+    active = groups.active
+    if not work or work.done or len({m.kind for m in active}) == 1:
+        return {}
+    known_paces = {m.kind: [other.pace for other in active if other.kind == m.kind and other.pace] for m in active}
+    return {m.name: median_high(known_paces[m.kind] or [0]) for m in active}
+
+
+def _rechecks(
+    active: Sequence[MemberInfo],
+    assignment: Mapping[str, frozenset[int]],
+    accepted: Mapping[str, frozenset[int]],
+    step: int,
+    rules: ProtocolRules,
+    fraction: float,
+) -> tuple[Recheck, ...]:
+    """Return the microbatches of step `step + 1` that a second group recomputes as a check.
+
+    These are the regularly scheduled ones, and one for each group that has just loaded its state.
+    """
+    unhashed = {unit for m in active for unit in accepted.get(m.name, ()) if unit not in m.gradient_hashes}
+    size = 1 if rules.recheck >= 1 else active[0].share_size  # then no microbatch is added to another in `p.grad`
+    hashable = {m.name: {unit for unit in assignment[m.name] - unhashed if unit % size == 0} for m in active}
+    loads = {m.name: GroupLoad(len(assignment[m.name]), m.pace, _unverified_steps(m, active)) for m in active}
+    scheduled = plan_rechecks(step, fraction, rules.units, hashable, loads)
+    if not rules.recheck_after_heal or step == rules.steps:
+        return scheduled
+    established = {m.name: (m.gradient_hashes, assignment[m.name] - m.held) for m in active if not m.untried}
+    after_heal = heal_checks(rules.units, [m.name for m in active if m.untried], established)
+    return (*scheduled, *(check for check in after_heal if check not in scheduled))
+
+
+def _unverified_steps(member: MemberInfo, active: Sequence[MemberInfo]) -> int:
+    """Return the steps since a member's host was last verified. A group that replayed that step doesn't know of it."""
+    known = (m.verified_steps[member.machine] for m in active if member.machine in m.verified_steps)
+    return member.step - max(known, default=member.step)
