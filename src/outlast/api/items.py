@@ -78,8 +78,8 @@ class ItemMapper:
 
     def _declare_unreproducible(self) -> None:
         self._loop.has_unreproducible_items, reason = True, "it takes results from outside, such as from a server"
-        if not self._engine.nondeterminism:
-            self._engine.note_nondeterminism(reason)
+        if not self._engine.reproducibility.nondeterminism:
+            self._engine.reproducibility.note_nondeterminism(reason)
             self._engine.log(
                 f"{NOT_REPRODUCIBLE}: {reason}. The groups stay equal, but a restart may change the result, and "
                 "rechecks are off; see `outlast docs rl`"
@@ -101,8 +101,9 @@ class ItemMapper:
         with self._resharding():
             results = self._compute_block(step, call, block, function)
         check_unchanged(modules, before, f"item {block[0]} of step.map")
-        is_equal = bool(engine.nondeterminism) or results == self._compute_block(step, call, block, function)
-        if not (is_equal or self._ranks.any(bool(engine.own_nondeterminism()))):
+        reproducibility = engine.reproducibility
+        is_equal = bool(reproducibility.nondeterminism) or results == self._compute_block(step, call, block, function)
+        if not (is_equal or self._ranks.any(bool(reproducibility.own_nondeterminism()))):
             raise UserError(
                 f"an item of step.map in step {step} gave two different results: expected one that depends only on the "
                 "item, the weights and the global RNGs. For a server, a sandbox or a clock, pass reproducible=False"

@@ -138,7 +138,7 @@ class CustomLoopState:
 
         The check is skipped with nondeterministic kernels, which let replicas drift apart in plain PyTorch too.
         """
-        if self._engine.nondeterminism or not self._engine.config.training.deterministic:
+        if self._engine.reproducibility.nondeterminism or not self._engine.config.training.deterministic:
             return
         if mesh := self.gradients.mesh:
             mesh.check_replicas(self.objects.trained_parameters(), is_initial=False)
@@ -173,9 +173,9 @@ class CustomLoopState:
         values_hash = xxhash.xxh3_128_hexdigest(values.encode())
         plan.update_values = dict(numeric_leaves(compared))
         own = [slice_digest(captured.shared, step, by_tensor=tensor_hashes), values_hash]
-        by_rank = self._ranks.all([*own, self.is_ending, bool(self._engine.own_nondeterminism())])
+        by_rank = self._ranks.all([*own, self.is_ending, bool(self._engine.reproducibility.own_nondeterminism())])
         hashes = [each[:2] for each in by_rank]
-        self._engine.share_nondeterminism(is_found=any(each[3] for each in by_rank))
+        self._engine.reproducibility.share_nondeterminism(is_found=any(each[3] for each in by_rank))
         comparable = [each[-1:] if self._is_sharded else each for each in hashes]
         if self._ranks.layout:  # each rank has a state of its own, which only its counterparts in other groups share
             self.is_ending = any(each[2] for each in by_rank)

@@ -81,7 +81,7 @@ class ResumeVerifier:
     @property
     def is_enabled(self) -> bool:
         """Whether losses are recorded and compared."""
-        return self.is_requested and not self._engine.nondeterminism
+        return self.is_requested and not self._engine.reproducibility.nondeterminism
 
     def on_commit(self, update_hash: str) -> None:
         """Note that a step was committed."""
@@ -105,7 +105,7 @@ class ResumeVerifier:
             self.expected = self._engine.ranks.first(self._read().get(self._state_id))
             self._resumed_id = self._state_id
         self._has_checkpoint = self._is_resumed = bool(self._state_id) and self._state_id == self._resumed_id
-        self._engine.hold_events(bool(self.expected))
+        self._engine.microbatch_events.hold(bool(self.expected))
 
     @property
     def needs_record(self) -> bool:
@@ -162,16 +162,18 @@ class ResumeVerifier:
             engine.log(f"notice: in step {engine.step + 1}, {text}. Continuing, because {reason}")
             return
         if differs_by_rounding(recorded, found):
-            if not engine.allows_rounding:
-                raise UserError(f"in step {engine.step + 1}, {text}{required_error_suffix()}{engine.gpu_difference}")
+            if not engine.reproducibility.allows_rounding:
+                raise UserError(
+                    f"in step {engine.step + 1}, {text}{required_error_suffix()}{engine.reproducibility.gpu_difference}"
+                )
             engine.log(f"notice: in step {engine.step + 1}, {text}. Rounding explains that, but so might a small edit")
-            engine.note_nondeterminism(OTHER_ROUNDING, warns=True)
+            engine.reproducibility.note_nondeterminism(OTHER_ROUNDING, warns=True)
             return
         raise UserError(
             f"the run in {engine.run_dir} doesn't continue as it would have. In step {engine.step + 1}, {text}. "
             "Look for an edit, for state that a warning has named, and for an order that comes from a set (see "
             f"PYTHONHASHSEED) or a directory listing; to continue on purpose, pass {remedies.allow_change(names[:1])}"
-            f"{engine.gpu_difference}"
+            f"{engine.reproducibility.gpu_difference}"
         )
 
     @cached_property

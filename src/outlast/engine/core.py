@@ -30,6 +30,8 @@ from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
+from outlast.engine.microbatch_events import MicrobatchEvents
+from outlast.engine.reproducibility import Reproducibility
 from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import MicrobatchResult, StepAbandoned, StepPlan
 from outlast.engine.tasks import Task, TaskKind
@@ -37,14 +39,13 @@ from outlast.engine.workload import TrainState, Workload
 from outlast.errors import UserError
 from outlast.events import EventLog, seconds_since
 from outlast.gradients.accumulator import Exchange, Totals
-from outlast.gradients.numerics.host_description import describe_gpu, describe_platform, gpu_differences
-from outlast.gradients.numerics.rounding import likely_kernels
+from outlast.gradients.numerics.host_description import describe_gpu, describe_platform
 from outlast.lifecycle.commit_id import CommitId
 from outlast.lifecycle.effects import drive
 from outlast.lifecycle.ending import LeavingGroup, store_last_step
 from outlast.lifecycle.last_checkpoint import LastCheckpoint
 from outlast.parallel import Ranks
-from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, nondeterministic_operation, watch_warnings
+from outlast.parallel.determinism import ALL_KERNELS_ALLOWED, watch_warnings
 from outlast.parallel.devices import warn_if_gpu_is_unseen
 from outlast.state.checkpoint.manager import CheckpointManager, StateSnapshot
 from outlast.state.checkpoint.numerics_version import ARITHMETIC
@@ -54,7 +55,7 @@ from outlast.state.checkpoint.state_dict import SavedCheckpoint, StoredState
 from outlast.state.storage import checkpoint_files
 from outlast.state.storage.program_record import record_program
 from outlast.utils.log import logger
-from outlast.utils.startup_notices import MIXED_HARDWARE_NOTICE, NOT_REPRODUCIBLE, OTHER_KERNELS
+from outlast.utils.startup_notices import MIXED_HARDWARE_NOTICE
 from outlast.utils.stop_token import StopToken
 from outlast.utils.tested_versions import warn_if_untested
 
@@ -79,10 +80,8 @@ class Engine:
         digests: The last digest that was computed, by its step.
         plan: The current step.
         is_replay: Whether this process only recomputes a recorded run, and so never writes a checkpoint.
-        nondeterminism: Why the run isn't reproducible, or "". It is equal on all ranks, and turns off the checks that
-            compare recomputed results.
-        gpu_difference: A suffix for messages about a mismatch, or "". It says how the GPUs or their kernel libraries
-            differ between the groups, or from those of the resumed checkpoint.
+        reproducibility: Knows why the run isn't reproducible, if it isn't.
+        microbatch_events: The events of microbatches that are yet to be emitted.
     """
 
     state: TrainState
@@ -102,11 +101,11 @@ class Engine:
         self.digests: dict[int, str] = {}
         self.plan: StepPlan | None = None
         self._recorded_fingerprint: dict[str, Any] | None = None
-        self.is_replay = self._holds_events = self._must_heal = False
+        self.is_replay = self._must_heal = False
         self._left_to_peers_at = 0
         """The step whose checkpoint `finish` has left to other groups."""
-        self.nondeterminism = self._suspected_nondeterminism = self.gpu_difference = ""
-        self._microbatch_events: list[dict[str, Any]] = []
+        self.reproducibility = Reproducibility(lambda: self.config, events, ranks, self.log)
+        self.microbatch_events = MicrobatchEvents(events, ranks, lambda: self._ranks_share_microbatches)
         self._committed_at = time.perf_counter()
         self.coordinator = make_coordinator(self)
 
@@ -153,9 +152,14 @@ class Engine:
         if saved:
             self.jump_to(saved.step, saved.step)
             self.load_metadata(saved.meta)
-            self.compare_gpus("the checkpoint and this host", [saved.meta.get("gpu"), gpu])
+            self.reproducibility.compare_gpus("the checkpoint and this host", [saved.meta.get("gpu"), gpu])
         self.sync.on_resume()
         return saved
+
+    @property
+    def last_changed_step(self) -> int:
+        """The last step after which a setting was deliberately changed, or 0."""
+        return max((step for step, *_ in self.changes), default=0)
 
     def jump_to(self, step: int, previous_step: int | None = None) -> None:
         """Set the step counter to that of a state that has been loaded."""
@@ -175,13 +179,6 @@ class Engine:
             stored = mesh_state.unpack(stored, self.ranks)
         self.state.load(stored)
 
-    def compare_gpus(self, subjects: str, descriptions: Sequence[object]) -> None:
-        """Record the first difference between descriptions of GPUs, and log it unless such differences are expected."""
-        if not self.gpu_difference and (found := gpu_differences(descriptions)):
-            self.gpu_difference = f". Note that {subjects} differ in {found}"
-            if self.sync.is_synchronous and not self.config.fault_tolerance.mixed_hardware:
-                self.log(f"{OTHER_KERNELS}: {subjects} differ in {found}; see `outlast docs gpus`")
-
     def emit_start(
         self, trainer_name: str, seq_len: int, num_parameters: int, total_steps: int, has_user_code: bool = True
     ) -> None:
@@ -190,9 +187,9 @@ class Engine:
         if self.ranks.rank == 0 and self.config.training.device != "cpu":
             warn_if_gpu_is_unseen()
         if self.ranks.device.type != "cpu" and not self.config.training.deterministic:
-            self.note_nondeterminism(ALL_KERNELS_ALLOWED)
+            self.reproducibility.note_nondeterminism(ALL_KERNELS_ALLOWED)
         if self.config.fault_tolerance.mixed_hardware:
-            self.note_nondeterminism("its groups may have different hardware")
+            self.reproducibility.note_nondeterminism("its groups may have different hardware")
             self.log(MIXED_HARDWARE_NOTICE)
         self.shares.on_start()
         if launch_context.plan.outputs:
@@ -309,23 +306,21 @@ class Engine:
             )
             num_targets, data_hash = totals if self._ranks_share_microbatches else (num_targets, data_hash)
         if not task.is_padding and not (self.plan and self.plan.is_redo):
-            self._microbatch_events.append(
-                {
-                    "step": self.step + 1,
-                    "unit": task.index % self.sync.step_shape[0],
-                    "samples": [result.samples.start, result.samples.stop],
-                    "tokens": num_targets,
-                    "hash": f"{data_hash:012x}",
-                    "seconds": seconds_since(result.started_at),
-                }
+            self.microbatch_events.add(
+                step=self.step + 1,
+                unit=task.index % self.sync.step_shape[0],
+                samples=[result.samples.start, result.samples.stop],
+                tokens=num_targets,
+                hash=f"{data_hash:012x}",
+                seconds=seconds_since(result.started_at),
             )
         if not accumulator.divides_microbatches:
-            self.flush_microbatch_events()
+            self.microbatch_events.flush()
 
     def join_ranks(self) -> None:
         """Combine the microbatches that the ranks have recorded. All call this together, before the all-reduce."""
         if self.workload.accumulator.divides_microbatches:
-            self.flush_microbatch_events()
+            self.microbatch_events.flush()
         self.workload.accumulator.join()
 
     @property
@@ -333,25 +328,6 @@ class Engine:
         """Whether all ranks record the same microbatch. In an inner step, only those of a mesh do."""
         is_divided = self.workload.accumulator.divides_microbatches
         return bool(self.ranks.layout) or (self.sync.is_synchronous and not is_divided)
-
-    def flush_microbatch_events(self) -> None:
-        """Emit the pending microbatch events of all ranks. Only rank 0 has an event log."""
-        if self._holds_events:
-            return
-        pending, self._microbatch_events = self._microbatch_events, []
-        for events in [pending] if self._ranks_share_microbatches else self.ranks.all(pending):
-            for fields in events:
-                self.events.emit("unit", **fields)
-
-    def hold_events(self, holds: bool) -> None:
-        """Set whether microbatch events wait, because the step may yet be rejected as another program's."""
-        self._holds_events = holds
-
-    def release_events(self) -> None:
-        """Stop holding microbatch events back, and emit those that have waited."""
-        if self._holds_events:
-            self._holds_events = False
-            self.flush_microbatch_events()
 
     def reduce_gradients(self, peers: Exchange | None = None, seal: int = 0) -> Totals:
         """All-reduce the accumulated microbatches of a synchronous step. See `Accumulator.settle`."""
@@ -367,40 +343,6 @@ class Engine:
         """Discard the accumulated gradients and any other progress since the last committed step."""
         self.workload.accumulator.clear()
         self.sync.discard()
-
-    def suspect_nondeterminism(self, reason: str) -> None:
-        """Record why this rank takes the run not to be reproducible, for `share_nondeterminism`."""
-        self._suspected_nondeterminism = reason
-
-    def own_nondeterminism(self) -> str:
-        """Return why this rank has found that the run isn't reproducible, or ""."""
-        operation = nondeterministic_operation()
-        return f"{operation} has no deterministic kernel" if operation else self._suspected_nondeterminism
-
-    def share_nondeterminism(self, is_found: bool | None = None) -> None:
-        """Warn once if any rank has an `own_nondeterminism`, and record it. `is_found` says so, if that is known."""
-        if self.nondeterminism:
-            return
-        reason = self.own_nondeterminism()
-        if self.ranks.any(bool(reason)) if is_found is None else is_found:
-            self.note_nondeterminism(max(self.ranks.all(reason)), warns=True)
-
-    def note_nondeterminism(self, reason: str, warns: bool = False) -> None:
-        """Record why the run isn't reproducible, unless `reason` is empty or one is known already."""
-        if reason and not self.nondeterminism:
-            self.nondeterminism = reason
-            self.events.emit("nondeterminism", reason=reason)
-            if warns:
-                self.log(
-                    f"{NOT_REPRODUCIBLE}: {reason}{likely_kernels() if 'rounds differently' in reason else ''}. It "
-                    "trains and resumes, but a restart may change the result, and rechecks are off; see "
-                    f"`outlast docs gpus`{self.gpu_difference}"
-                )
-
-    @property
-    def allows_rounding(self) -> bool:
-        """Whether two results of a microbatch may differ by rounding, because nothing has required determinism."""
-        return not self.config.training.require_deterministic and torch.get_deterministic_debug_mode() != 2
 
     # Commits ---------------------------------------------------------------------------------------
 
@@ -471,8 +413,9 @@ class Engine:
         Raises:
             UserError: Too many consecutive updates were skipped.
         """
-        if not (self.workload.spec.is_user_program and self.sync.is_synchronous):  # its `hash_update` does that
-            self.share_nondeterminism()
+        # The ranks of a script's synchronous step have already shared this, along with the hash of its update.
+        if not (self.workload.spec.is_user_program and self.sync.is_synchronous):
+            self.reproducibility.share_nondeterminism()
         is_last = self.step == self.total_steps
         if (is_last or self.reached_multiple(self.workload.spec.digest_every)) and not self._must_heal:
             self.digests = {self.step: self.digest()}
@@ -596,7 +539,7 @@ class Engine:
             "skipped_in_a_row": self.consecutive_skips,
             "changes": self.changes,
             "ranks": self.ranks.size,
-            **({"nondeterminism": self.nondeterminism} if self.nondeterminism else {}),
+            **({"nondeterminism": self.reproducibility.nondeterminism} if self.reproducibility.nondeterminism else {}),
             **self.shares.metadata(),
             **self.state.metadata(),
             **self.coordinator.metadata(),
@@ -606,7 +549,7 @@ class Engine:
     def load_metadata(self, metadata: Mapping[str, Any]) -> None:
         """Restore the non-tensor training state, after the tensors were loaded or a peer's update was replayed."""
         self.consecutive_skips, self.changes = metadata["skipped_in_a_row"], metadata["changes"]
-        self.note_nondeterminism(metadata.get("nondeterminism", ""))
+        self.reproducibility.note_nondeterminism(metadata.get("nondeterminism", ""))
         self.shares.load_metadata(metadata)
         self.coordinator.load_metadata(metadata)
         self.sync.load_metadata(metadata)

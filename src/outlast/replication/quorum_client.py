@@ -147,7 +147,7 @@ class QuorumClient:
         if "answer" not in reply:
             return Failed(reply["error"], reply["gone"])
         answer = QuorumResult(reply["key"], [Participant(**p) for p in reply["answer"]])
-        self._engine.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
+        self._engine.reproducibility.compare_gpus("the groups", [p.data.get("gpu") for p in answer.participants])
         if summary is not None:
             workload.compare_tracked(
                 [p.data["tracked"] for p in answer.participants if p.step == own.step and "tracked" in p.data]

@@ -63,10 +63,12 @@ class QuorumWarnings:
         log: Logs a line.
     """
 
-    def __init__(self, name: str, log: Callable[[str], None]) -> None:
-        self.committed_step = 0
+    def __init__(
+        self, name: str, log: Callable[[str], None], committed_step: int = 0, lighthouse_step: int = 0
+    ) -> None:
+        self.committed_step = committed_step
         """The highest committed step in the run directory's events when this process started."""
-        self.lighthouse_step = 0
+        self.lighthouse_step = lighthouse_step
         """The highest step that the lighthouse had seen when this process started, possibly from an earlier run."""
         self._name, self._log = name, log
         self._warned_of_duplicate = self.warned_of_exchange = False

@@ -73,7 +73,7 @@ class SimReplica(SimGroup):
             mixed_hardware=c.mixed_hardware,
         )
         window = dict(saved.history.window)
-        if saved.shares and not saved.step:  # as in `ReplicatedCoordinator.join`
+        if saved.shares and not saved.step:  # as in `replication/connection.py`
             window = {0: next_lineage(window[0], str(saved.shares.counts))}
         rules = rules.with_shares(self.shares, c.exact)
         self.protocol = c.protocol(rules, saved.step, window, work=self.work, custom_loop=self.custom_loop)

@@ -8,36 +8,26 @@ import json
 import math
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
-from types import SimpleNamespace
+from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest import mock
 
+from lone_group import TOKEN, LoneGroup
+
 from outlast.config.launch_context import LaunchContext
 from outlast.config.rank_plan import RankPlan
-from outlast.replication.coordinator import ReplicatedCoordinator
-from outlast.replication.deadlines import Deadlines
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Heal, Replay
-from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.replication.protocol.replica import EffectGenerator, Replica
 from outlast.replication.protocol.state_machine import StepStateMachine
-from outlast.replication.recovery import Recovery
-from outlast.replication.transfer.server import PayloadServer
-
-TOKEN = "parity"
 
 
-class SolitaryGroup(ReplicatedCoordinator):
+class SolitaryGroup(LoneGroup):
     """A replica group whose quorums contain no other group."""
 
     num_groups = 2  # so that it accumulates during backward, as a group with peers does
 
     def __enter__(self) -> "SolitaryGroup":
-        def unlimited(*args: Any, **kwargs: Any) -> Any:
-            return nullcontext()
-
-        self.heartbeat = SimpleNamespace(**dict.fromkeys(("phase", "microbatch", "away", "expect", "stop"), unlimited))
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -48,30 +38,6 @@ class SolitaryGroup(ReplicatedCoordinator):
 
     def has_live_peers(self) -> bool:
         return False
-
-    def join(self) -> Replica:
-        engine, spec = self.engine, self.engine.workload.spec
-        self.quorums = SimpleNamespace(
-            request=lambda effect: effects.QuorumResult("1.0", [effect.request]), requested_at=0.0
-        )
-        self.collectives = SimpleNamespace(
-            deadlines=Deadlines(self.timeouts, engine),
-            position=(0, 1),
-            disconnect=lambda: None,
-            connect=lambda effect, plan: None,
-            reduce=lambda effect, plan, overlaps: engine.reduce_gradients(None, effect.seal),
-            link_rate=lambda: math.inf,
-            expected_rate=lambda: math.inf,
-        )
-        self.server = PayloadServer("127.0.0.1", TOKEN, 60.0)
-        self.recovery = Recovery(engine, self.heartbeat, self.timeouts, self.server)
-        self.items = SimpleNamespace(forget=lambda *_: None)
-        rules = ProtocolRules(self.name, spec.microbatches, engine.total_steps, 1, 1, True, {})
-        self.replica = self.build_member(StepStateMachine(rules, custom_loop=spec.is_user_program))
-        return self.replica
-
-    def build_member(self, protocol: StepStateMachine) -> Replica:
-        return Replica(protocol, 60.0)
 
 
 class InProcessHeal:
@@ -92,7 +58,8 @@ class InProcessHeal:
         class Donor(SolitaryGroup):
             def perform(self, effect: effects.Effect) -> Any:
                 if isinstance(effect, effects.ServeState) and self.engine.step == heal.step:
-                    effect, heal._lineage = effects.ServeState(effect.active, ("g1:joiner",)), self._protocol.lineage
+                    effect = effects.ServeState(effect.active, ("g1:joiner",))
+                    heal._lineage = self.connection.protocol.lineage
                 return super().perform(effect)
 
         with self._coordinator(Donor):
@@ -106,7 +73,7 @@ class InProcessHeal:
         common = {"away": False, "reason": "", "units": frozenset(), "worthwhile_s": 0.0}
         actions = [Heal(address, self.step, self._lineage, **common)]
         if replays and (donor.recovery.first_kept_step or math.inf) <= self.step + 1:
-            actions.append(Replay(address, donor.engine.step, donor._protocol.lineage, **common))
+            actions.append(Replay(address, donor.engine.step, donor.connection.protocol.lineage, **common))
 
         class HealingMember(Replica):
             def run(self) -> EffectGenerator:
@@ -120,16 +87,17 @@ class InProcessHeal:
             def build_member(self, protocol: StepStateMachine) -> Replica:
                 return HealingMember(protocol, 60.0)
 
-            def emit(self, kind: str, fields: Any) -> None:
-                assert kind != "heal_failed", f"the heal failed: {fields['cause']}"
-                super().emit(kind, fields)
+            def perform(self, effect: effects.Effect) -> Any:
+                has_failed = isinstance(effect, effects.Emit) and effect.kind == "heal_failed"
+                assert not has_failed, f"the heal failed: {effect.fields['cause']}"
+                return super().perform(effect)
 
         with self._coordinator(Joiner):
             yield
 
     def close(self) -> None:
         for group in self.groups:
-            if group.replica:
+            if group.driver:
                 group.server.close(0.0, 0.0)
 
     @contextmanager

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from tiny_runs import digests_of, events_of
 
-from outlast.engine.step_plan import StepPlan
-from outlast.replication.protocol import effects
+from outlast.replication.protocol.decisions import Heal, Replay
+from outlast.replication.protocol.replica import Replica
 from outlast.replication.transfer.server import Payload, pack
 from tests.unit.replication.test_recovery import donor, started_trainer
 
@@ -32,18 +32,22 @@ def test_replayed_updates_give_a_bitwise_identical_state(
     window = {int(s): h for s, h in source.save_facts()["window"].items()}
     source_metadata = source.save_facts()
     source.train_to(6)
-    coordinator = recipient.coordinator
-    fetched = coordinator.recovery.heal(effects.FetchState(donor(source), 2, window[2]))
-    assert isinstance(fetched, effects.FetchResult), fetched
-    assert (recipient.step, recipient.digest()) == (2, digests_of(source.config)[2])
+
+    class HealingMember(Replica):
+        def run(self):
+            for action in (
+                Heal(donor(source), 2, window[2], False, ""),
+                Replay(donor(source), 5, window[5], False, ""),
+            ):
+                self.protocol.heal = action
+                yield from self.heal(action)
+
+    recipient.coordinator.build_member = lambda protocol: HealingMember(protocol, 60.0)
     for step in range(2, 5):  # the sixth update is cached only when the trainer asks for its next step
-        fetched = coordinator.perform(effects.FetchUpdate(donor(source), step, window[step]))
-        assert isinstance(fetched, effects.FetchResult), fetched
-        coordinator.effect = effects.ApplyUpdate(fetched.window[step + 1])
-        missed = StepPlan(coordinator.tasks)
+        missed = next(recipient.plans)
+        assert missed.is_replay and (recipient.step, recipient.digest()) == (step, digests_of(source.config)[step])
         recipient.run_step(missed)
-        coordinator.after_update(missed)
-        assert (recipient.step, recipient.digest()) == (step + 1, digests_of(source.config)[step + 1])
+    assert (recipient.step, recipient.digest()) == (5, digests_of(source.config)[5])
     assert json.dumps({**recipient.save_facts(), "window": 0}) == json.dumps({**source_metadata, "window": 0})
     assert [e["step"] for e in events_of(recipient.config, "commit")] == [], "a replayed step emits no commit event"
     assert [e["step"] for e in events_of(source.config, "commit") if e["skipped"]] == [4]

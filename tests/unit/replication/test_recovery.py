@@ -1,33 +1,29 @@
 """Recovery effects performed for real: transfers of states and missed updates, without a lighthouse."""
 
-import contextlib
 import json
 import math
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from cases import in_release
+from lone_group import TOKEN, LoneGroup
 from tiny_runs import digests_of, tiny_config
 from torch import Tensor
 
 from outlast.engine.step_plan import StepPlan
 from outlast.events import EventLog
-from outlast.replication.coordinator import ReplicatedCoordinator
-from outlast.replication.deadlines import Deadlines
 from outlast.replication.protocol import effects
 from outlast.replication.protocol.decisions import Heal, Leave, Replay
-from outlast.replication.protocol.effects import Compute, QuorumResult
+from outlast.replication.protocol.effects import Compute
 from outlast.replication.protocol.member_info import ProtocolRules
 from outlast.replication.protocol.quorum import next_lineage
 from outlast.replication.protocol.replica import Replica
 from outlast.replication.protocol.state_machine import ROOT_LINEAGE, Action, AwaitQuorum, StepStateMachine
-from outlast.replication.recovery import Recovery
 from outlast.replication.transfer import snapshot_cache
 from outlast.replication.transfer.client import FetchedPayload
 from outlast.replication.transfer.server import PayloadServer
@@ -36,40 +32,11 @@ from outlast.state.checkpoint.state_dict import SavedCheckpoint, digest
 from outlast.state.checkpoint.writer import WriterThread
 from outlast.trainer import Trainer
 
-TOKEN = "the job's token"
 
-
-class SoloCoordinator(ReplicatedCoordinator):
+class SoloCoordinator(LoneGroup):
     """A coordinator that is alone in every quorum. The test sets `behind` to the groups that need its state."""
 
     behind: tuple[str, ...] = ()
-
-    def join(self) -> Replica:
-        if self.replica:
-            return self.replica
-        engine, self.count = self.engine, 0
-        self.heartbeat = SimpleNamespace(phase=lambda *_, **__: contextlib.nullcontext(), expect=lambda *_, **__: None)
-        self.heartbeat.microbatch = self.heartbeat.phase
-        self.quorums = SimpleNamespace(request=self.answer_alone, requested_at=0.0)
-        self.collectives = SimpleNamespace(
-            deadlines=Deadlines(self.timeouts, engine),
-            disconnect=lambda: None,
-            connect=lambda effect, plan: None,
-            link_rate=lambda: 0,
-            expected_rate=lambda: 1e9,
-            background=lambda plan: None,
-            reduce=lambda effect, plan, overlaps: engine.reduce_gradients(None, effect.seal),
-        )
-        self.items = SimpleNamespace(forget=lambda *_: None)
-        self.server = PayloadServer("127.0.0.1", TOKEN, 30.0)
-        self.recovery = Recovery(engine, self.heartbeat, self.timeouts, self.server)
-        rules = ProtocolRules(self.name, engine.workload.spec.microbatches, engine.total_steps, 1, 1, True, {})
-        self.replica = Replica(StepStateMachine(rules), 1.0)
-        return self.replica
-
-    def answer_alone(self, effect: effects.RequestQuorum) -> QuorumResult:
-        self.count += 1
-        return QuorumResult(f"{self.count}.0", [effect.request])
 
     def perform(self, effect: effects.Effect) -> Any:
         if isinstance(effect, effects.ServeState):
@@ -103,7 +70,6 @@ def started_trainer(run_dir: Path, **overrides: Any) -> SkippingTrainer:
     trainer = SkippingTrainer(config, EventLog(config.job.run_dir, "g0.x", group=0, life="x", rank=0))
     trainer.coordinator = trainer._outlast_engine.coordinator = SoloCoordinator(trainer._outlast_engine)
     trainer.begin()
-    trainer.coordinator.join()
     trainer.plans = iter(trainer.coordinator)
     return trainer
 

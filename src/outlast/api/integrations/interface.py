@@ -100,7 +100,7 @@ class IntegrationRun(Run):
     @property
     def is_deterministic(self) -> bool:
         """Whether a microbatch gives the same bits each time, as far as the kernels are concerned."""
-        return not (self._engine.nondeterminism or nondeterministic_operation())
+        return not (self._engine.reproducibility.nondeterminism or nondeterministic_operation())
 
     @property
     def is_exact(self) -> bool:

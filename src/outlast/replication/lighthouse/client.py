@@ -161,15 +161,25 @@ class LighthouseClient:
         request = messages.LeaveRequest(replica_id=name, reason=reason, gone=gone)
         return self._call(messages.LEAVE, request, messages.LeaveResponse, timeout_s).others
 
+    def has_live_peers(self, name: str, timeout_s: float) -> bool:
+        """Return whether another live member has the job's newest state. See `_query` for when to call this."""
+        return self._query(name, timeout_s).others
+
     def highest_step(self, name: str, timeout_s: float) -> int:
-        """Return the highest step that the job's quorums have reached. Call it before the member's first heartbeat.
+        """Return the highest step that the job's quorums have reached. See `_query` for when to call this."""
+        return self._query(name, timeout_s).highest_step
+
+    def _query(self, name: str, timeout_s: float) -> Any:
+        """Return what the lighthouse knows of a member's job, before the member's first heartbeat or after its last.
+
+        The lighthouse reports that in its reply to a departure, which changes nothing for a member that isn't alive.
 
         Raises:
-            UnknownCallError: This lighthouse doesn't report the step.
+            UnknownCallError: This lighthouse lacks the call.
             LighthouseError: The call failed.
         """
         request = messages.LeaveRequest(replica_id=name, reason="starting")
-        return self._call(messages.LEAVE, request, messages.LeaveResponse, timeout_s).highest_step
+        return self._call(messages.LEAVE, request, messages.LeaveResponse, timeout_s)
 
     def report_overdue(self, name: str, reason: str, timeout_s: float) -> tuple[int | None, bool]:
         """Report that a group is late, so that the lighthouse doesn't wait for it until its next heartbeat.

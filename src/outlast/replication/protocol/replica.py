@@ -139,6 +139,11 @@ class Replica:
                 raise (StorageError if retryable else UserError)(reason)
 
     @property
+    def writes_checkpoints(self) -> bool:
+        """Whether this group is the leader, or writes the last checkpoint because the leader has another directory."""
+        return self.is_leader or self.leads_run_dir
+
+    @property
     def at_end(self) -> bool:
         """Whether the run has no step left to train."""
         p = self.protocol

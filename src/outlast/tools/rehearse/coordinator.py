@@ -66,7 +66,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
             os._exit(EXIT_STOPPED)
 
     def perform(self, effect: effects.Effect) -> Any:
-        protocol, request = self._protocol, self._request
+        protocol, request = self.connection.protocol, self._request
         if isinstance(effect, effects.PollStatus) and protocol.step != self._reported:
             if self._reported >= 0:  # the first poll precedes any step
                 self._after_step(protocol.step)
@@ -93,7 +93,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         engine, request, began_at = self.engine, self._request, time.perf_counter()
         if 0 < self._saved_step < step:
             self._kill_once()
-        is_last = not request.stop_after and (step >= request.last_step or bool(self.replica and self.replica.at_end))
+        is_last = not request.stop_after and (step >= request.last_step or self.connection.replica.at_end)
         with self.heartbeat.phase(MIN_STALL_S):
             fields = self._describe_state() | self._describe_costs()
             engine.events.emit(STATE, step=step, is_last=is_last, seconds=time.perf_counter() - began_at, **fields)
@@ -129,7 +129,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
 
     def _describe_costs(self) -> dict[str, Any]:
         """Return the measurements since the last step that other events lack."""
-        engine, device, groups = self.engine, self.ranks.device, self._protocol.rules.num_groups
+        engine, device, groups = self.engine, self.ranks.device, self.connection.protocol.rules.num_groups
         exchange_s, self._exchange_s, count = self._exchange_s, 0.0, engine.workload.spec.microbatches
         is_shared = engine.sync.is_synchronous  # otherwise each group computes steps of its own
         parts = engine.shares.max_groups if is_shared else count
@@ -139,7 +139,7 @@ class RehearsalCoordinator(ReplicatedCoordinator):
         return {
             "exchange_s": exchange_s,
             "repeated_passes": late_passes,
-            "sent_bytes": self.collectives.take_traffic()[0] if is_shared else 0,
+            "sent_bytes": self.connection.collectives.take_traffic()[0] if is_shared else 0,
             "host_bytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024,
             "gpu_bytes": torch.cuda.max_memory_allocated(device) if device.type == "cuda" else None,
             "rank_share": usual / shares[0],  # a script's ranks compute microbatches side by side

@@ -1,0 +1,221 @@
+"""Performs the protocol's effects that don't need the training loop, such as a quorum, an all-reduce or a heal."""
+
+import time
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack
+from itertools import compress
+from typing import TYPE_CHECKING, Any, cast
+
+from outlast.engine.core import Engine
+from outlast.events import has_events, rollback_log, seconds_since
+from outlast.gradients.exchange import AttemptInfo
+from outlast.gradients.interface import Totals, mean_gradient_hash
+from outlast.gradients.pieces import CannotSplitError
+from outlast.replication.connection import Connection
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.state_hasher import StateHasher
+from outlast.replication.state_loader import has_custom_update
+from outlast.state.storage.checkpoint_files import checkpoints_dir, is_complete
+from outlast.utils.atomic_fs import writer_progress
+from outlast.utils.formatting import pluralize
+
+if TYPE_CHECKING:
+    from outlast.semisync.strategy import RoundTotals
+
+
+class EffectHandler:
+    """Performs effects on all ranks, which agree on each outcome before the protocol sees it.
+
+    Attributes:
+        hasher: Hashes the state.
+        totals: The totals of the step or round that was all-reduced or fetched last.
+        previous_lineage: The lineage of the state to which the last all-reduce belongs.
+        gradient_hash: A hash of the mean gradient of that all-reduce.
+        awaits_verification: Whether a checkpoint after that all-reduce must wait until peers have verified the state.
+    """
+
+    totals: Totals
+
+    def __init__(self, engine: Engine, connection: Connection) -> None:
+        self._engine, self._connection = engine, connection
+        self.hasher = StateHasher(engine.ranks, engine.replicated_tensors, connection.protocol)
+        self.previous_lineage = self.gradient_hash = ""
+        self.awaits_verification = False
+        self._overlaps = False
+        self._away = ExitStack()
+
+    def perform(self, effect: effects.Effect) -> Any:
+        """Perform a protocol request that doesn't need the training loop, such as a quorum, and return its result."""
+        engine, checkpoints, connection = self._engine, self._engine.checkpoints, self._connection
+        match effect:
+            case effects.PollStatus():
+                return self._poll()
+            case effects.HashState(always):
+                with self._slow_phase():
+                    return self.hasher.hash_state() if always or checkpoints.is_due(engine.step) else ""
+            case effects.SaveCheckpoint():
+                with self._slow_phase():
+                    is_writer = connection.replica.writes_checkpoints
+                    checkpoints.maybe_save(engine.step, is_writer, engine.checkpoint_state, verified=True)
+            case effects.SharesRunDir(members):
+                return engine.ranks.first(any(has_events(engine.run_dir, member) for member in members))
+            case effects.ScanCheckpoints():
+                return self._scan_checkpoints()
+            case effects.FindCheckpoints(steps):
+                return checkpoints.loader.newest_until(steps) if engine.ranks.rank == 0 else ()
+            case effects.Sleep(seconds):
+                time.sleep(seconds)
+            case effects.SetAway(reason):
+                self._away.close()
+                if reason:
+                    self._away.enter_context(connection.heartbeat.away(reason))
+            case effects.RequestQuorum():
+                return connection.quorums.request(effect)
+            case effects.Connect():
+                return connection.collectives.connect(effect, connection.plan)
+            case effects.Disconnect():
+                connection.collectives.disconnect()
+            case effects.Barrier():
+                connection.collectives.barrier(connection.plan)
+            case effects.ServeState():
+                return connection.recovery.serve(connection.protocol.step, connection.protocol.lineage, effect)
+            case effects.DropGradients():
+                engine.discard()
+            case effects.AllReduce():
+                return self._all_reduce(effect)
+            case effects.FetchState():
+                return connection.recovery.heal(effect)
+            case effects.FetchUpdate():
+                return self._fetch_update(effect)
+            case effects.ReplayRound():
+                return connection.recovery.replay_round(effect)
+            case effects.Emit(kind, fields):
+                self._emit(kind, fields)
+            case effects.ReportWaiting(reason):
+                connection.quorums.log_waiting(reason)
+            case effects.ReportSuspects(suspects):
+                checkpoints.suspects.report(suspects)
+            case effects.LogRollback(key, step):
+                logged_at = time.time() if step < connection.protocol.step else 0.0
+                checkpoints.record_rollback(rollback_log.Rollback(key, step, logged_at))
+            case _:
+                raise AssertionError(effect)
+        return None
+
+    def begin_attempt(self, effect: effects.Compute) -> bool:
+        """Tell the accumulator what the all-reduce of a synchronous step needs to know of the current attempt.
+
+        Returns:
+            Whether that all-reduce may start during a backward pass, here or on a peer.
+        """
+        protocol, reduction = self._connection.protocol, self._engine.workload.accumulator.reduction
+        link_rate = self._connection.collectives.link_rate()
+        reduction.begin_attempt(AttemptInfo(protocol.expected_seal, len(protocol.rollbacks), link_rate, protocol.seal))
+        self._overlaps = effect.overlaps and reduction.can_overlap
+        return self._overlaps
+
+    def replay_totals(self) -> Totals:
+        """Load the fetched totals of a missed step into the accumulator, and return them as it holds them."""
+        self.totals = self._engine.workload.accumulator.replay(self.totals)
+        return self.totals
+
+    def release_totals(self) -> None:
+        """Free the totals of a committed round, whose mean is as large as the fragment."""
+        del self.totals
+
+    def _slow_phase(self) -> AbstractContextManager[Any]:
+        return self._connection.heartbeat.phase(self._connection.timeouts.phase)
+
+    def _poll(self) -> effects.Status:
+        """Return the time, and whether the group must stop or the run is done, as agreed between the ranks."""
+        engine, stop = self._engine, self._engine.stop
+        is_done = engine.ranks.rank == 0 and engine.is_done()
+        is_overtaken = engine.checkpoints.loader.stored_step > engine.step
+        status = [time.monotonic(), stop.requested, stop.must_abandon_step(), is_done, is_overtaken]
+        clocks, stopping, late, done, overtaken = zip(*engine.ranks.all(status), strict=True)
+        saved_step, digest = engine.checkpoints.saved_step, engine.digests.get(engine.step, "")
+        return effects.Status(clocks[0], any(stopping), any(late), done[0], saved_step, overtaken[0], digest)
+
+    def _scan_checkpoints(self) -> effects.CheckpointScan:
+        engine = self._engine
+        with self._slow_phase():
+            newer_step = engine.checkpoints.loader.newer_step(engine.step)
+        is_being_written = engine.ranks.first(bool(writer_progress(checkpoints_dir(engine.run_dir))))
+        return effects.CheckpointScan(newer_step, is_being_written)
+
+    def _fetch_update(self, effect: effects.FetchUpdate) -> effects.FetchResult | Failed:
+        fetched = self._connection.step_recovery.fetch_update(effect)
+        if isinstance(fetched, Failed):
+            return fetched
+        result, self.totals = fetched
+        return result
+
+    def _all_reduce(self, effect: effects.AllReduce) -> effects.AllReduced | effects.CannotSplit | Failed:
+        connection, protocol, began_at = self._connection, self._connection.protocol, time.perf_counter()
+        try:
+            totals = connection.collectives.reduce(effect, connection.plan, self._overlaps)
+        except CannotSplitError as e:
+            connection.splitting.reject(str(e))
+            return effects.CannotSplit()
+        finally:
+            protocol.split = connection.splitting.describe(connection.collectives.expected_rate())
+        if isinstance(totals, Failed):
+            return totals
+        # Without this group's time, a restarted peer doesn't warn again.
+        took_us = 0 if connection.warnings.warned_of_exchange else round(1e6 * seconds_since(began_at))
+        self.totals, self.previous_lineage = totals, protocol.lineage
+        self.awaits_verification = connection.replica.needs_verification
+
+        by_tensor: dict[str, str] = {}
+        seal, step_hash = connection.recovery.hash_step(protocol.step, totals.hash, totals.seal, by_tensor)
+        self.gradient_hash = mean_gradient_hash(step_hash.split()[::2])  # every second hash is that of a state
+        if not has_custom_update(self._engine):  # a custom loop reports its tensors' hashes after its update
+            self.hasher.publish(by_tensor)
+
+        outliers: tuple[str, ...] = ()
+        if not self._engine.sync.is_synchronous:
+            reasons = cast("RoundTotals", totals).fragment_mean.verdict.reasons
+            outliers = tuple(compress(connection.plan.active, reasons))
+        return effects.AllReduced(seal, step_hash, outliers, took_us)
+
+    def _emit(self, kind: str, fields: Mapping[str, Any]) -> None:
+        """Write a protocol event to the run's event log, and log a line if it matters to the user."""
+        engine = self._engine
+        match kind:
+            case "checkpoint":  # a peer's, which a later start in this directory must know of unless it is here
+                if engine.ranks.rank == 0 and not is_complete(engine.run_dir, fields["step"]):
+                    engine.events.emit(kind, **fields)
+            case "plan":
+                self._inspect_plan()
+                engine.events.emit(kind, step=engine.step + 1, **fields)
+            case "retry":
+                seconds = seconds_since(self._connection.quorums.requested_at)
+                engine.events.emit(kind, step=engine.step + 1, seconds=seconds, **fields)
+            case "heal":
+                engine.events.emit(kind, **fields)
+                engine.log(_describe_heal(fields, engine.step))
+                engine.workload.restart_clock()
+            case _:
+                engine.events.emit(kind, **fields)
+
+    def _inspect_plan(self) -> None:
+        """Log what the user should know about the current attempt's plan."""
+        engine, connection, plan = self._engine, self._connection, self._connection.plan
+        connection.splitting.on_plan(plan)
+        connection.warnings.inspect(plan.active, engine.step)
+        connection.warnings.inspect_exchange(plan, engine.config.fault_tolerance, engine.ranks.device.type == "cuda")
+        if engine.sync.is_synchronous and plan.exchange:
+            longest = max(sum(not engine.is_validation(i) for i in indices) for indices in plan.assignment.values())
+            microbatches = len(engine.rank_tasks(range(longest)))
+            moves_terms = connection.protocol.rules.share_size > 1 and not plan.is_split
+            connection.warnings.inspect_absence(plan, microbatches, moves_terms)
+
+
+def _describe_heal(event: Mapping[str, Any], step: int) -> str:
+    actions = []
+    if event["copied"]:
+        actions.append(f"healed from {', '.join(sorted(event['donors']))}")
+    if event["replayed"]:
+        actions.append(f"replayed {pluralize(event['replayed'], 'missed update')}")
+    return f"{' and '.join(actions)} to step {step}"

@@ -1,0 +1,216 @@
+"""Drives synchronous training: one quorum, the microbatches, one all-reduce and one update for each step."""
+
+import math
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Any
+
+from outlast.engine.core import Engine
+from outlast.engine.rescaling import reduce_in_range
+from outlast.engine.step_plan import StepAbandoned, StepPlan
+from outlast.engine.tasks import Task, TaskKind
+from outlast.events import to_ranges
+from outlast.parallel.devices import synchronize
+from outlast.replication.connection import Connection
+from outlast.replication.protocol import effects
+from outlast.replication.protocol.effects import Failed
+from outlast.replication.protocol_driver import ProtocolDriver
+from outlast.replication.transfer.client import FetchedPayload
+
+
+class SynchronousDriver(ProtocolDriver):
+    """Runs the protocol for synchronous steps. A step stays open through any number of failed attempts.
+
+    Attributes:
+        step_lineage: The lineage of the state with which the open step began.
+    """
+
+    def __init__(self, engine: Engine, connection: Connection, perform: Callable[[effects.Effect], Any]) -> None:
+        super().__init__(engine, connection, perform)
+        self.step_lineage = ""
+        self._pending_state: tuple[effects.FetchState, FetchedPayload, float] | None = None
+        """A peer's state that arrived in the middle of a step, and is loaded after it."""
+        self._had_peers_at = -math.inf
+        """The number of committed steps when a peer last took part in an attempt."""
+
+    def _train(self, effect: effects.Compute | effects.ApplyUpdate) -> Iterator[StepPlan]:
+        plan = StepPlan(self._tasks, self.engine.step + 1, is_replay=isinstance(effect, effects.ApplyUpdate))
+        if not plan.is_replay:
+            self.step_lineage = self.connection.protocol.lineage
+        yield plan
+        if self._pending_state:
+            self._result = self.connection.recovery.load_state(*self._pending_state)
+            self._pending_state = None
+        elif plan.totals:
+            self._result = self._after_update(plan)
+
+    def _next_effect(self) -> effects.Effect | None:
+        effect = super()._next_effect()
+        if isinstance(effect, effects.FetchUpdate):  # the step that replays it begins with this lineage
+            self.step_lineage = effect.lineage
+        return effect
+
+    def _tasks(self, plan: StepPlan) -> Iterator[Task]:
+        """Yield the microbatches that this rank computes in a step, until the gradient is all-reduced.
+
+        If a peer fails, they include a share of that peer's microbatches.
+        """
+        self.connection.protocol.record_items(plan.items_hash)
+        while isinstance(self.effect, effects.Compute):
+            yield from self._attempt(self.effect, plan)
+            is_running = yield from self._advance_within_step(plan)
+            if not is_running:
+                return  # a stop was requested, and there is no time to finish the step
+            if self._pending_state:
+                plan.skipped = "this group fell too far behind: it continues with a peer's state"
+                return
+        assert isinstance(self.effect, effects.ApplyUpdate)
+        self._commit(self.effect, plan)
+
+    def _attempt(self, effect: effects.Compute, plan: StepPlan) -> Iterator[Task]:
+        """Yield this rank's tasks in one attempt at a step, and set the result for the protocol."""
+        engine, attempt = self.engine, self.connection.protocol.plan
+        overlaps = self.handler.begin_attempt(effect)
+        if attempt is None or len(attempt.active) > 1:  # without a plan, this group has just healed
+            self._had_peers_at = engine.step
+        engine.workload.prefetch(effect.units)
+        plan.hashed_indices, plan.gradient_hashes = effect.hashed, {}
+        engine.clear_gradients()  # a failed attempt may have left some
+
+        for task in self.connection.splitting.compute_out_of_order(effect, plan):
+            with self._timed(task, []):
+                yield task
+        for index in effect.rechecks:
+            task = Task(index, TaskKind.RECHECK)
+            with self._timed(task, []):
+                yield task
+        try:
+            self._result = yield from self._compute_assigned(effect, plan, overlaps)
+        except StepAbandoned:
+            self._result = Failed("this group was asked to stop")
+
+    def _compute_assigned(
+        self, effect: effects.Compute, plan: StepPlan, overlaps: bool
+    ) -> Generator[Task, None, effects.Computed]:
+        """Yield this rank's share of an attempt's microbatches, and return the result for the protocol."""
+        accumulator = self.engine.workload.accumulator
+        durations_us = yield from self._compute(effect.units, overlaps, may_abandon=True)
+        if effect.hashed and accumulator.reduction.is_invalid:  # folding has made the hashes wrong
+            accumulator.rescale(accumulator.ranges.limits)  # discards the sums, and keeps the ranges
+            yield from plan.redo(self._compute(sorted({*self.connection.protocol.held, *effect.units})))
+        self.connection.splitting.compare_order()
+        hashes = self._gather_hashes(plan) if effect.hashed or effect.rechecks else {}
+        return effects.Computed(effect.units, tuple(durations_us), hashes)
+
+    def _compute(
+        self, indices: Sequence[int], overlaps: bool = False, may_abandon: bool = False
+    ) -> Generator[Task, None, list[float]]:
+        """Yield this rank's share of the microbatches in `indices`. Return the microseconds that each took.
+
+        If `overlaps` is set, the all-reduce may start during the last one that has a gradient. With `may_abandon`, a
+        stop may raise `StepAbandoned`.
+        """
+        engine, collectives = self.engine, self.connection.collectives
+        accumulator, tasks, durations_us = engine.workload.accumulator, engine.rank_tasks(indices), list[float]()
+        last = next((task for task in reversed(tasks) if task.kind is not TaskKind.VALIDATE), None)
+        for task in engine.while_in_time(tasks) if may_abandon else tasks:
+            may_overlap = overlaps and task is last
+            accumulator.allow_overlap(collectives.background(self.connection.plan) if may_overlap else None)
+            with self._timed(task, durations_us):
+                yield task
+                if task is tasks[-1]:
+                    synchronize(engine.ranks.device)  # so that the device's time is included
+        accumulator.allow_overlap(None)
+        with self.connection.heartbeat.microbatch(collectives.deadlines.microbatch_s(0)):
+            engine.join_ranks()  # another rank may have one more microbatch
+        return durations_us
+
+    def _gather_hashes(self, plan: StepPlan) -> dict[int, int]:
+        """Merge the ranks' gradient hashes, and record their summaries. The lowest rank takes precedence."""
+        self.engine.reproducibility.share_nondeterminism()  # the quorum after a mismatch must know the cause
+        texts = {
+            index: summary.encode()
+            for index, summary in plan.summaries.items()
+            if self.engine.reproducibility.allows_rounding
+        }
+        own = [[index, value, texts.get(index)] for index, value in plan.gradient_hashes.items()]
+        merged = {index: rest for rows in reversed(self.engine.ranks.all(own)) for index, *rest in rows}
+        self.connection.protocol.record_summaries({index: text for index, (_, text) in merged.items() if text})
+        return {index: value for index, (value, _) in merged.items()}
+
+    def _advance_within_step(self, plan: StepPlan) -> Generator[Task, None, bool]:
+        """Perform the protocol's requests until it needs the training loop again. Return False if it has ended.
+
+        Within a step the state must not change, so a peer's state is fetched now and loaded after the step.
+        """
+        while effect := self._next_effect():
+            self._release_events_before(effect)
+            match effect:
+                case effects.Compute() | effects.ApplyUpdate():
+                    return True
+                case effects.AllReduce():
+                    self._result = yield from self._all_reduce(effect, plan)
+                case effects.FetchState():
+                    fetched = self.connection.recovery.fetch_state(effect)
+                    if not isinstance(fetched, Failed):
+                        self._pending_state, self._result = (effect, *fetched), None
+                        return True
+                    self._result = fetched
+                case effects.HashState():
+                    self._result = ""  # the top of a script's loop body may have changed the state
+                case _:
+                    self._result = self._perform(effect)
+        return False
+
+    def _all_reduce(self, effect: effects.AllReduce, plan: StepPlan) -> Generator[Task, None, Any]:
+        """All-reduce the gradient, and return the result. If the fixed-point range changes, yield the tasks again.
+
+        To the protocol, those repetitions are one long all-reduce.
+        """
+        protocol = self.connection.protocol
+
+        def recompute() -> Iterator[Task]:
+            nonlocal effect
+            plan.gradient_hashes = {}
+            yield from plan.redo(self._compute(sorted(protocol.held)))
+            if plan.hashed_indices and not self.engine.workload.accumulator.reduction.is_invalid:
+                effect = protocol.on_recomputed(self._gather_hashes(plan))
+
+        return (yield from reduce_in_range(self.engine, lambda: self._perform(effect), recompute))
+
+    def _commit(self, effect: effects.ApplyUpdate, plan: StepPlan) -> None:
+        """Give the training loop the step's totals, whether they were all-reduced or fetched from a peer."""
+        engine, accumulator = self.engine, self.engine.workload.accumulator
+        plan.is_replay = not effect.key
+        plan.totals = totals = self.handler.replay_totals() if plan.is_replay else self.handler.totals
+        accumulator.commit(totals)
+        if not plan.is_replay:
+            plan.commit_fields = self._commit_fields(effect)
+        self.connection.step_recovery.before_update(totals, has_peers=self._had_peers_at >= engine.step - 1)
+
+    def _commit_fields(self, effect: effects.ApplyUpdate) -> dict[str, Any]:
+        """Return what the `commit` event says about the groups."""
+        trained_by = {
+            name: to_ranges(index for index in indices if not self.engine.is_validation(index))
+            for name, indices in effect.assignment.items()
+        }
+        fields: dict[str, Any] = {
+            "key": effect.key,
+            "by": trained_by,
+            "lineage": effect.lineage,
+            "gradient": self.handler.gradient_hash,
+        }
+        if checks := self.connection.plan.checks:
+            fields["checked"] = len(checks)
+        return fields
+
+    def _after_update(self, plan: StepPlan) -> effects.UpdateApplied:
+        """Finish a step whose weight update the training loop has applied, and return the result for the protocol."""
+        recovery, items = self.connection.step_recovery, self.connection.links.items
+        seconds = self._stop_step_clock()
+        if plan.is_replay:
+            recovery.finish_replay()
+            items.forget(self.engine.step, None)
+            return effects.UpdateApplied(seconds, update_hash=plan.update_hash, values=plan.update_values)
+        recovery.keep_update(self.handler.previous_lineage, plan)
+        items.forget(self.engine.step, recovery.first_kept_step)
+        return effects.UpdateApplied(seconds, recovery.first_kept_step)
