@@ -9,9 +9,8 @@ Subclasses override `open_data`, `batch`, `build_model`, `loss` and `build_optim
 """
 
 import math
-import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -22,11 +21,9 @@ from torch import Tensor, nn
 from outlast.config import DEFAULT_TRAINER
 from outlast.engine.core import Engine
 from outlast.engine.factory import make_strategy
-from outlast.engine.step_plan import MicrobatchResult
-from outlast.engine.tasks import TaskKind
 from outlast.errors import UserError
-from outlast.events import EventLog, seconds_since
-from outlast.gradients.accumulator import ExactAccumulator, Exchange, Totals
+from outlast.events import EventLog
+from outlast.gradients.accumulator import ExactAccumulator, Totals
 from outlast.gradients.float_accumulator import FloatAccumulator, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.norms import sum_of_squares
@@ -42,7 +39,7 @@ from outlast.trainer.code_check import CodeCheck
 from outlast.trainer.config import Config, default_lr
 from outlast.trainer.corpus.build import describe_epochs, open_data
 from outlast.trainer.corpus.prefetch import Prefetcher
-from outlast.trainer.corpus.sampler import hash_samples, microbatch_seed, stack_samples
+from outlast.trainer.corpus.sampler import microbatch_seed, stack_samples
 from outlast.trainer.data_order import GRAIN
 from outlast.trainer.evaluation import Evaluator
 from outlast.trainer.generation import encode_prompt
@@ -60,7 +57,8 @@ from outlast.trainer.models.memory_check import check_training_fits
 from outlast.trainer.optimizer import build_optimizer, clip_, learning_rate, set_lr
 from outlast.trainer.parallelize import finalize_shards, parallelize_model
 from outlast.trainer.profiling import Profiler
-from outlast.trainer.released_api import ReleasedTrainerApi, TrainerEngine, task_of, unit_of
+from outlast.trainer.released_api import ReleasedTrainerApi, TrainerEngine
+from outlast.trainer.steps import TrainerStep, accumulate_microbatch
 from outlast.trainer.workload import TrainerState, TrainerWorkload, check_opened_data
 from outlast.utils.rank_env import RankEnv
 
@@ -181,9 +179,7 @@ class Trainer(ReleasedTrainerApi):
 
     def init_weights(self) -> None:
         """Move the parallelized model to its device and initialize it, identically for any number of ranks."""
-        engine, skip_initialization = self._outlast_engine, getattr(self.model, "start_blank", None)
-        if skip_initialization and engine.coordinator.will_heal() and engine.code_check.may_skip_initialization():
-            skip_initialization()
+        self._outlast_engine.before_initialization(self.model)
         initialize = getattr(self.model, "init_weights", None)
         if initialize is not None:
             initialize(self.config.training.seed, self.device)
@@ -260,7 +256,7 @@ class Trainer(ReleasedTrainerApi):
 
     def train(self) -> None:
         """Train until the last step, or until a stop is requested."""
-        with self._outlast_engine.coordinator:
+        with self._outlast_engine.running():
             self.begin()
             for _ in self._outlast_engine:
                 self.train_step()
@@ -295,19 +291,11 @@ class Trainer(ReleasedTrainerApi):
 
     def train_step(self) -> None:
         """Compute this process's microbatches of the current step, then update the weights."""
-        engine = self._outlast_engine
-        plan = engine.plan or next(engine.sync.local_steps())  # the latter if a caller drives the steps itself
-        with self.profiler.step(plan.number), self.timed("steps") if plan.is_inner else nullcontext():
-            for task in plan:
-                self.run_unit(unit_of(task))
-            if plan.totals is None:
-                return
-            if plan.is_inner:
-                plan.skipped = self.move(plan.totals, *self.judge(plan.totals, plan.number)) or ""
-            elif plan.is_replay:
-                self.catch_up(plan.totals)
-            else:
-                self.commit(plan.totals, **plan.commit_fields)
+        step = TrainerStep(self, self._outlast_engine)
+        with self.profiler.step(step.number), step.timed():
+            for unit in step.units():
+                self.run_unit(unit)
+            step.update()
 
     def run_unit(self, unit: int) -> None:
         """Run the forward and backward pass of one microbatch, and accumulate its gradient.
@@ -315,27 +303,10 @@ class Trainer(ReleasedTrainerApi):
         Args:
             unit: The microbatch's index. `outlast.trainer.released_api.task_of` decodes its purpose.
         """
-        engine, task = self._outlast_engine, task_of(unit, self.is_validation(unit))
-        if task.kind is TaskKind.VALIDATE:
-            return self.run_validation_unit(unit)
-        if task.kind is TaskKind.RECHECK:
-            return self.compare(unit)
-        started_at = time.perf_counter()
-        samples, rank_samples = self.samples_of(engine.step + 1, task.index)
-        is_hashed, is_origin = engine.needs_gradient_hash(task), engine.code_check.is_due and engine.step == 0
-        squares = engine.code_check.summarize_gradients() if is_origin else None
-        with engine.backward.folding(engine.sync.slot(task.index), is_hashed):
-            with engine.buffers.recording(is_discarded=task.is_padding) as values:
-                batch, loss, num_targets = self.gradients_of(rank_samples, not task.is_padding)
-            if engine.plan and is_hashed:
-                engine.plan.gradient_hashes[task.index] = self.hash_of_gradients()
-                engine.plan.summaries[task.index] = self.sums.summary(loss.item(), is_shared=True)
-        if squares and not self.ranks.any(not self.sums.folder.verify()):
-            engine.code_check.record(rank_samples, not task.is_padding, loss, squares)
-        time.sleep(max(0.0, self.config.training.min_unit_ms / 1000 - seconds_since(started_at)))
-        data_hash = 0 if task.is_padding else hash_samples(batch.numpy(), rank_samples.start)
-        engine.record(task, MicrobatchResult(loss, num_targets, data_hash, samples, started_at, side_values=values))
-        return self._lead.wait_for_previous()
+        if self.is_validation(unit):
+            self.run_validation_unit(unit)
+        else:
+            accumulate_microbatch(self, self._outlast_engine, unit)
 
     def gradients_of(self, samples: range, counts: bool = True) -> tuple[Tensor, Tensor, int]:
         """Run forward and backward on this rank's samples. Return the batch, the summed loss and the target count.
@@ -350,13 +321,6 @@ class Trainer(ReleasedTrainerApi):
         with engine.state.optimizer.checking_backward(self.sums.params), engine.backward.running(num_targets * counts):
             (loss * (self.sums.scale * counts)).backward()
         return batch, loss * counts, num_targets * counts
-
-    def settle(self, exchange: Exchange | None = None, seal: int = 0) -> Totals:
-        """All-reduce the step's accumulated gradients, set each `p.grad` to the mean, and return the step's totals."""
-        totals = Engine.reduce_gradients(self._outlast_engine, exchange, seal)
-        if not totals.bad_units:
-            self.sums.hand_out()
-        return totals
 
     def commit(self, totals: Totals, **facts: Any) -> None:
         """Update the weights with the step's gradient, then report and checkpoint.
@@ -376,7 +340,7 @@ class Trainer(ReleasedTrainerApi):
         self.move(totals, lr, norm, skipped)
         engine.advance()
         metrics = {"loss": totals.loss, "lr": lr, "grad_norm": norm}
-        self.after_commit(metrics | ({"groups": float(len(facts["by"]))} if "by" in facts else {}), totals.tokens)
+        self.after_commit(metrics | engine.commit_metrics(facts), totals.tokens)
         self.tell_callbacks(totals, lr, norm, seconds)
 
     def judge(self, totals: Totals, step: int) -> tuple[float, float, str | None]:
@@ -393,8 +357,7 @@ class Trainer(ReleasedTrainerApi):
 
         Return `skipped`.
         """
-        self._outlast_engine.code_check.is_due = False
-        self._outlast_engine.buffers.apply()
+        self._outlast_engine.before_update()
         if not skipped:
             self.update(totals.grad, norm, lr)
         self.sums.clear()
@@ -407,7 +370,7 @@ class Trainer(ReleasedTrainerApi):
         clip_(grad, norm, self.config.training.max_norm)
         self.sums.hand_out()
         set_lr(self.optimizer, lr)
-        engine.state.optimizer.step(engine.plan.number if engine.plan and engine.plan.is_inner else engine.step + 1)
+        engine.state.optimizer.step(engine.update_number)
 
     def after_commit(self, values: dict[str, float], tokens: int) -> None:
         """Log a commit's metrics, then evaluate and checkpoint if that is due."""

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from operator import attrgetter
 from typing import Any, Generic, TypeVar
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from outlast.engine.core import Engine
 from outlast.engine.factory import make_coordinator
@@ -66,6 +66,30 @@ class TrainerEngine(Engine):
     def __init__(self, trainer: AnyTrainer, config: Config, events: EventLog, ranks: Ranks) -> None:
         self._trainer, self.backward = trainer, BackwardPass(trainer)
         super().__init__(config, events, ranks, make_coordinator)
+
+    def running(self) -> AbstractContextManager[Any]:
+        """Return the context manager that encloses a run, from before the resume until after the last checkpoint."""
+        return self.coordinator
+
+    def before_initialization(self, model: nn.Module) -> None:
+        """Tell a model that can start blank not to draw or load its weights, if a peer's will replace them."""
+        start_blank = getattr(model, "start_blank", None)
+        if start_blank and self.coordinator.will_heal() and self.code_check.may_skip_initialization():
+            start_blank()
+
+    def before_update(self) -> None:
+        """Note that the model leaves its initial weights, and apply the buffer writes of the step's microbatches."""
+        self.code_check.is_due = False
+        self.buffers.apply()
+
+    @property
+    def update_number(self) -> int:
+        """The number of the step whose update is being applied, which may be an inner step."""
+        return self.plan.number if self.plan and self.plan.is_inner else self.step + 1
+
+    def commit_metrics(self, fields: Mapping[str, Any]) -> dict[str, float]:
+        """Return the metrics in the additional fields of a `commit` event: the number of groups, if there are peers."""
+        return {"groups": float(len(fields["by"]))} if "by" in fields else {}
 
     def log(self, text: str) -> None:
         self._trainer.say(text)
@@ -272,6 +296,13 @@ class ReleasedTrainerApi:
             following = [(engine.step + 2, indices[0])] if engine.sync.is_synchronous else []
             wanted = [*((engine.step + 1, index) for index in indices), *following]
             self.ahead.expect([self.samples_of(step, index)[1] for step, index in wanted])
+
+    def settle(self: AnyTrainer, exchange: Exchange | None = None, seal: int = 0) -> Totals:
+        """All-reduce the step's accumulated gradients, set each `p.grad` to the mean, and return the step's totals."""
+        totals = Engine.reduce_gradients(self._outlast_engine, exchange, seal)
+        if not totals.bad_units:
+            self.sums.hand_out()
+        return totals
 
     def unsettle(self) -> None:
         """Set each `p.grad` to None after a failed all-reduce. The accumulated microbatches are kept."""

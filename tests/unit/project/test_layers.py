@@ -200,6 +200,15 @@ def test_model_and_data_code_does_not_depend_on_fault_tolerance() -> None:
     assert not [name for file in files for name in imported_names(sources()[file]) if words.search(name)]
 
 
+def test_the_trainer_uses_only_the_engines_interface_for_plain_training() -> None:
+    """It imports nothing that describes peers, plans or tasks, and reads no attribute that leads to them."""
+    tree = sources()[SOURCE / "trainer/base.py"]
+    hidden_modules = ("engine.interfaces", "engine.step_plan", "engine.tasks", "replication", "semisync")
+    assert not [name for name in imported_names(tree) for module in hidden_modules if f"outlast.{module}" in name]
+    attributes = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    assert "run_unit" in attributes and not attributes & {"coordinator", "sync", "plan", "company", "rounds", "current"}
+
+
 def code_windows(length: int, files: Iterable[Path]) -> set[tuple[str, ...]]:
     """Return all windows of `length` consecutive code lines."""
     windows = set[tuple[str, ...]]()
