@@ -69,12 +69,20 @@ def _skip_used_numbers(project: Any) -> None:
 
 
 @contextmanager
-def adapting(loop: CustomLoop) -> Iterator[int]:
+def adapting(loop: CustomLoop, accelerator: Any, on_divided: Callable[[], None]) -> Iterator[int]:
     """Context manager for a run that leaves the accumulation to outlast, and warns where the loop then differs.
 
-    It sets `gradient_accumulation_steps` to 1 in every Accelerator, and gives the original number. Otherwise `backward`
-    would divide a gradient that the run averages anyway, and `accumulate` would make optimizers and schedulers skip
-    their step depending on how many microbatches this process has computed.
+    It sets `gradient_accumulation_steps` to 1 in every Accelerator. Otherwise `accumulate` would make optimizers and
+    schedulers skip their step depending on how many microbatches this process has computed.
+
+    Args:
+        loop: The run's loop.
+        accelerator: The Accelerator that the script has passed, or None. Its `backward` keeps dividing each loss, so
+            that float16 gradients overflow in the same steps as without outlast.
+        on_divided: Called for each such division.
+
+    Yields:
+        The number by which the run must divide the gradients itself, because `backward` no longer does.
     """
     module: Any = sys.modules.get("accelerate.accelerator")
     if module is None:
@@ -92,7 +100,18 @@ def adapting(loop: CustomLoop) -> Iterator[int]:
                 f"warning: the Accelerator has gradient_accumulation_steps={steps}, but the optimizer steps after "
                 f"microbatches={microbatches}: {_PASS_IT}, or microbatches={steps}"
             )
+        if accelerator is not None and steps > 1:
+            stack.enter_context(replaced(accelerator, "backward", _dividing(accelerator.backward, steps, on_divided)))
+            steps = 1
         yield steps
+
+
+def _dividing(backward: Callable[..., None], steps: int, on_divided: Callable[[], None]) -> Callable[..., None]:
+    def divide_and_run(loss: Any, **kwargs: Any) -> None:
+        on_divided()
+        backward(loss / steps, **kwargs)
+
+    return divide_and_run
 
 
 def _warn_of_calls(accelerator_class: type, loop: CustomLoop, stack: ExitStack) -> None:

@@ -14,8 +14,9 @@ from outlast.api.collectives import Connect, computing_microbatch
 from outlast.api.gradient_sync import always_reducing, checking_pipeline_scale
 from outlast.api.loss_scaling import LossScaling
 from outlast.api.microbatch_hook import MicrobatchHook
+from outlast.api.microbatch_loss import Scaling
 from outlast.api.plain_backward import BackwardWatcher, hook_name
-from outlast.api.step import BATCH, Microbatch, Scaling
+from outlast.api.step import BATCH, Microbatch
 from outlast.api.workload import CustomLoop
 from outlast.engine.tasks import Task
 from outlast.errors import UserError
@@ -55,7 +56,7 @@ class MicrobatchRunner:
         phase: How many loops over the current step's microbatches have ended.
         is_skipping: Whether microbatches are counted as empty without being yielded.
         is_hashed: Whether the gradient of the current microbatch is hashed, for a recheck.
-        accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast.
+        accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast, but doesn't.
     """
 
     def __init__(self, loop: CustomLoop, built_in: BuiltInObjects, check: Check) -> None:
@@ -86,6 +87,10 @@ class MicrobatchRunner:
         if (layout := self._engine.ranks.layout) and layout.size("pp") > 1:  # the schedule defers within a microbatch
             return checking_pipeline_scale(lambda: self._scalings[self.phase].was_read)
         return always_reducing()
+
+    def note_divided_loss(self) -> None:
+        """Record that the script's loss is divided by the number of microbatches, so that it can't also be weighted."""
+        self._scalings[self.phase].was_divided = True
 
     def watching_collectives(self, connect: Connect | None) -> AbstractContextManager[None]:
         """Return `collectives.computing_microbatch` for this group. A mesh's collectives belong to its model."""
@@ -132,10 +137,10 @@ class MicrobatchRunner:
             is_near = first[0] == second[0] if changed else is_loss_rounding(*losses, summary.epsilon)
         if not (is_near and is_gradient_rounding(summary, self.trial_summary, at_least=1e-2)):
             raise impure_error(number, first, second, changed or summarize(sorted(self._loop.side_effects.edited)))
-        if not self._engine.allows_rounding:
+        if not self._engine.reproducibility.allows_rounding:
             raise UserError(f"microbatch {number} was computed twice, and gave two results{required_error_suffix()}")
         if not self._loop.state.is_healed:  # otherwise its peers have passed, so this host may be faulty
-            self._engine.suspect_nondeterminism("a kernel rounds differently each time")
+            self._engine.reproducibility.suspect_nondeterminism("a kernel rounds differently each time")
 
     def _computing_first(self) -> AbstractContextManager[Any]:
         """Return a context manager in which peers wait only briefly, because compilation may take minutes."""
@@ -156,7 +161,7 @@ class MicrobatchRunner:
             microbatch, _ = yield from self._compute(slot, number, is_padding=False, is_repeat=True)
             if before is not None:
                 check_unchanged(loop.objects.modules(), before, f"microbatch {number}")
-            self.trial_summary = loop.accumulator.summary(microbatch.loss / max(microbatch.weight, 1))
+            self.trial_summary = loop.accumulator.summary(microbatch.losses.mean)
             self.trial_batch = microbatch.records.get(BATCH)
             result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             is_wrong = not loop.gradients.verify_folding() and loop.gradients.frees and not is_first
@@ -200,7 +205,7 @@ class MicrobatchRunner:
         if is_empty:
             microbatch.count(0.0, 0)
             microbatch.records |= {KIND: NO_BATCH} if self._feed else {}
-            return microbatch, microbatch.close()
+            return microbatch, microbatch.losses.close()
         saved_values = copy.deepcopy(dict(user_values)) if is_repeat else None
         updates = self._count_updates()
         is_cold, self._is_cold = self._is_cold, False
@@ -211,7 +216,7 @@ class MicrobatchRunner:
                 f"an optimizer or scheduler stepped inside microbatch {number}, which only one group computes: call "
                 "step() after the loop over the microbatches"
             )
-        factor = microbatch.close()
+        factor = microbatch.losses.close()
         loop.gradients.check_untrained(number)
         if not self._front_end.marks_microbatches and not slot and self._scalings[self.phase].reports_losses:
             self._warn_of_hooks(microbatch)
@@ -233,7 +238,7 @@ class MicrobatchRunner:
     def _warn_of_hooks(self, microbatch: Microbatch) -> None:
         """Name the hooks that see a gradient at another scale than in a plain loop, which divides each loss first."""
         loop, terms = self._loop, self._summed_losses(microbatch.number)
-        is_undivided = terms > 1 and 0 < (microbatch.factor or 0) <= microbatch.weight * loop.accumulator.scale
+        is_undivided = terms > 1 and 0 < (microbatch.losses.factor or 0) <= microbatch.weight * loop.accumulator.scale
         if not (is_undivided or self._scalings[self.phase].was_read or loop.gradients.mesh):
             return
         hooks = [each for p in loop.gradients.params for each in (p._backward_hooks, p._post_accumulate_grad_hooks)]
@@ -287,7 +292,7 @@ class MicrobatchRunner:
             for hook in self.hooks:
                 stack.enter_context(hook.recording(records[hook.key], slot))
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
-            microbatch.backward_pass = partial(loop.gradients.backward_pass, expected)
+            microbatch.losses.backward_pass = partial(loop.gradients.backward_pass, expected)
             clearable = loop.gradients.params if loop.state.omits_cleared_losses else ()
             with self.watcher.collecting(clearable) as losses, ExitStack() as folding:
                 # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
@@ -303,7 +308,7 @@ class MicrobatchRunner:
             if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
                 losses.clear()
             reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then
-            microbatch.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
+            microbatch.losses.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
             if not (is_marked or layout or loop.accumulator.scatters_in_backward):
                 self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
         microbatch.records |= {key: record for key, record in records.items() if record}
@@ -313,7 +318,7 @@ class MicrobatchRunner:
 
         A group that has run no backward pass yet can't know whether the script sums its losses, so the others say so.
         """
-        if not (microbatch.counted or self._loop.accumulator.has_gradients()):
+        if not (microbatch.losses.is_counted or self._loop.accumulator.has_gradients()):
             microbatch.count(0.0, 0)
             microbatch.records[KIND] = CONTINUED
         elif is_summed and self._loop.microbatches > 1:
@@ -323,9 +328,9 @@ class MicrobatchRunner:
         """Return the weight of a microbatch whose backward pass is running, or None if its gradients must stay."""
         must_stay = self._unapplied.is_watching and self._loop.gradients.frees
         if self._engine.ranks.layout:
-            weighting = microbatch.expected_on_mesh(is_known=not must_stay)
+            weighting = microbatch.losses.expected_on_mesh(is_known=not must_stay)
         else:
-            weighting = None if must_stay else microbatch.expected_weighting(1 / terms)
+            weighting = None if must_stay else microbatch.losses.expected_weighting(1 / terms)
         return weighting and Expected(slot, *weighting)
 
     def _summed_losses(self, number: int) -> float:

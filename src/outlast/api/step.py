@@ -4,24 +4,23 @@ import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
+from outlast.api.microbatch_loss import MicrobatchLoss, Scaling
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.errors import UserError
 from outlast.gradients.norms import norm_by_rows
 from outlast.gradients.numerics.flat_gradients import scale_
 from outlast.parallel import Ranks
-from outlast.parallel.devices import read_scalar_async
-from outlast.parallel.mesh import SAMPLE_DIMS, TARGET_DIMS, ranks_of
-from outlast.parallel.shards import full_tensor, reshard
+from outlast.parallel.mesh import SAMPLE_DIMS
+from outlast.parallel.shards import reshard
 from outlast.state.tracking.objects import LoopNumber
 
 T = TypeVar("T")
@@ -37,21 +36,6 @@ _NUMERIC_LIBRARIES = ("matplotlib", "numpy", "pandas", "scipy", "seaborn")
 """These take any iterable for a sequence of numbers, and never run a loop over microbatches."""
 
 
-class Scaling:
-    """Records how a script that calls `backward()` itself scales and reports its loss.
-
-    A script that has read `microbatch.scale` is assumed to run backward on `loss * n * microbatch.scale`, where `n` is
-    the number of targets. Any other script is assumed to run it on `loss`.
-
-    Attributes:
-        reports_losses: Whether its microbatches call `backward` or `count`. None until one has a loss.
-    """
-
-    was_read = False
-    was_unscaled = False
-    reports_losses: bool | None = None
-
-
 class Microbatch:
     """One microbatch of a step. Its loss and gradient must depend only on its number and the weights.
 
@@ -60,9 +44,9 @@ class Microbatch:
         values: Nested plain values and tensors that the script attaches. All groups receive them in `step.values`.
         is_repeat: Whether this is an additional computation of the microbatch, whose result is not reported.
         is_void: Whether its gradient is discarded, because it only keeps the ranks of a sharded model in step.
-        factor: The multiplier applied to each `p.grad` when it is accumulated. None until a backward pass is declared.
-        backward_pass: Returns the context manager with which an integration encloses its only backward pass, after
-            `expect`. It may accumulate the gradients meanwhile, and with `accumulate_in_backward` frees them.
+        losses: Adds up the losses that the script reports.
+        records: Values like `values`, which outlast attaches itself.
+        hashes_batch: Whether `report_batch` records a hash.
     """
 
     def __init__(
@@ -75,22 +59,22 @@ class Microbatch:
         ranks: Ranks | None = None,
     ) -> None:
         self.number, self.is_repeat, self.is_void = number, is_repeat, not scale
-        self.loss, self.weight, self.counted = 0.0, 0, False
         self.values: dict[str, Any] = {}
         self.records: dict[str, Any] = {}
-        self.factor: float | None = None
         self.hashes_batch = False
-        self.backward_pass: Callable[[], AbstractContextManager[None]] = nullcontext
-        self._expected_weight: int | None = None
         self._is_inspected = bool(loop and loop.is_inspected)
-        self._gradients = loop.gradients if loop else None
-        self._scale, self._scaling = scale, scaling or Scaling()
-        self._sharded = loop.accumulator if loop and loop.accumulator.scatters_in_backward else None
-        self._is_scaled = self._is_closed = False
-        self._ranks = ranks = ranks or (loop.engine.ranks if loop else Ranks())
-        self._part = ranks.layout.index(*TARGET_DIMS) if ranks.layout else 0
-        if self._sharded:
-            self._sharded.factor = float(bool(scale))
+        self._ranks = ranks or (loop.engine.ranks if loop else Ranks())
+        self.losses = MicrobatchLoss(number, scale, scaling or Scaling(), self._ranks, loop.gradients if loop else None)
+
+    @property
+    def loss(self) -> float:
+        """The sum of the losses so far, each multiplied by its number of targets."""
+        return self.losses.total
+
+    @property
+    def weight(self) -> int:
+        """The number of targets so far."""
+        return self.losses.weight
 
     @property
     def scale(self) -> float:
@@ -99,14 +83,7 @@ class Microbatch:
         Run backward on `loss * n * microbatch.scale`, where `n` is the number of targets, then call
         `microbatch.count(loss, n)`.
         """
-        if self._scaling.was_unscaled:
-            raise UserError(
-                "this microbatch's loss is multiplied by microbatch.scale, but an earlier one's wasn't: expected the "
-                "same for all; to mix them, call microbatch.count(loss, n, scale=1.0) after an unscaled backward"
-            )
-        self._scaling.was_read = self._is_scaled = True
-        self._convert(1.0)
-        return self._scale
+        return self.losses.begin_scaled_backward()
 
     def samples(self, count: int) -> range:
         """Return the global indices of this microbatch's samples, if each microbatch has `count` of them.
@@ -127,64 +104,14 @@ class Microbatch:
             loss: A mean over targets.
             weight: How many targets. With a mesh, both are this rank's.
         """
-        self._check(weight)
-        if self._ranks.layout:
-            self._backward_on_mesh(loss, weight)
-            return
-        if not weight and not self._sharded:  # sharded ranks must all run the backward, even without targets
-            self.count(0.0, weight)
-            return
-        fetched = read_scalar_async(self._plain(loss))  # before the backward, so that the copy overlaps with it
-        self.expect(weight)
-        loss.backward()
-        if self._is_scaled:  # The script may run another backward by that recipe.
-            self._convert(1.0)
-        self._add(fetched(), weight)
-
-    def _backward_on_mesh(self, loss: Tensor, weight: int) -> None:
-        """Weight the loss before the backward pass, which sums the gradients of ranks with different weights."""
-        fetched = read_scalar_async(self._plain(loss))
-        self._convert(1.0)
-        self._expected_weight = self.weight + int(weight)
-        with nullcontext() if self.counted else self.backward_pass():
-            (loss * (int(weight) * self._scale)).backward()
-        self._add(fetched(), weight)
-
-    def _plain(self, loss: Tensor) -> Tensor:
-        """Return the value of a loss that may be a DTensor, whose targets are those of all ranks of its mesh."""
-        if isinstance(loss, DTensor) and (layout := self._ranks.layout):
-            self._part = min(layout.index(*TARGET_DIMS, rank=rank) for rank in ranks_of(loss.device_mesh))
-        return full_tensor(loss.detach())
+        self.losses.backward(loss, weight)
 
     def expect(self, weight: int = 1, scale: float = 1.0) -> None:
         """Declare the `weight` and `scale` of a manual backward before it runs; pass the same to `count` afterwards.
 
         It is needed where the model is sharded, and between backward passes of one microbatch that differ in them.
         """
-        self._check(weight, scale)
-        self._convert(int(weight) * self._scale / scale)
-        self._expected_weight = self.weight + int(weight)
-
-    def expected_weighting(self, plain_scale: float) -> tuple[float, int | None] | None:
-        """Return the `factor` and `weight` with which this microbatch should end, as far as they are known yet.
-
-        `plain_scale` is the `scale` with which a plain `loss.backward()` is counted.
-        """
-        if self.factor:
-            return self.factor, self._expected_weight
-        is_plain = self._scale and not (self.counted or self._scaling.reports_losses or self._scaling.was_read)
-        return (self._scale / plain_scale, 1) if is_plain else None
-
-    def expected_on_mesh(self, is_known: bool) -> tuple[float, int] | None:
-        """Return `expected_weighting` for ranks that share this microbatch. They all call this together."""
-        from outlast.api import mesh_reports  # only a mesh needs it
-
-        report = mesh_reports.Report(self._part, 0.0, self._expected_weight or 0, self.factor)
-        reports = self._ranks.all(report if is_known and self._expected_weight is not None else None)
-        if not all(reports):
-            return None
-        _, weight, factor = mesh_reports.combine(reports, self._ranks.rank, self.number)
-        return factor, weight
+        self.losses.expect(weight, scale)
 
     def count(self, loss: Tensor | float, weight: int = 1, scale: float | None = None) -> None:
         """Add a loss to the weighted mean without calling backward: after a manual backward, or in an evaluation.
@@ -195,29 +122,7 @@ class Microbatch:
             scale: The factor by which `loss` was multiplied for backward. Default: 1, or `weight * microbatch.scale` if
                 the script uses `microbatch.scale`.
         """
-        self._check(weight, 1.0 if scale is None else scale)
-        if (
-            weight
-            and self._scale
-            and (
-                scale is not None or self._sharded or (self._gradients and self._gradients.accumulator.has_gradients())
-            )
-        ):
-            if scale is None and self._scaling.was_read:
-                factor = 1.0
-            else:
-                self._scaling.was_unscaled |= scale is None
-                factor = int(weight) * self._scale / (scale or 1.0)
-            used = self._sharded.factor if self._sharded else self.factor
-            if used is not None and not math.isclose(used, factor, rel_tol=1e-12):
-                why = "the model is sharded" if self._sharded else "its backward passes have unequal weights"
-                raise UserError(
-                    f"microbatch {self.number} needs its number of targets before backward runs, because {why}: call "
-                    f"microbatch.expect({weight}) before the backward, or use microbatch.backward(loss, {weight})"
-                )
-            self.factor = factor
-        value = self._plain(loss) if isinstance(loss, Tensor) else loss
-        self._add(float(value) if weight else 0.0, weight)
+        self.losses.count(loss, weight, scale)
 
     def report_batch(self, batch: Any) -> None:
         """Note the batch before it is used, so that a resume which doesn't match can say whether the data differs."""
@@ -234,86 +139,9 @@ class Microbatch:
         if self._is_inspected:
             self.values[OWN_MEAN] = [*describe()]
 
-    def count_unreported(self, losses: Sequence[Tensor], multiplier: float, scale: float) -> None:
-        """Count the losses of plain `loss.backward()` calls, if the script has reported none to this microbatch.
-
-        Args:
-            losses: The losses, which are added up.
-            multiplier: Converts their sum to this microbatch's term of the step's mean loss.
-            scale: As for `count`.
-
-        Raises:
-            UserError: Only some of the script's microbatches report their loss.
-        """
-        if not (self.weight if self.counted else losses):
-            return
-        if self._scaling.reports_losses not in (None, self.counted) or (self._scaling.was_read and not self.counted):
-            raise UserError(
-                f"microbatch {self.number} {'reported its loss' if self.counted else 'only called loss.backward()'}, "
-                "unlike the rest of the script: call microbatch.backward or microbatch.count for every microbatch or "
-                "for none"
-            )
-        self._scaling.reports_losses = self.counted
-        if not self.counted:
-            self.count(sum(float(self._plain(loss)) for loss in losses) * multiplier, 1, scale)
-
-    def close(self) -> float:
-        """End the microbatch, and return the factor with which its gradients are accumulated.
-
-        The ranks of a mesh call this together. It completes their gradients, and moves `loss` and `weight` to rank 0.
-
-        Raises:
-            UserError: No loss was counted.
-        """
-        if self._ranks.layout:
-            from outlast.api import mesh_reports
-
-            report = mesh_reports.Report(self._part, self.loss, self.weight, self.factor) if self.counted else None
-            self.loss, self.weight, self.factor = mesh_reports.combine(
-                self._ranks.all(report), self._ranks.rank, self.number
-            )
-            self.counted = True
-            if self._gradients:
-                self._gradients.complete_microbatch()
-        if not self.counted:
-            raise UserError(
-                f"microbatch {self.number} was skipped: call microbatch.backward(loss, num_targets) or loss.backward() "
-                "in it; only a microbatch without gradients may be left with continue, and not with a sharded model"
-            )
-        self._is_closed = True
-        return (self.factor or 0.0) if self._scale else 0.0
-
-    def _add(self, loss: float, weight: int) -> None:
-        self.loss += loss * int(weight) if weight else 0.0
-        self.weight += int(weight)
-        self.counted = True
-
-    def _check(self, weight: int, scale: float = 1.0) -> None:
-        if self._is_closed:
-            raise UserError(
-                f"microbatch {self.number} was used after its loop iteration ended: call its backward() or count() "
-                "inside `for microbatch in step`"
-            )
-        if int(weight) != weight or weight < 0:
-            raise UserError(
-                f"microbatch.backward(loss, {weight!r}): expected a non-negative integer, the number of targets that "
-                "the loss is averaged over"
-            )
-        if not 0 < scale < math.inf:
-            raise UserError(
-                f"microbatch.count(…, scale={scale!r}): expected the positive factor by which the loss was multiplied "
-                "for backward"
-            )
-
-    def _convert(self, factor: float) -> None:
-        """Rescale the microbatch's existing `p.grad`, so that a backward with a different loss scale can add to it."""
-        if self._sharded:
-            self._sharded.expect(factor if self._scale else 0.0)
-        if not factor:
-            return
-        if self._gradients:
-            self._gradients.accumulator.change_factor(self.factor, factor)
-        self.factor = factor
+    def backward_pass(self) -> AbstractContextManager[None]:
+        """Return the context manager with which an integration encloses its only backward pass, after `expect`."""
+        return self.losses.backward_pass()
 
 
 Unit = Microbatch
@@ -492,8 +320,8 @@ class Evaluation:
             with loop.engine.coordinator.busy(), torch.no_grad():
                 yield microbatch
             if ranks.layout:
-                microbatch.close()
-            if not microbatch.counted:
+                microbatch.losses.close()
+            if not microbatch.losses.is_counted:
                 raise UserError(
                     f"microbatch {microbatch.number} of an evaluation was skipped: call microbatch.count(loss, "
                     "num_targets) for every microbatch"

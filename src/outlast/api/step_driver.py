@@ -190,11 +190,11 @@ class StepDriver:
         microbatch, factor, values = yield from runner.compute(slot, number, task.is_padding, plan.is_redo, before)
         runner.is_hashed = False
         if not (slot or task.is_padding):
-            self.first_result = [microbatch.loss / max(microbatch.weight, 1)], microbatch.records.get(BATCH)
+            self.first_result = [microbatch.losses.mean], microbatch.records.get(BATCH)
         if needs_hash:
             result = microbatch.loss, microbatch.weight, loop.accumulator.finish_hash()
             plan.gradient_hashes[task.index] = combine_hashes(result)
-            plan.summaries[task.index] = loop.accumulator.summary(microbatch.loss / max(microbatch.weight, 1))
+            plan.summaries[task.index] = loop.accumulator.summary(microbatch.losses.mean)
         # The loss stands for the data, which we can't see. Semi-synchronous groups have different weights and losses.
         proxy = microbatch.loss if engine.sync.is_synchronous and math.isfinite(microbatch.loss) else 0.0
         data_hash = xxhash.xxh3_64_intdigest(struct.pack("<qdq", number, proxy, microbatch.weight)) % 2**HASH_BITS
@@ -205,10 +205,12 @@ class StepDriver:
 
     def _check_reproducible(self, microbatch: Microbatch, expected: str) -> Iterator[Microbatch]:
         """If a resumed microbatch has an unexpected loss, find out whether it has another one each time."""
-        if self._loop.verifier.is_enabled and not is_close(expected, repr(microbatch.loss / max(microbatch.weight, 1))):
+        if self._loop.verifier.is_enabled and not is_close(expected, repr(microbatch.losses.mean)):
             loss, *_ = yield from self.runner.trial(0, microbatch.number, None)
             if repr(loss) != repr(microbatch.loss):
-                self._engine.suspect_nondeterminism(f"microbatch {microbatch.number} has another loss each time")
+                self._engine.reproducibility.suspect_nondeterminism(
+                    f"microbatch {microbatch.number} has another loss each time"
+                )
 
     def record_first_microbatch(self, step: Step) -> Iterator[Microbatch]:
         """Yield a step's first microbatch only to record its loss, against which a resume is verified."""
@@ -333,7 +335,7 @@ class StepDriver:
         """Record a step's loss, and emit its `commit` event unless it is an inner step or a replay of a peer's step."""
         state, engine = self._loop.state, self._engine
         if state.verifier.hashes_batch:
-            engine.share_nondeterminism()
+            engine.reproducibility.share_nondeterminism()
         state.loss = totals.loss
         skipped = step.skipped if self._overflowed_scale is None else OVERFLOW
         if plan.is_inner:
@@ -341,7 +343,7 @@ class StepDriver:
         elif not plan.is_replay:
             if state.verifier.hashes_batch and totals.tokens:
                 state.verifier.on_losses(self._loop.accumulator.mean_losses(), self._batch_hash)
-            engine.release_events()
+            engine.microbatch_events.release()
             fields = dict(plan.commit_fields)
             if self._feed and not self.runner.is_skipping:
                 span = self._feed.span

@@ -105,6 +105,7 @@ class Run:
             changes.log = loop.engine.log
         self._until_exit, self._uses_gpu = settings.pop_all(), torch.cuda.is_initialized()
         self._resumed_values: dict[str, Any] = {}
+        self._accelerator = accelerator
         if accelerator is not None:
             accelerate_loops.restrict_to_leader(accelerator, lambda: self.is_leader_group)
         self._leads_after_end: bool | None = None
@@ -238,7 +239,7 @@ class Run:
             self._until_exit.push(settings)
             self._uses_gpu = torch.cuda.is_initialized()
         if device.type != "cpu" and not training.deterministic:
-            self._engine.note_nondeterminism(ALL_KERNELS_ALLOWED)
+            self._engine.reproducibility.note_nondeterminism(ALL_KERNELS_ALLOWED)
         if launch_context.is_launched and UNDER_TORCHRUN not in os.environ:
             num_gpus = launch_context.plan.options.gpus_per_rank or 1
             if warning := shared_gpu_warning(device, RankEnv.from_env(), num_gpus):
@@ -274,7 +275,8 @@ class Run:
             if self._changes:
                 until_exit.enter_context(self._changes.watch())
             if not self.front_end.marks_microbatches:
-                self._runner.accelerate_steps = until_exit.enter_context(accelerate_loops.adapting(self._loop))
+                adapting = accelerate_loops.adapting(self._loop, self._accelerator, self._runner.note_divided_loss)
+                self._runner.accelerate_steps = until_exit.enter_context(adapting)
                 until_exit.enter_context(self._runner.watcher.installed())
                 until_exit.enter_context(self._runner.overriding_accumulation())
             if self._feed:

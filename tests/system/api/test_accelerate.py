@@ -15,6 +15,7 @@ from tensorboard.backend.event_processing.event_file_loader import LegacyEventFi
 from torch.utils.data import DataLoader
 
 import outlast
+from outlast.errors import UserError
 
 EXAMPLE = ROOT / "examples" / "accelerate_loop"
 
@@ -68,6 +69,16 @@ def test_a_cache_is_indexed_as_in_the_guide_and_the_loader_is_cycled():
                 optimizer.step()
                 optimizer.zero_grad()
     assert seen == [[0, 1], [2, 3], [4], [0, 1], [2, 3]]
+
+
+def test_a_divided_loss_cannot_also_be_weighted():
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=2)
+    run = outlast.run("run", model, optimizer, data=loader, steps=1, accelerator=accelerator)
+    with pytest.raises(UserError, match=r"accelerator\.backward has already divided it"), run:
+        for step in run:
+            for batch in step:
+                accelerator.backward(loss := model(batch).sum())
+                step.microbatch.count(loss, len(batch))
 
 
 def train(accelerator, model, optimizer, loader, /, steps=2, after_step=lambda: None, **options):

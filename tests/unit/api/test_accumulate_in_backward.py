@@ -148,7 +148,7 @@ def test_by_default_a_gradient_is_accumulated_in_its_hook_and_stays_readable(tmp
     def reads(unit: Any, model: nn.Sequential, x: Tensor) -> None:
         model.zero_grad()
         reported(unit, model, x)
-        is_folded = bool(unit._gradients.accumulator.folder.hooks.taken)
+        is_folded = bool(unit.losses._gradients.accumulator.folder.hooks.taken)
         seen.append(([p.grad.tolist() for p in model.parameters()], is_folded))
 
     seen: list[Any] = []
