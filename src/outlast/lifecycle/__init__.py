@@ -6,7 +6,7 @@ In reading order:
 - `takeover.py`: the rule by which one group does a job for all, and another takes over if it is lost.
 - `ending.py`: the stages of the end, from the last checkpoint to the launcher's exit code.
 - `outcome.py`: the exit code of a rank that leaves its training loop.
-- `last_checkpoint.py`: performs the effects of the first stage on a run's checkpoints.
+- `last_checkpoint.py`: performs the effects that save and upload a run's last checkpoint.
 
 Only the last one does I/O. `config/rank_plan.py` has what a rank is told at its start.
 """
