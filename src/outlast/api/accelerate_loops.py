@@ -69,20 +69,17 @@ def _skip_used_numbers(project: Any) -> None:
 
 
 @contextmanager
-def adapting(loop: CustomLoop, accelerator: Any, on_divided: Callable[[], None]) -> Iterator[int]:
+def adapting(loop: CustomLoop, keeps_division: bool) -> Iterator[int]:
     """Context manager for a run that leaves the accumulation to outlast, and warns where the loop then differs.
 
-    It sets `gradient_accumulation_steps` to 1 in every Accelerator. Otherwise `accumulate` would make optimizers and
-    schedulers skip their step depending on how many microbatches this process has computed.
+    It sets the number of accumulated batches to 1 in the state that all Accelerators share, and gives the original
+    number. Otherwise `accumulate` would make optimizers and schedulers skip their step depending on how many
+    microbatches this process has computed.
 
     Args:
         loop: The run's loop.
-        accelerator: The Accelerator that the script has passed, or None. Its `backward` keeps dividing each loss, so
-            that float16 gradients overflow in the same steps as without outlast.
-        on_divided: Called for each such division.
-
-    Yields:
-        The number by which the run must divide the gradients itself, because `backward` no longer does.
+        keeps_division: Whether `backward` still divides each loss by the original number, so that float16 gradients
+            overflow in the same steps as without outlast. If not, the run must divide the gradients.
     """
     module: Any = sys.modules.get("accelerate.accelerator")
     if module is None:
@@ -100,18 +97,11 @@ def adapting(loop: CustomLoop, accelerator: Any, on_divided: Callable[[], None])
                 f"warning: the Accelerator has gradient_accumulation_steps={steps}, but the optimizer steps after "
                 f"microbatches={microbatches}: {_PASS_IT}, or microbatches={steps}"
             )
-        if accelerator is not None and steps > 1:
-            stack.enter_context(replaced(accelerator, "backward", _dividing(accelerator.backward, steps, on_divided)))
-            steps = 1
+        if keeps_division:
+            original = module.Accelerator.gradient_accumulation_steps  # a property, which `backward` divides by
+            fixed = property(lambda accelerator: steps, original.fset)
+            stack.enter_context(replaced(module.Accelerator, "gradient_accumulation_steps", fixed))
         yield steps
-
-
-def _dividing(backward: Callable[..., None], steps: int, on_divided: Callable[[], None]) -> Callable[..., None]:
-    def divide_and_run(loss: Any, **kwargs: Any) -> None:
-        on_divided()
-        backward(loss / steps, **kwargs)
-
-    return divide_and_run
 
 
 def _warn_of_calls(accelerator_class: type, loop: CustomLoop, stack: ExitStack) -> None:
@@ -129,7 +119,7 @@ def _warn_of_calls(accelerator_class: type, loop: CustomLoop, stack: ExitStack) 
             )
 
     def before_backward(accelerator: Any) -> None:
-        if (steps := accelerator.gradient_accumulation_steps) != 1:
+        if (steps := accelerator.gradient_state.num_steps) != 1:
             loop.log_once(
                 f"warning: an Accelerator got gradient_accumulation_steps={steps} inside the run, so it skips updates "
                 f"by this group's count of microbatches: create it above the run and {_PASS_IT}, or use microbatches="

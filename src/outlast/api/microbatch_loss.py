@@ -5,12 +5,14 @@ A script reports a loss in one of these ways. Each ends with a weight, which is 
 - `microbatch.backward(loss, n)` runs the backward pass on the mean loss. On a mesh, it weights the loss first.
 - `loss.backward()` and then `microbatch.count(loss, n)` does the same by hand. `microbatch.expect(n)` announces it.
 - A script that reads `microbatch.scale` weights the loss itself, so the factor is 1.
-- `loss.backward()` alone reports nothing. `count_unreported` then counts the losses that were observed.
+- `loss.backward()` or `accelerator.backward(loss)` alone reports nothing. `count_unreported` then counts the losses
+  that were observed.
 """
 
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 
 from torch import Tensor
 from torch.distributed.tensor import DTensor
@@ -23,6 +25,7 @@ from outlast.parallel.mesh import TARGET_DIMS, ranks_of
 from outlast.parallel.shards import full_tensor
 
 
+@dataclass
 class Scaling:
     """Records how a script that calls `backward()` itself scales and reports its loss.
 
@@ -30,15 +33,15 @@ class Scaling:
     the number of targets. Any other script is assumed to run it on `loss`.
 
     Attributes:
+        may_be_divided: Whether it has an Accelerator whose `backward` divides a loss by the number of microbatches.
         was_read: Whether it has read `microbatch.scale`.
         was_unscaled: Whether it has counted a loss whose backward pass ran without that scale.
-        was_divided: Whether `accelerator.backward` has divided a loss by the number of microbatches.
         reports_losses: Whether its microbatches call `backward` or `count`. None until one has a loss.
     """
 
-    was_read = False
-    was_unscaled = False
-    was_divided = False
+    may_be_divided: bool = False
+    was_read: bool = False
+    was_unscaled: bool = False
     reports_losses: bool | None = None
 
 
@@ -165,6 +168,11 @@ class MicrobatchLoss:
 
     def _record_factor(self, weight: int, scale: float | None) -> None:
         """Record the factor of a manual backward pass that has run, which must be the one that was expected."""
+        if scale is None and self._scaling.may_be_divided:
+            raise UserError(
+                "microbatch.count needs scale=, because accelerator.backward divides the loss: after that call, pass "
+                "scale=1 / accelerator.gradient_accumulation_steps; after loss.backward(), pass scale=1.0"
+            )
         if scale is None and self._scaling.was_read:
             factor = 1.0
         else:
@@ -193,12 +201,6 @@ class MicrobatchLoss:
         has_loss = self.weight > 0 if self.is_counted else bool(losses)
         if not has_loss:
             return
-        if self.is_counted and self._scaling.was_divided:
-            raise UserError(
-                f"microbatch {self._number} reported its loss, but accelerator.backward has already divided it by "
-                "gradient_accumulation_steps: to weight the losses yourself, set that to 1, and pass microbatches= to "
-                "outlast.run"
-            )
         is_unlike_others = self._scaling.reports_losses not in (None, self.is_counted)
         if is_unlike_others or (self._scaling.was_read and not self.is_counted):
             action = "reported its loss" if self.is_counted else "only called loss.backward()"

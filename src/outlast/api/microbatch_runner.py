@@ -56,7 +56,6 @@ class MicrobatchRunner:
         phase: How many loops over the current step's microbatches have ended.
         is_skipping: Whether microbatches are counted as empty without being yielded.
         is_hashed: Whether the gradient of the current microbatch is hashed, for a recheck.
-        accelerate_steps: The number by which `accelerator.backward` would divide a loss without outlast, but doesn't.
     """
 
     def __init__(self, loop: CustomLoop, built_in: BuiltInObjects, check: Check) -> None:
@@ -70,8 +69,12 @@ class MicrobatchRunner:
         # Unchecked microbatches may write buffers directly, if this process computes all those of its steps.
         buffers.records_writes = check is not False or engine.sync.shares_steps or engine.ranks.size > 1
         self.hooks: list[MicrobatchHook] = [buffers, self.loss_scaling, *([self._feed] if self._feed else [])]
-        self.phase, self.is_skipping, self.is_hashed, self.accelerate_steps = 0, False, False, 1
-        self._scalings, self._checked_phases = defaultdict[int, Scaling](Scaling), set[int]()
+        self.phase, self.is_skipping, self.is_hashed = 0, False, False
+        self._omitted_divisor = 1
+        """The number by which `accelerator.backward` would divide a loss without outlast, but doesn't in this run."""
+        self._is_loss_divided = False
+        self._scalings = defaultdict[int, Scaling](lambda: Scaling(may_be_divided=self._is_loss_divided))
+        self._checked_phases = set[int]()
         self.trial_batch: int | None = None
         """The hash of the last trial's batch, if it was taken."""
         self.trial_summary: Summary
@@ -88,9 +91,10 @@ class MicrobatchRunner:
             return checking_pipeline_scale(lambda: self._scalings[self.phase].was_read)
         return always_reducing()
 
-    def note_divided_loss(self) -> None:
-        """Record that the script's loss is divided by the number of microbatches, so that it can't also be weighted."""
-        self._scalings[self.phase].was_divided = True
+    def adapt_to_accelerate(self, steps: int, keeps_division: bool) -> None:
+        """Record an Accelerator's `gradient_accumulation_steps`, and whether its `backward` divides by that."""
+        self._omitted_divisor = 1 if keeps_division else steps
+        self._is_loss_divided = keeps_division and steps > 1
 
     def watching_collectives(self, connect: Connect | None) -> AbstractContextManager[None]:
         """Return `collectives.computing_microbatch` for this group. A mesh's collectives belong to its model."""
@@ -307,7 +311,7 @@ class MicrobatchRunner:
                 loop.accumulator.folder.disable()  # the script may have cleared the first pass's gradients
             if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
                 losses.clear()
-            reported = terms if self.accelerate_steps == 1 else 1.0  # the script's own loss is undivided then
+            reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
             microbatch.losses.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
             if not (is_marked or layout or loop.accumulator.scatters_in_backward):
                 self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
@@ -339,4 +343,4 @@ class MicrobatchRunner:
         The losses of its own accumulation are added, and those that the batch multiplier adds are averaged, as by DDP.
         """
         count = self._feed.span_of(number).count if self._feed else self._loop.microbatches
-        return -(-count // self._multiplier) / self.accelerate_steps
+        return -(-count // self._multiplier) / self._omitted_divisor

@@ -105,7 +105,7 @@ class Run:
             changes.log = loop.engine.log
         self._until_exit, self._uses_gpu = settings.pop_all(), torch.cuda.is_initialized()
         self._resumed_values: dict[str, Any] = {}
-        self._accelerator = accelerator
+        self._has_accelerator = accelerator is not None
         if accelerator is not None:
             accelerate_loops.restrict_to_leader(accelerator, lambda: self.is_leader_group)
         self._leads_after_end: bool | None = None
@@ -275,8 +275,10 @@ class Run:
             if self._changes:
                 until_exit.enter_context(self._changes.watch())
             if not self.front_end.marks_microbatches:
-                adapting = accelerate_loops.adapting(self._loop, self._accelerator, self._runner.note_divided_loss)
-                self._runner.accelerate_steps = until_exit.enter_context(adapting)
+                steps = until_exit.enter_context(
+                    accelerate_loops.adapting(self._loop, keeps_division=self._has_accelerator)
+                )
+                self._runner.adapt_to_accelerate(steps, keeps_division=self._has_accelerator)
                 until_exit.enter_context(self._runner.watcher.installed())
                 until_exit.enter_context(self._runner.overriding_accumulation())
             if self._feed:

@@ -71,14 +71,32 @@ def test_a_cache_is_indexed_as_in_the_guide_and_the_loader_is_cycled():
     assert seen == [[0, 1], [2, 3], [4], [0, 1], [2, 3]]
 
 
-def test_a_divided_loss_cannot_also_be_weighted():
+def test_gradients_and_losses_are_those_of_the_plain_loop_even_in_a_short_step():
     accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=2)
-    run = outlast.run("run", model, optimizer, data=loader, steps=1, accelerator=accelerator)
-    with pytest.raises(UserError, match=r"accelerator\.backward has already divided it"), run:
+    backward, batches = accelerator.backward, [*loader]  # bound before the run
+    with outlast.run("run", model, optimizer, data=loader, epochs=1, accelerator=accelerator) as run:
+        for step in run:
+            for batch in step:
+                backward(model(batch).sum())
+            expected = sum(model(batch).sum() / 2 for batch in batches[2 * step - 2 : 2 * step])
+            assert step.loss == pytest.approx(expected.item())
+            torch.testing.assert_close(model.weight.grad, torch.autograd.grad(expected, model.weight)[0])
+            optimizer.step()
+            optimizer.zero_grad()
+    assert step == 3
+
+
+def test_a_loss_that_may_be_divided_is_counted_only_with_its_scale():
+    accelerator, model, optimizer, loader = prepared(gradient_accumulation_steps=2)
+    with outlast.run("run", model, optimizer, data=loader, steps=1, accelerator=accelerator) as run:
         for step in run:
             for batch in step:
                 accelerator.backward(loss := model(batch).sum())
-                step.microbatch.count(loss, len(batch))
+                with pytest.raises(UserError, match="count needs scale="):
+                    step.microbatch.count(loss, len(batch))
+                step.microbatch.count(loss, len(batch), scale=1 / accelerator.gradient_accumulation_steps)
+            assert model.weight.grad.item() == pytest.approx(0.5), "the mean of the batches 0 and 1"
+            optimizer.step()
 
 
 def train(accelerator, model, optimizer, loader, /, steps=2, after_step=lambda: None, **options):
