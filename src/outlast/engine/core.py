@@ -104,8 +104,8 @@ class Engine:
         self.is_replay = self._must_heal = False
         self._left_to_peers_at = 0
         """The step whose checkpoint `finish` has left to other groups."""
-        self.reproducibility = Reproducibility(lambda: self.config, events, ranks, self.log)
-        self.microbatch_events = MicrobatchEvents(events, ranks, lambda: self._ranks_share_microbatches)
+        self.reproducibility = Reproducibility(lambda: self.config, lambda: self.events, ranks, self.log)
+        self.microbatch_events = MicrobatchEvents(lambda: self.events, ranks, lambda: self._ranks_share_microbatches)
         self._committed_at = time.perf_counter()
         self.coordinator = make_coordinator(self)
 

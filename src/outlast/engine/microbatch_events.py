@@ -11,13 +11,13 @@ class MicrobatchEvents:
     """The events of microbatches that have been computed, until they are emitted.
 
     Args:
-        events: This process's event log.
+        events: Returns this process's event log, which the check of the data replaces for a while.
         ranks: The ranks of this group.
         are_shared: Returns whether all ranks compute the same microbatches, so that rank 0 knows all events.
     """
 
-    def __init__(self, events: EventLog, ranks: Ranks, are_shared: Callable[[], bool]) -> None:
-        self._events, self._ranks, self._are_shared = events, ranks, are_shared
+    def __init__(self, events: Callable[[], EventLog], ranks: Ranks, are_shared: Callable[[], bool]) -> None:
+        self._event_log, self._ranks, self._are_shared = events, ranks, are_shared
         self._pending: list[dict[str, Any]] = []
         self._is_held = False
 
@@ -32,7 +32,7 @@ class MicrobatchEvents:
         pending, self._pending = self._pending, []
         for events_of_rank in [pending] if self._are_shared() else self._ranks.all(pending):
             for fields in events_of_rank:
-                self._events.emit("unit", **fields)
+                self._event_log().emit("unit", **fields)
 
     def hold(self, is_held: bool) -> None:
         """Set whether events are held back, because the step may yet be rejected as another program's."""

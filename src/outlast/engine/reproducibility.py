@@ -18,7 +18,7 @@ class Reproducibility:
 
     Args:
         config: Returns the run's settings, which a replay replaces.
-        events: This process's event log.
+        events: Returns this process's event log, which the check of the data replaces for a while.
         ranks: The ranks of this group.
         log: Logs a line.
 
@@ -30,9 +30,9 @@ class Reproducibility:
     """
 
     def __init__(
-        self, config: Callable[[], Settings], events: EventLog, ranks: Ranks, log: Callable[[str], None]
+        self, config: Callable[[], Settings], events: Callable[[], EventLog], ranks: Ranks, log: Callable[[str], None]
     ) -> None:
-        self._config, self._events, self._ranks, self._log = config, events, ranks, log
+        self._config, self._event_log, self._ranks, self._log = config, events, ranks, log
         self.nondeterminism = self.gpu_difference = ""
         self._suspected_nondeterminism = ""
 
@@ -59,7 +59,7 @@ class Reproducibility:
         """Record why the run isn't reproducible, unless `reason` is empty or one is known already."""
         if reason and not self.nondeterminism:
             self.nondeterminism = reason
-            self._events.emit("nondeterminism", reason=reason)
+            self._event_log().emit("nondeterminism", reason=reason)
             if warns:
                 self._log(
                     f"{NOT_REPRODUCIBLE}: {reason}{likely_kernels() if 'rounds differently' in reason else ''}. It "

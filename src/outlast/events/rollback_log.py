@@ -2,8 +2,8 @@
 
     RUN/undone.jsonl    one line per rollback
 
-Every rollback has a key. Checkpoints and live groups carry the keys that they know (`barred`), so a state is valid if
-it precedes each rollback or was computed with knowledge of it. The key of a faulty host is its name; other keys start
+Every rollback has a key. Checkpoints and live groups carry the keys that they know, so a state is valid if it precedes
+each rollback or was computed with knowledge of it. The key of a faulty host is its name; other keys start
 with `rollback:` and quarantine no host.
 """
 

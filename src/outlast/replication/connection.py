@@ -105,7 +105,7 @@ def connect(
         history: The history of the state that the engine has.
     """
     warnings = _make_warnings(engine, name, timeouts, lighthouse)
-    if bucket:
+    if bucket:  # its transport asks for the step only once the protocol below is running
         links = bucket_links(engine, name, heartbeat, timeouts, bucket, lambda: protocol.step)
     else:
         links = direct_links(engine, name, heartbeat, timeouts)

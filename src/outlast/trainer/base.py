@@ -23,7 +23,7 @@ from outlast.engine.core import Engine
 from outlast.engine.factory import make_strategy
 from outlast.errors import UserError
 from outlast.events import EventLog
-from outlast.gradients.accumulator import ExactAccumulator, Totals
+from outlast.gradients.accumulator import ExactAccumulator, Exchange, Totals
 from outlast.gradients.float_accumulator import FloatAccumulator, make_accumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
 from outlast.gradients.norms import sum_of_squares
@@ -306,7 +306,7 @@ class Trainer(ReleasedTrainerApi):
         if self.is_validation(unit):
             self.run_validation_unit(unit)
         else:
-            accumulate_microbatch(self, self._outlast_engine, unit)
+            accumulate_microbatch(self, self._outlast_engine, unit, self._lead)
 
     def gradients_of(self, samples: range, counts: bool = True) -> tuple[Tensor, Tensor, int]:
         """Run forward and backward on this rank's samples. Return the batch, the summed loss and the target count.
@@ -321,6 +321,16 @@ class Trainer(ReleasedTrainerApi):
         with engine.state.optimizer.checking_backward(self.sums.params), engine.backward.running(num_targets * counts):
             (loss * (self.sums.scale * counts)).backward()
         return batch, loss * counts, num_targets * counts
+
+    def settle(self, exchange: Exchange | None = None, seal: int = 0) -> Totals:
+        """All-reduce the step's accumulated gradients, set each `p.grad` to the mean, and return the step's totals.
+
+        An override must pass both arguments on to `super()`. Only the engine reads them.
+        """
+        totals = Engine.reduce_gradients(self._outlast_engine, exchange, seal)
+        if not totals.bad_units:
+            self.sums.hand_out()
+        return totals
 
     def commit(self, totals: Totals, **facts: Any) -> None:
         """Update the weights with the step's gradient, then report and checkpoint.

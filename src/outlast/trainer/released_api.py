@@ -297,13 +297,6 @@ class ReleasedTrainerApi:
             wanted = [*((engine.step + 1, index) for index in indices), *following]
             self.ahead.expect([self.samples_of(step, index)[1] for step, index in wanted])
 
-    def settle(self: AnyTrainer, exchange: Exchange | None = None, seal: int = 0) -> Totals:
-        """All-reduce the step's accumulated gradients, set each `p.grad` to the mean, and return the step's totals."""
-        totals = Engine.reduce_gradients(self._outlast_engine, exchange, seal)
-        if not totals.bad_units:
-            self.sums.hand_out()
-        return totals
-
     def unsettle(self) -> None:
         """Set each `p.grad` to None after a failed all-reduce. The accumulated microbatches are kept."""
         Engine.clear_gradients(self._outlast_engine)

@@ -12,6 +12,7 @@ from typing import Any
 from outlast.engine.step_plan import MicrobatchResult
 from outlast.engine.tasks import TaskKind
 from outlast.events import seconds_since
+from outlast.parallel.devices import RunAheadLimiter
 from outlast.trainer.corpus.sampler import hash_samples
 from outlast.trainer.released_api import TrainerEngine, task_of, unit_of
 from outlast.trainer.trainer_type import AnyTrainer
@@ -51,10 +52,10 @@ class TrainerStep:
             trainer.commit(plan.totals, **plan.commit_fields)
 
 
-def accumulate_microbatch(trainer: AnyTrainer, engine: TrainerEngine, unit: int) -> None:
+def accumulate_microbatch(trainer: AnyTrainer, engine: TrainerEngine, unit: int, limiter: RunAheadLimiter) -> None:
     """Compute a training microbatch with `Trainer.gradients_of`, and add its gradient to the step's sum.
 
-    Of a recheck, only the hash is kept.
+    Of a recheck, only the hash is kept. `limiter` keeps the host from running far ahead of the device.
     """
     task = task_of(unit)
     if task.kind is TaskKind.RECHECK:
@@ -78,4 +79,4 @@ def accumulate_microbatch(trainer: AnyTrainer, engine: TrainerEngine, unit: int)
     time.sleep(max(0.0, engine.config.training.min_unit_ms / 1000 - seconds_since(started_at)))
     data_hash = hash_samples(batch.numpy(), rank_samples.start) if counts else 0
     engine.record(task, MicrobatchResult(loss, num_targets, data_hash, samples, started_at, side_values=side_values))
-    trainer._lead.wait_for_previous()
+    limiter.wait_for_previous()

@@ -47,6 +47,7 @@ def test_replayed_updates_give_a_bitwise_identical_state(
         missed = next(recipient.plans)
         assert missed.is_replay and (recipient.step, recipient.digest()) == (step, digests_of(source.config)[step])
         recipient.run_step(missed)
+    assert next(recipient.plans, None) is None
     assert (recipient.step, recipient.digest()) == (5, digests_of(source.config)[5])
     assert json.dumps({**recipient.save_facts(), "window": 0}) == json.dumps({**source_metadata, "window": 0})
     assert [e["step"] for e in events_of(recipient.config, "commit")] == [], "a replayed step emits no commit event"

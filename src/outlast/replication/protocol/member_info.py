@@ -215,7 +215,7 @@ def conflicting_protocol_version(me: MemberInfo, num_compatible: int, participan
     """Return the protocol version of peers on another outlast release if this group must exit because of it, else 0.
 
     A group that has just joined always exits. Among groups that started together, the majority stays, and the newer
-    version breaks ties.
+    version breaks ties. Every version must therefore send the fields `format`, `ran` and `fingerprint`.
     """
     others = [p.data.get("format") for p in participants if p.data.get("ran") is True and "fingerprint" in p.data]
     others = [n for n in others if type(n) is int and n != PROTOCOL_VERSION]
