@@ -94,7 +94,8 @@ class HurriedError(UserError):
 
     def __init__(self, step: int, saved: int) -> None:
         lost = step > saved
-        super().__init__("interrupted again during shutdown" + "; steps since the last checkpoint are lost" * lost)
+        consequence = "; steps since the last checkpoint are lost" if lost else ""
+        super().__init__(f"interrupted again during shutdown{consequence}")
         if lost:
             self.exit_code = EXIT_UNSAVED
 

@@ -150,11 +150,14 @@ def describe_missing(
     for name, number in members:
         if run.lacks_events(name, number, count):
             unverified.setdefault(name, set()).add(number)
-    return [
-        f"{name} is still running or was lost before it uploaded its events of {count}{'s' * (len(numbers) > 1)} "
-        f"{to_ranges(numbers)}, so only its peers' account of them was checked"
-        for name, numbers in unverified.items()
-    ]
+    notes: list[str] = []
+    for name, numbers in unverified.items():
+        noun = f"{count}s" if len(numbers) > 1 else count
+        notes.append(
+            f"{name} is still running or was lost before it uploaded its events of {noun} "
+            f"{to_ranges(numbers)}, so only its peers' account of them was checked"
+        )
+    return notes
 
 
 def _gaps(run: RecordedRun) -> Iterator[tuple[int, int, str]]:

@@ -7,7 +7,7 @@ from typing import Literal
 
 from outlast.audit.absences import Absence, Attendance
 from outlast.audit.record_store import BlockCache
-from outlast.audit.records import Branch, Bucket, Chaos, Checkpoint, Died, Exit, Join, Leave, Lighthouse, Undo
+from outlast.audit.records import Branch, Bucket, Chaos, Checkpoint, Died, Exit, Join, Leave, Lighthouse, Record, Undo
 from outlast.audit.run_model import Incarnation, RecordedRun, run_changes
 from outlast.audit.timeline import Timeline
 from outlast.errors import EXIT_OK, EXIT_STOPPED
@@ -46,62 +46,108 @@ class Disruption:
 
 def find_disruptions(run: RecordedRun) -> list[Disruption]:
     """Return a run's faults, joins and leaves, in time order."""
-    out = [Disruption("rollback", change.t) for change in run_changes(run) if isinstance(change, Undo)]
-    exit_codes = {x.name: done.code for x in run.incarnations if (done := x.first(Exit))}
-    killed: set[int] = set()
-    gone: set[str] = set()
-    ongoing: dict[int | None, list[Disruption]] = {}  # each group's pauses; under None, the lighthouse's outage
-    timeline = Timeline(run)
+    recorded = _RecordedDisruptions(run)
+    for record in run.launcher:
+        recorded.add_launcher_record(record)
+    recorded.add_early_exits()
+    last_by_incarnation = {d.incarnation.name: d for d in recorded.found if d.incarnation}
+    losses = [*_losses(run, last_by_incarnation, recorded.exit_codes)]
+    disruptions = _without_deliberate_exits(run, recorded.found, losses)
+    disruptions += [*losses, *_outages(run, losses)]
+    return sorted(disruptions, key=lambda d: d.t)
 
-    def add(kind: Kind, t: float, group: int, pid: int | None) -> None:
-        incarnation = timeline.latest_incarnation(group, t, pid)
-        if incarnation is not None and (incarnation.name in gone or (kind != "crash" and _exited(incarnation, t))):
-            incarnation = None  # the affected incarnation had not written any event yet
-        since = incarnation.last_t if incarnation and kind == "crash" else t
-        out.append(Disruption(kind, t, group, incarnation, since))
-        if incarnation is not None and kind != "stop":
-            gone.add(incarnation.name)
 
-    for r in run.launcher:
+class _RecordedDisruptions:
+    """Collects the disruptions that a launcher or the affected group has recorded, beginning with the rollbacks.
+
+    Attributes:
+        found: The disruptions so far.
+        exit_codes: The exit code of each incarnation, as far as it is known.
+    """
+
+    def __init__(self, run: RecordedRun) -> None:
+        self._run = run
+        self.found = [Disruption("rollback", change.t) for change in run_changes(run) if isinstance(change, Undo)]
+        self.exit_codes = {x.name: done.code for x in run.incarnations if (done := x.first(Exit))}
+        self._killed: set[int] = set()
+        """The groups that were killed on purpose, until the launcher reports their death."""
+        self._gone: set[str] = set()
+        """The incarnations that a kill, a crash or a leave has ended."""
+        self._ongoing: dict[int | None, list[Disruption]] = {}
+        """Each group's pauses, and under None the lighthouse's outage."""
+        self._timeline = Timeline(run)
+
+    def add_launcher_record(self, r: Record) -> None:
+        """Begin or end the disruptions that a launcher's record reports. Records must come in time order."""
         match r:
             case Chaos(action="kill", group=int(group)):
-                add("kill", r.t, group, r.pid)
-                killed.add(group)
+                self._add("kill", r.t, group, r.pid)
+                self._killed.add(group)
             case Chaos(action="stop", group=int(group)):
-                add("stop", r.t, group, r.pid)
-                ongoing.setdefault(group, []).append(out[-1])
+                pause = self._add("stop", r.t, group, r.pid)
+                self._ongoing.setdefault(group, []).append(pause)
             case Chaos(action="continue", group=int(group)):
-                _mark_ended(ongoing.pop(group, ()), r.t)
+                _mark_ended(self._ongoing.pop(group, ()), r.t)
             case Chaos(action="kill" | "stop") | Lighthouse(action="died"):
-                if None not in ongoing:
-                    out.append(Disruption("lighthouse", r.t))
-                    ongoing[None] = [out[-1]]
+                if None not in self._ongoing:
+                    outage = Disruption("lighthouse", r.t)
+                    self.found.append(outage)
+                    self._ongoing[None] = [outage]
             case Chaos(action="continue") | Lighthouse(action="start"):
-                _mark_ended(ongoing.pop(None, ()), r.t)
-            case Died() if r.group in killed:
-                killed.discard(r.group)
-            case Died() if r.code not in (EXIT_OK, EXIT_STOPPED):
-                add("crash", r.t, r.group, r.pid)
-            case Died() if incarnation := timeline.latest_incarnation(r.group, r.t, r.pid):
-                if incarnation.start and incarnation.start.pid == r.pid:
-                    exit_codes.setdefault(incarnation.name, r.code)
+                _mark_ended(self._ongoing.pop(None, ()), r.t)
+            case Died():
+                self._add_death(r)
             case Join():
-                out += [Disruption("join", r.t, group) for group in r.groups]
+                self.found += [Disruption("join", r.t, group) for group in r.groups]
             case Leave():
                 for group in r.groups:
-                    add("leave", r.t, group, None)
-    reached, branched = timeline.highest_step(math.inf), {r.step for r in run.launcher if isinstance(r, Branch)}
-    for x in (x for x in run.incarnations if exit_codes.get(x.name) and x.name not in gone and x.commits):
-        last, is_stopped = x.commits[-1], exit_codes[x.name] == EXIT_STOPPED
-        if last.step < reached and last.step not in branched:  # the run went on, and `branch` didn't write the exit
-            out.append(Disruption("leave" if is_stopped else "crash", last.t, x.group, x))
-    losses = [*_losses(run, {d.incarnation.name: d for d in out if d.incarnation}, exit_codes)]
-    # A group that rolls back, or that wakes far behind its peers, exits in order to be restarted.
+                    self._add("leave", r.t, group, None)
+
+    def add_early_exits(self) -> None:
+        """Add the groups that stopped or failed while the run went on, and whose end no launcher's record explains."""
+        reached = self._timeline.highest_step(math.inf)
+        branched = {r.step for r in self._run.launcher if isinstance(r, Branch)}
+        for x in self._run.incarnations:
+            code = self.exit_codes.get(x.name)
+            if not code or x.name in self._gone or not x.commits:
+                continue
+            last = x.commits[-1]
+            if last.step < reached and last.step not in branched:  # the run went on, and `branch` didn't write the exit
+                self.found.append(Disruption("leave" if code == EXIT_STOPPED else "crash", last.t, x.group, x))
+
+    def _add_death(self, died: Died) -> None:
+        """Count a process's exit as a crash, unless the process was killed on purpose or has exited in order."""
+        if died.group in self._killed:
+            self._killed.discard(died.group)
+        elif died.code not in (EXIT_OK, EXIT_STOPPED):
+            self._add("crash", died.t, died.group, died.pid)
+        else:
+            incarnation = self._timeline.latest_incarnation(died.group, died.t, died.pid)
+            if incarnation and incarnation.start and incarnation.start.pid == died.pid:
+                self.exit_codes.setdefault(incarnation.name, died.code)
+
+    def _add(self, kind: Kind, t: float, group: int, pid: int | None) -> Disruption:
+        """Add and return a disruption of the incarnation that a group had at time `t`."""
+        incarnation = self._timeline.latest_incarnation(group, t, pid)
+        if incarnation is not None and self._had_ended(incarnation, kind, t):
+            incarnation = None  # the affected incarnation had not written any event yet
+        since = incarnation.last_t if incarnation and kind == "crash" else t
+        disruption = Disruption(kind, t, group, incarnation, since)
+        self.found.append(disruption)
+        if incarnation is not None and kind != "stop":
+            self._gone.add(incarnation.name)
+        return disruption
+
+    def _had_ended(self, incarnation: Incarnation, kind: Kind, t: float) -> bool:
+        """Return whether an incarnation was over before a disruption. A crash is reported after its own exit."""
+        return incarnation.name in self._gone or (kind != "crash" and _exited(incarnation, t))
+
+
+def _without_deliberate_exits(run: RecordedRun, found: list[Disruption], losses: list[Disruption]) -> list[Disruption]:
+    """Drop the crashes of groups that exited in order to be restarted: after a rollback, or far behind their peers."""
     explained = {x for x in run.incarnations if x.start and x.first_after(Undo, x.start.t)}
     explained |= {d.incarnation for d in losses if d.ended_at == math.inf}
-    out = [d for d in out if d.kind != "crash" or d.incarnation not in explained]
-    out += [*losses, *_outages(run, losses)]
-    return sorted(out, key=lambda t: t.t)
+    return [d for d in found if d.kind != "crash" or d.incarnation not in explained]
 
 
 def incarnation_end_time(incarnation: Incarnation, disruptions: Iterable[Disruption]) -> float:

@@ -174,7 +174,9 @@ def _summary(a: Audit, name: str) -> Table:
     table.add_column(style="dim", no_wrap=True)
     table.add_column(overflow="fold")
     count = len(a.broken) - len(a.suspect)
-    problems = ["suspect steps"] * bool(a.suspect) + [pluralize(count, "violation")] * bool(count)
+    problems = ["suspect steps"] if a.suspect else []
+    if count:
+        problems.append(pluralize(count, "violation"))
     verdict = f"[bold red]{', '.join(problems)}[/]" if a.broken else "[bold green]all checks passed[/]"
     if a.finished and not a.rounds and (unchecked := a.steps - a.committed_steps):
         verdict += f", but {pluralize(unchecked, 'step')} had no events to check"
@@ -185,7 +187,8 @@ def _summary(a: Audit, name: str) -> Table:
         table.add_row("verdict", "[bold]nothing to check[/]: no step was committed")
         table.add_row("groups, process starts", f"{a.groups}, {a.lives}")
         return table
-    rounds, unfinished = f" in {len(a.rounds.history)} rounds" if a.rounds else "", " (not finished)" * (not a.finished)
+    rounds = f" in {len(a.rounds.history)} rounds" if a.rounds else ""
+    unfinished = "" if a.finished else " (not finished)"
     rows = [
         ("verdict", verdict),
         ("steps committed", f"{a.committed_steps} of {known_steps(a.steps) or '?'}{rounds}{unfinished}"),

@@ -162,10 +162,8 @@ def notes(history: RoundHistory) -> list[str]:
     if history.superseded:
         rounds = to_ranges({c.round for c in history.superseded})
         several = "," in rounds or "-" in rounds
-        out.append(
-            f"round{'s' * several} {rounds} {'were' if several else 'was'} committed by groups that then failed, "
-            "and redone by the others; this is allowed"
-        )
+        subject = f"rounds {rounds} were" if several else f"round {rounds} was"
+        out.append(f"{subject} committed by groups that then failed, and redone by the others; this is allowed")
     out += describe_missing(history.run, "round", ((name, c.round) for c in history.final_rounds for name in c.holders))
     absent = sorted({name for c in history.final_rounds for name in c.holders} - history.run.by_name.keys())
     if absent and not history.run.is_uploaded:

@@ -167,25 +167,28 @@ def audit_run(recorded: RecordedRun) -> Audit:
     if last_step and last_round:  # the run has changed its mode
         if last_step > last_round:  # and was rolled back to before that
             return audit_run(synchronous)
-        warm_up, result = audit_run(synchronous), audit_run(semi_synchronous)
-        return _with_warm_up(result, warm_up)
+        warm_up = audit_run(synchronous)
+        return _with_warm_up(audit_run(semi_synchronous), warm_up)
     if history := round_history(recorded):
         return _audit_rounds(history)
+    return _audit_steps(recorded)
+
+
+def _audit_steps(recorded: RecordedRun) -> Audit:
+    """Audit a synchronous run."""
     parts = split_at_changes(recorded)
-    findings = [f for part in (RecordedRun((), unreadable=recorded.unreadable), *parts) for f in find_violations(part)]
+    only_unreadable = RecordedRun((), unreadable=recorded.unreadable)
+    findings = [finding for part in (only_unreadable, *parts) for finding in find_violations(part)]
     kept = tuple(incarnation for part in parts for incarnation in part.incarnations)
     run = RecordedRun(kept, recorded.launcher, recorded.unreadable)
     findings += check_coverage(run)
     current_start = next((part.reference for part in reversed(parts) if part.reference), None)
-    history, logged = tuple(_history(run)), run.digests
+    history = tuple(_history(run))
+    logged = run.digests
     num_redone, useful_s = _count_work(recorded, run)
-    reopened = {c.step for c in run.all(Checkpoint) if c.action == "reopen"}
-    ended = [d.step for d in run.all(Digest) if d.last and d.step not in reopened]
-    steps = min(ended, default=current_start.steps if current_start else 0)
+    steps = _total_steps(run, planned=current_start.steps if current_start else 0)
     last = history[-1].step if history else 0
-    notes = [f.text for part in parts for f in allowed_differences(part)]
-    notes += [note for part in parts for note in missing_events(part)]
-    notes += unknown_coverage(run)
+    notes = _step_notes(run, parts)
     return Audit(
         steps=steps,
         committed_steps=len(history),
@@ -195,12 +198,32 @@ def audit_run(recorded: RecordedRun) -> Audit:
         final_loss=history[-1].loss if history else None,
         redone_units=num_redone,
         checked_units=sum(c.checked for c in run.final_commits.values()),
-        twice_committed=tuple(s for s, commits in run.commits.items() if len({c.attempt for c in commits}) > 1),
+        twice_committed=_twice_committed(run),
         trajectory=fingerprint(current_start) if current_start else {},
         history=history,
         digests={step: same_step[-1].sha256 for step, same_step in logged.items()},
         **_common_results(recorded, run, findings, notes, useful_s),
     )
+
+
+def _total_steps(run: RecordedRun, planned: int) -> int:
+    """Return the step at which the run has ended for good, or else the `planned` number of steps."""
+    reopened = {c.step for c in run.all(Checkpoint) if c.action == "reopen"}
+    ended = [d.step for d in run.all(Digest) if d.last and d.step not in reopened]
+    return min(ended, default=planned)
+
+
+def _step_notes(run: RecordedRun, parts: list[RecordedRun]) -> list[str]:
+    """Return the notes on a synchronous run: the differences that are allowed, and what couldn't be checked."""
+    notes = [f.text for part in parts for f in allowed_differences(part)]
+    notes += [note for part in parts for note in missing_events(part)]
+    notes += unknown_coverage(run)
+    return notes
+
+
+def _twice_committed(run: RecordedRun) -> tuple[int, ...]:
+    """Return the steps that were committed in more than one attempt."""
+    return tuple(step for step, commits in run.commits.items() if len({c.attempt for c in commits}) > 1)
 
 
 def _with_warm_up(result: Audit, warm_up: Audit) -> Audit:

@@ -67,7 +67,7 @@ def parse_settings(
     known = _flat_fields(cls) | dict.fromkeys(ignored, _IGNORED)
     flags = _normalize_args(args, known)
     # The same setting in a file may be a stored default.
-    implied = ["--training.require_deterministic"] * ("--training.deterministic" in flags)
+    implied = ["--training.require_deterministic"] if "--training.deterministic" in flags else []
     return _parse([*_toml_args(file, known | dict.fromkeys(omitted, _IGNORED)), *implied, *flags], cls, prog)
 
 
@@ -236,46 +236,60 @@ def _normalize_args(args: Sequence[str], known: dict[str, Any]) -> list[str]:
         arg = rest.pop(0)
         if arg in ("--help", "-h"):
             out.append(arg)
-            continue
-        if not arg.startswith("--"):
-            if not out or "=" in out[-1]:
-                expected = f"--config {arg}" if arg.endswith(".toml") else "settings as --section.key=value"
-                raise UnknownArgumentError(f"unexpected argument {arg!r}; pass {expected}", arg)
-            out.append(arg)
-            continue
-        name, eq, value = arg[2:].partition("=")
-        name = name.replace("-", "_")
-        positive = re.sub(r"(^|\.)no_(?=[^.]+$)", r"\1", name)
-        if known.get(positive) is _IGNORED:
-            if not eq and rest and not rest[0].startswith("--"):
-                rest.pop(0)
-            continue
-        if known.get(positive) is bool:
-            if not eq and rest and rest[0].lower() in ("true", "false"):
-                value = rest.pop(0)
-            value = value.lower() or "true"
-            if value not in ("true", "false"):
-                raise ConfigError(f"--{name}={value}: expected true or false")
-            on = (value == "true") == (positive == name)
-            section, dot, leaf = positive.rpartition(".")
-            out.append(f"--{section}{dot}{'' if on else 'no-'}{leaf}")
-            continue
-        if name not in known:
-            message = f"unknown setting --{name}{_suggestion(name, list(known), '--')}"
-            raise UnknownArgumentError(message, arg.partition("=")[0], _closest(name, list(known)))
-        if not eq:
-            if not rest or rest[0].startswith("--"):
-                raise ConfigError(f"--{name}: a value is missing; write --{name}=VALUE")
-            value = rest.pop(0)
-        if not _is_parsable(value, known[name]):
-            raise ConfigError(f"--{name}={value}: expected {_describe_type(known[name])}")
-        if typing.get_origin(known[name]) is tuple:
-            out += [f"--{name}", *_parse_list(value)]
-        elif known[name] == bool | None:
-            out.append(f"--{name}={value.capitalize()}")  # tyro accepts only True, False and None
+        elif arg.startswith("--"):
+            out += _normalize_flag(arg, rest, known)
+        elif not out or "=" in out[-1]:
+            expected = f"--config {arg}" if arg.endswith(".toml") else "settings as --section.key=value"
+            raise UnknownArgumentError(f"unexpected argument {arg!r}; pass {expected}", arg)
         else:
-            out.append(f"--{name}={value}")
+            out.append(arg)
     return out
+
+
+def _normalize_flag(arg: str, rest: list[str], known: dict[str, Any]) -> list[str]:
+    """Return tyro's arguments for one flag. If its value is a separate argument, remove that from `rest`."""
+    name, eq, value = arg[2:].partition("=")
+    name = name.replace("-", "_")
+    positive = re.sub(r"(^|\.)no_(?=[^.]+$)", r"\1", name)
+    value_follows = not eq and bool(rest) and not rest[0].startswith("--")
+    if known.get(positive) is _IGNORED:
+        if value_follows:
+            rest.pop(0)
+        return []
+    if known.get(positive) is bool:
+        if value_follows and rest[0].lower() in ("true", "false"):
+            value = rest.pop(0)
+        return [_boolean_flag(name, positive, value)]
+    if name not in known:
+        message = f"unknown setting --{name}{_suggestion(name, list(known), '--')}"
+        raise UnknownArgumentError(message, arg.partition("=")[0], _closest(name, list(known)))
+    if value_follows:
+        value = rest.pop(0)
+    elif not eq:
+        raise ConfigError(f"--{name}: a value is missing; write --{name}=VALUE")
+    return _value_args(name, value, known[name])
+
+
+def _boolean_flag(name: str, positive: str, value: str) -> str:
+    """Return tyro's `--x.enable` or `--x.no-enable` for `--NAME=VALUE`. `positive` is the name without its "no_"."""
+    value = value.lower() or "true"
+    if value not in ("true", "false"):
+        raise ConfigError(f"--{name}={value}: expected true or false")
+    is_negated = name != positive
+    is_on = value == ("false" if is_negated else "true")
+    section, dot, leaf = positive.rpartition(".")
+    return f"--{section}{dot}{'' if is_on else 'no-'}{leaf}"
+
+
+def _value_args(name: str, value: str, kind: Any) -> list[str]:
+    """Check a flag's value against its setting's type, and return tyro's arguments for both."""
+    if not _is_parsable(value, kind):
+        raise ConfigError(f"--{name}={value}: expected {_describe_type(kind)}")
+    if typing.get_origin(kind) is tuple:
+        return [f"--{name}", *_parse_list(value)]
+    if kind == bool | None:
+        return [f"--{name}={value.capitalize()}"]  # tyro accepts only True, False and None
+    return [f"--{name}={value}"]
 
 
 def _parse_list(value: str) -> list[str]:
@@ -328,7 +342,9 @@ def with_long_names(args: Sequence[str]) -> list[str]:
             allowed.append(value if eq else remaining.pop(0))
         else:
             out.append(f"{'--job.trainer' if flag == '--trainer' else flag}{eq}{value}")
-    return out + [f"--checkpoint.allow_change={','.join(allowed)}"] * bool(allowed)
+    if allowed:
+        out.append(f"--checkpoint.allow_change={','.join(allowed)}")
+    return out
 
 
 def last_value(args: Sequence[str], name: str) -> str | None:

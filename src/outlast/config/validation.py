@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from outlast.config.fault_tolerance import METHODS, OuterOptimizer
+from outlast.config.fault_tolerance import METHODS, FaultToleranceSettings, OuterOptimizer
 from outlast.config.settings import Settings, leaf_values
 from outlast.config.store_urls import check_store
 from outlast.errors import ConfigError
@@ -55,8 +55,9 @@ def check_settings(c: Settings, ranks: int = 1) -> None:
     c.checkpoint.check()
     degree = c.parallelism.data_parallel_shard_degree
     if degree not in (-1, ranks):
+        noun = "ranks" if ranks > 1 else "rank"
         raise ConfigError(
-            f"parallelism.data_parallel_shard_degree = {degree}, but the group has {ranks} rank{'s' * (ranks > 1)}: "
+            f"parallelism.data_parallel_shard_degree = {degree}, but the group has {ranks} {noun}: "
             f"expected {ranks}, or -1 to use all ranks"
         )
     if c.fault_tolerance.enable:
@@ -111,6 +112,19 @@ def _check_fault_tolerance(c: Settings) -> None:
 def _check_semi_sync(c: Settings) -> None:
     """Reject semi-synchronous settings that conflict with each other or would be ignored."""
     f, o = c.fault_tolerance, c.outer_optimizer
+    _check_sparsity(f)
+    if not f.semi_sync_method:
+        _check_synchronous(f, o)
+        return
+    if f.mixed_hardware:
+        raise ConfigError("fault_tolerance.mixed_hardware: remove it, since semi-synchronous groups may always differ")
+    check_method(f.semi_sync_method, o)
+    _check_fragments(f)
+    _check_codec(f)
+
+
+def _check_sparsity(f: FaultToleranceSettings) -> None:
+    """Reject SparseLoCo's settings with another method, and a density that is out of range."""
     for field, value in changed_fields(f):
         if field.metadata.get("sparseloco") and not f.is_sparse:
             raise ConfigError(
@@ -118,24 +132,25 @@ def _check_semi_sync(c: Settings) -> None:
             )
     if not 0 < f.density <= 0.5:
         raise ConfigError(f"fault_tolerance.density = {f.density}: expected a fraction above 0 and at most 0.5")
-    if not f.semi_sync_method:
-        for name, section in (("fault_tolerance", f), ("outer_optimizer", o)):
-            for field, value in changed_fields(section):
-                if field.metadata.get("semi_sync"):
-                    raise ConfigError(f"{name}.{field.name} = {value!r} needs fault_tolerance.semi_sync_method")
-        if f.bucket:
-            raise ConfigError(
-                "fault_tolerance.bucket needs fault_tolerance.semi_sync_method, such as diloco: a bucket is too slow "
-                "for the exchange in every step of synchronous training"
-            )
-        if f.outer_device != "model":
-            raise ConfigError(
-                f"fault_tolerance.outer_device = {f.outer_device!r} needs fault_tolerance.semi_sync_method"
-            )
-        return
-    if f.mixed_hardware:
-        raise ConfigError("fault_tolerance.mixed_hardware: remove it, since semi-synchronous groups may always differ")
-    check_method(f.semi_sync_method, o)
+
+
+def _check_synchronous(f: FaultToleranceSettings, o: OuterOptimizer) -> None:
+    """Reject the settings that synchronous training would ignore."""
+    for name, section in (("fault_tolerance", f), ("outer_optimizer", o)):
+        for field, value in changed_fields(section):
+            if field.metadata.get("semi_sync"):
+                raise ConfigError(f"{name}.{field.name} = {value!r} needs fault_tolerance.semi_sync_method")
+    if f.bucket:
+        raise ConfigError(
+            "fault_tolerance.bucket needs fault_tolerance.semi_sync_method, such as diloco: a bucket is too slow "
+            "for the exchange in every step of synchronous training"
+        )
+    if f.outer_device != "model":
+        raise ConfigError(f"fault_tolerance.outer_device = {f.outer_device!r} needs fault_tolerance.semi_sync_method")
+
+
+def _check_fragments(f: FaultToleranceSettings) -> None:
+    """Reject fragment settings that don't fit each other or `sync_steps`."""
     if f.sync_steps % f.num_fragments:
         raise ConfigError(
             f"fault_tolerance.sync_steps = {f.sync_steps} is not a multiple of num_fragments = "
@@ -156,6 +171,10 @@ def _check_semi_sync(c: Settings) -> None:
             f"fault_tolerance.fragment_pattern = {f.fragment_pattern!r} would be ignored: it only applies when "
             "num_fragments is 2 or more and module_fqns_per_model_fragment is unset"
         )
+
+
+def _check_codec(f: FaultToleranceSettings) -> None:
+    """Reject quantization or error feedback with a codec to which it doesn't apply."""
     if f.should_quantize and f.codec in ("fp32", "bf16"):
         raise ConfigError(
             f'fault_tolerance.should_quantize with codec = "{f.codec}", which does not quantize: expected "int8", '

@@ -135,68 +135,100 @@ _UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 def _parse_statement(text: str) -> Statement:
-    words = text.lower().split()
+    """Parse one statement: its verb, an optional target, and its clauses."""
+    reader = _StatementReader(text)
+    verb = reader.verb
+    if verb not in ("kill", "stop", "leave", "join"):
+        reader.reject(repr(verb), "kill, stop, leave or join")
+    target = _read_target(reader)
+    when, for_s = _read_clauses(reader)
+    if when is None:
+        reader.reject("no time", "every 10s, at step 30 or at 12s")
+    if verb == "stop" and for_s is None:
+        reader.reject("no duration", "the length of the pause (for 3s)")
+    return Statement(verb, target, when, for_s or 0.0)
 
-    def reject(found: str, expected: str) -> NoReturn:
-        example = "stop g2 for 3s at step 25" if words[0] == "stop" else "kill g1 at step 30"
-        raise ConfigError(f"chaos {text!r}: found {found}, expected {expected}; for example: {example}")
 
-    def take(expected: str) -> str:
-        if not rest:
-            reject("the end of the statement", expected)
-        return rest.pop(0)
+class _StatementReader:
+    """Consumes the words of one statement from left to right.
 
-    def duration(after: str) -> float:
+    Attributes:
+        verb: The first word.
+        rest: The words that haven't been consumed yet.
+    """
+
+    def __init__(self, text: str) -> None:
+        words = text.lower().split()
+        self._text = text
+        self.verb = words[0]
+        self.rest = words[1:]
+
+    def reject(self, found: str, expected: str) -> NoReturn:
+        """Raise a `ConfigError` that quotes the statement and gives a valid example."""
+        example = "stop g2 for 3s at step 25" if self.verb == "stop" else "kill g1 at step 30"
+        raise ConfigError(f"chaos {self._text!r}: found {found}, expected {expected}; for example: {example}")
+
+    def take_duration(self, after: str) -> float:
+        """Consume the duration that follows the keyword `after`, and return it in seconds."""
         expected = f"a duration after {after!r} (500ms, 10s, 2m)"
-        word = take(expected)
+        word = self._take(expected)
         match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h)", word)
         if not match or not float(match[1]) > 0:
-            reject(repr(word), expected)
+            self.reject(repr(word), expected)
         return float(match[1]) * _UNITS_S[match[2]]
 
-    def count(after: str) -> int:
+    def take_count(self, after: str) -> int:
+        """Consume and return the positive integer that follows the keyword `after`."""
         expected = f"a positive integer after {after!r}"
-        word = take(expected)
+        word = self._take(expected)
         if not re.fullmatch(_COUNT, word):
-            reject(repr(word), expected)
+            self.reject(repr(word), expected)
         return int(word)
 
-    verb, rest = words[0], words[1:]
-    if verb not in ("kill", "stop", "leave", "join"):
-        reject(repr(verb), "kill, stop, leave or join")
-    target = Target()
-    if rest and rest[0] not in ("every", "at", "for"):
-        target = _parse_target(rest[0]) or reject(
-            repr(rest[0]), "a target (g1, g1.0, 2, rank, all, lighthouse) or a time (every 10s, at step 30, at 12s)"
+    def _take(self, expected: str) -> str:
+        if not self.rest:
+            self.reject("the end of the statement", expected)
+        return self.rest.pop(0)
+
+
+def _read_target(reader: _StatementReader) -> Target:
+    """Consume the statement's target, or return the default if it names none."""
+    if not reader.rest or reader.rest[0] in ("every", "at", "for"):
+        return Target()
+    word = reader.rest.pop(0)
+    target = _parse_target(word)
+    if target is None:
+        reader.reject(
+            repr(word), "a target (g1, g1.0, 2, rank, all, lighthouse) or a time (every 10s, at step 30, at 12s)"
         )
-        if verb in ("leave", "join") and target.kind not in ("group", "random"):
-            reject(repr(rest[0]), f"groups to {verb} (g1, 2)")
-        rest.pop(0)
+    if reader.verb in ("leave", "join") and target.kind not in ("group", "random"):
+        reader.reject(repr(word), f"groups to {reader.verb} (g1, 2)")
+    return target
+
+
+def _read_clauses(reader: _StatementReader) -> tuple[Every | AtTime | AtStep | None, float | None]:
+    """Consume the remaining words. Return the trigger and the seconds to pause, each None if it isn't given."""
     when: Every | AtTime | AtStep | None = None
     for_s: float | None = None
-    while rest:
-        word = rest.pop(0)
+    while reader.rest:
+        word = reader.rest.pop(0)
         if word in ("every", "at") and when is not None:
-            reject(repr(word), f"only one 'every' or 'at' clause (already got {str(when)!r})")
+            reader.reject(repr(word), f"only one 'every' or 'at' clause (already got {str(when)!r})")
         if word == "every":
-            when = Every(duration("every"))
+            when = Every(reader.take_duration("every"))
         elif word == "times" and isinstance(when, Every) and when.times is None:
-            when = replace(when, times=count("times"))
-        elif word == "at" and rest[:1] == ["step"]:
-            rest.pop(0)
-            when = AtStep(count("at step"))
+            when = replace(when, times=reader.take_count("times"))
+        elif word == "at" and reader.rest[:1] == ["step"]:
+            reader.rest.pop(0)
+            when = AtStep(reader.take_count("at step"))
         elif word == "at":
-            when = AtTime(duration("at"))
-        elif word == "for" and verb == "stop" and for_s is None:
-            for_s = duration("for")
+            when = AtTime(reader.take_duration("at"))
+        elif word == "for" and reader.verb == "stop" and for_s is None:
+            for_s = reader.take_duration("for")
         else:
-            clauses = "every 10s [times 3], at step 30 or at 12s" + (", for 3s" if verb == "stop" else "")
-            reject(repr(word), clauses)
-    if when is None:
-        reject("no time", "every 10s, at step 30 or at 12s")
-    if verb == "stop" and for_s is None:
-        reject("no duration", "the length of the pause (for 3s)")
-    return Statement(verb, target, when, for_s or 0.0)
+            clauses = "every 10s [times 3], at step 30 or at 12s" + (", for 3s" if reader.verb == "stop" else "")
+            reader.reject(repr(word), clauses)
+    return when, for_s
 
 
 def _parse_target(word: str) -> Target | None:

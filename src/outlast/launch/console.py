@@ -124,57 +124,94 @@ class Progress:
         self._left_behind_t.pop(event.get("life"), None)
         if kind in ("unit", "commit", "exit"):
             self._past_first_microbatch.add(event["life"])
-        if kind in ("start", "commit", "heal"):
-            group, incarnation = event["group"], event["life"]
-            self.reached[incarnation], self.last_commits[incarnation] = event["step"], CommitId.of(event)
-            if kind == "start":
-                self.incarnations[group] = incarnation
-                self.steps = known_steps(event["steps"])
-                self._hosts[group] = event.get("host", "")
-            if kind != "commit":
-                self.step = max(self.step, event["step"])
-            else:
-                self.committed[incarnation] += 1
-                self._lineages[incarnation] = event.get("lineage")
-                self._add_commit(event)
-                if "round" in event:
-                    self._rounds.append(event)
-            if kind != "start" or event["step"] > 0:
-                self.holders[group] = incarnation
-            if kind != "start" or event["step"] == self.step:
-                self.training.add(group)
-        elif kind == "quorum" and event["t"] >= self._members_t:
-            self._members_t = event["t"]
-            self.members = {number for number in map(group_number, event["members"]) if number is not None}
-        elif kind == "checkpoint" and event["action"] == "store":
-            self.stored = max(self.stored, CommitId.of(event))  # older checkpoints follow the newest
-            store = event["path"].rpartition("/checkpoints/")[0]
-            self.store = re.sub(r"/trainings/\d+$", "", store)
-        elif kind == "checkpoint" and event["action"] == "fetch":
-            self.stored = max(self.stored, CommitId.of(event))
-        elif kind == "digest":
-            self._digests[event["life"]] = event["step"], self._lineages.get(event["life"]), event["sha256"]
-        elif kind == "undo":
-            self._digests.clear()
-            self.stored = min(self.stored, CommitId(event["step"]))
-            self.step = min(self.step, event["step"])
-            self.previous_launch_step = min(self.previous_launch_step, event["step"])
-            self._recent.clear()
-        elif kind == "launch":
-            first = event.get("first", 0)
-            self.groups = set(range(first, first + event["groups"]))
-            self._local_groups |= self.groups
-        elif kind == "join":
-            self.groups |= {*event["groups"]}
-            self._local_groups |= self.groups
-        elif kind == "leave":
-            self.groups -= {*event["groups"]}
-        elif kind == "died":
-            self.incarnations.pop(event["group"], None)
-            self.holders.pop(event["group"], None)
-            self.training.discard(event["group"])
+        match kind:
+            case "start":
+                self._on_start(event)
+            case "commit":
+                self._on_commit(event)
+            case "heal":
+                self._on_heal(event)
+            case "quorum":
+                self._on_quorum(event)
+            case "checkpoint":
+                self._on_checkpoint(event)
+            case "digest":
+                self._digests[event["life"]] = event["step"], self._lineages.get(event["life"]), event["sha256"]
+            case "undo":
+                self._roll_back(event["step"])
+            case "launch":
+                first = event.get("first", 0)
+                self.groups = set(range(first, first + event["groups"]))
+                self._local_groups |= self.groups
+            case "join":
+                self.groups |= {*event["groups"]}
+                self._local_groups |= self.groups
+            case "leave":
+                self.groups -= {*event["groups"]}
+            case "died":
+                self.incarnations.pop(event["group"], None)
+                self.holders.pop(event["group"], None)
+                self.training.discard(event["group"])
         if incident := _describe_incident(event):
             self.incident, self.incident_t = incident, event["t"]
+
+    def _on_start(self, event: dict[str, Any]) -> None:
+        """Register a new incarnation. It counts as training only if it starts at the run's current step."""
+        group, incarnation = self._record_position(event)
+        self.incarnations[group] = incarnation
+        self.steps = known_steps(event["steps"])
+        self._hosts[group] = event.get("host", "")
+        self.step = max(self.step, event["step"])
+        if event["step"] > 0:
+            self.holders[group] = incarnation
+        if event["step"] == self.step:
+            self.training.add(group)
+
+    def _on_commit(self, event: dict[str, Any]) -> None:
+        """Count a group's commit, which also shows that the group has the current weights."""
+        group, incarnation = self._record_position(event)
+        self.committed[incarnation] += 1
+        self._lineages[incarnation] = event.get("lineage")
+        self._add_commit(event)
+        if "round" in event:
+            self._rounds.append(event)
+        self.holders[group] = incarnation
+        self.training.add(group)
+
+    def _on_heal(self, event: dict[str, Any]) -> None:
+        """Count a healed group as training."""
+        group, incarnation = self._record_position(event)
+        self.step = max(self.step, event["step"])
+        self.holders[group] = incarnation
+        self.training.add(group)
+
+    def _record_position(self, event: dict[str, Any]) -> tuple[int, str]:
+        """Record the step at which an event shows its incarnation. Return the group and the incarnation."""
+        group, incarnation = event["group"], event["life"]
+        self.reached[incarnation], self.last_commits[incarnation] = event["step"], CommitId.of(event)
+        return group, incarnation
+
+    def _on_quorum(self, event: dict[str, Any]) -> None:
+        """Adopt a quorum's members, unless a later quorum is known."""
+        if event["t"] >= self._members_t:
+            self._members_t = event["t"]
+            self.members = {number for number in map(group_number, event["members"]) if number is not None}
+
+    def _on_checkpoint(self, event: dict[str, Any]) -> None:
+        """Track the newest checkpoint in the remote store, and that store's address."""
+        if event["action"] in ("store", "fetch"):
+            self.stored = max(self.stored, CommitId.of(event))  # older checkpoints follow the newest
+        if event["action"] == "store":
+            store = event["path"].rpartition("/checkpoints/")[0]
+            self.store = re.sub(r"/trainings/\d+$", "", store)
+
+    def _roll_back(self, step: int) -> None:
+        """Forget the progress after `step`."""
+        self._digests.clear()
+        self.stored = min(self.stored, CommitId(step))
+        self.step = min(self.step, step)
+        self.previous_launch_step = min(self.previous_launch_step, step)
+        self._recent.clear()
 
     def _add_commit(self, event: dict[str, Any]) -> None:
         if event["step"] > self.committed_step:

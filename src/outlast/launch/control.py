@@ -98,7 +98,8 @@ class ControlServer:
         pool, present = self._pool, len(self._pool.present())
         if isinstance(requested, list):
             numbers = self._validate_numbers(requested)
-            if active := [g.name for n in numbers if (g := pool.group(n)).state != "out" or g.outcome == "finished"]:
+            groups = [pool.group(number) for number in numbers]
+            if active := [g.name for g in groups if g.state != "out" or g.outcome == "finished"]:
                 raise ConfigError(f"{_format_names(active)} cannot rejoin: still running, or already finished")
         elif type(requested) is int and 1 <= requested <= MAX_GROUPS - present:
             numbers = restart_policy.free_numbers(requested, pool.departed(), pool.numbers.stop)

@@ -189,7 +189,8 @@ def _run_rank(message: dict[str, Any], result: _Result) -> NoReturn:
             sys.excepthook(type(e), e, e.__traceback__)
         why = f"{type(e).__name__}: {e}"
     if os.getpid() == pid:  # not a fork that the program made
-        result.why = why.partition("\n")[0][:200] * (code == EXIT_FAILED)  # a CUDA error's other lines are only hints
+        first_line = why.partition("\n")[0][:200]  # a CUDA error's other lines are only hints
+        result.why = first_line if code == EXIT_FAILED else ""
         result.code, result.is_final = code, bool(code)
         shut_down(code, message["plan"]["config"]["checkpoint"]["stop_grace_s"])
         result.is_final = True

@@ -254,70 +254,30 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
     Raises:
         ConfigError: The options are invalid.
     """
-    file, resumes = command.file, command.resumes
-    args = with_bucket_settings(file, command.args, resumes=resumes, front_end=front_end)
-    size_in_file = None if resumes else value_in_file(file, "fault_tolerance", "group_size")
-    size_given = size_in_file is not None or last_value(args, "fault_tolerance.group_size") is not None
-    parsed: _Parsed = front_end.parse(file, args, with_launch_options(front_end.settings_class))
-    if parsed.run_dir and parsed.job.run_dir and Path(parsed.run_dir).absolute() != Path(parsed.job.run_dir).absolute():
-        raise ConfigError(
-            f"--run-dir {parsed.run_dir} contradicts job.run_dir = {parsed.job.run_dir}: give one of them"
-        )
-    if resumes and (parsed.with_others or parsed.lighthouse or parsed.ray or parsed.nodes_per_group > 1):
-        parsed = dataclasses.replace(parsed, fault_tolerance=_without_stored_addresses(parsed.fault_tolerance, args))
+    args = with_bucket_settings(command.file, command.args, resumes=command.resumes, front_end=front_end)
+    size_given = _gives_group_size(command, args)
+    parsed = _parse_options(command, args, front_end)
     ray = parse_settings(parsed.ray, parsed.ray_resources, _placement_flags(parsed, args))
-    size, nodes = parsed.fault_tolerance.group_size, parsed.nodes_per_group
+
+    nodes = parsed.nodes_per_group
     if not 1 <= nodes <= MAX_RANKS:
         raise ConfigError(f"--nodes-per-group {nodes}: expected 1 to {MAX_RANKS}")
-    counts_all_groups = nodes > 1 or not (parsed.with_others or parsed.lighthouse)
-    is_site = bool(parsed.lighthouse and parsed.fault_tolerance.bucket)
-    degree = parsed.parallelism.data_parallel_shard_degree
-    ranks = parsed.ranks_per_group if parsed.ranks_per_group is not None else degree if degree > 0 else nodes
-    if not 1 <= ranks <= MAX_RANKS:
-        raise ConfigError(f"--ranks-per-group {ranks}: expected 1 to {MAX_RANKS}")
-    degree_given = last_value(args, "parallelism.data_parallel_shard_degree") is not None
-    if degree not in (-1, ranks) and not (resumes and not degree_given):
-        raise ConfigError(
-            f"--ranks-per-group {ranks} contradicts parallelism.data_parallel_shard_degree = {degree}: remove that "
-            "setting, the launcher sets it"
-        )
-    if parsed.groups is not None:
-        groups = parsed.groups
-    elif is_site or (command.data_parallel and not counts_all_groups):
-        groups = 1
-    elif command.data_parallel and not size_given:
-        groups = _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks)
-    else:
-        groups = size if size_given or resumes else DEFAULT_GROUPS
-    if not 1 <= groups <= MAX_GROUPS:
-        raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
-    if size_given and counts_all_groups and groups != size:
-        raise ConfigError(
-            f"--groups {groups} contradicts fault_tolerance.group_size = {size}: remove that setting, "
-            "the launcher sets it"
-        )
-    sections = {f.name: getattr(parsed, f.name) for f in dataclasses.fields(front_end.settings_class)}
-    # there, group_size determines the batch size of inner steps
-    is_semi_sync = bool(parsed.fault_tolerance.semi_sync_method)
-    size_is_fixed = size_given or (resumes and is_semi_sync)
-    # The number of groups on other hosts is unknown.
-    expected = size if size_is_fixed else parsed.fault_tolerance.min_replica_size
-    if is_semi_sync and command.data_parallel and not (size_is_fixed or counts_all_groups):
-        expected = _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks)
-    expected = groups if counts_all_groups else expected
-    sections["fault_tolerance"] = dataclasses.replace(parsed.fault_tolerance, enable=True, group_size=expected)
-    sections["parallelism"] = dataclasses.replace(parsed.parallelism, data_parallel_shard_degree=ranks)
-    sections["alerts"] = parsed.alerts.without_secrets()
-    config = front_end.settings_class(**sections)
+    ranks = _choose_ranks(parsed, args, command.resumes)
+    groups = _choose_groups(parsed, command, ranks, size_given)
+    group_size, is_open = _choose_group_size(parsed, command, groups, ranks, size_given)
+    config = _build_config(parsed, front_end.settings_class, group_size, ranks)
     front_end.check(config, ranks)
-    schedule, run_dir = chaos.parse(parsed.chaos, parsed.chaos_seed), parsed.run_dir or parsed.job.run_dir
+
+    schedule = chaos.parse(parsed.chaos, parsed.chaos_seed)
+    run_dir = parsed.run_dir or parsed.job.run_dir
     if nodes > 1:
         _check_spanning_groups(parsed, run_dir, ranks)
         _check_other_hosts(Path(run_dir), Layout(nodes, ranks, groups))
-    url = "" if counts_all_groups else _check_multi_host(parsed, run_dir, groups)
+    url = "" if _counts_all_groups(parsed) else _check_multi_host(parsed, run_dir, groups)
     page = "" if parsed.page == "off" else parsed.page
     parse_address(page or DEFAULT_ADDRESS)
-    placement, alerts = _choose_placement(parsed, url, command.names_run_dir), resolve_destinations(parsed.alerts)
+    placement = _choose_placement(parsed, url, command.names_run_dir)
+    alerts = resolve_destinations(parsed.alerts)
     if isinstance(placement, SharedDirectory) and nodes == 1 and config.checkpoint.store:
         logger.info(
             f"outlast launch: notice: hosts find each other in {run_dir}, so each trains alone unless they "
@@ -329,17 +289,110 @@ def build_options(command: LaunchCommand, front_end: LauncherFrontEnd) -> Launch
         groups,
         ranks,
         run_dir,
-        file,
+        command.file,
         schedule,
         placement=placement,
         page=page,
         alerts=alerts,
         nodes=nodes,
         has_host=last_value(args, "fault_tolerance.host") is not None,
-        is_open=not (counts_all_groups or size_is_fixed),
+        is_open=is_open,
         ray=ray,
         notice=NoticeSource(parsed.preemption_notice) if parsed.preemption_notice else None,
     )
+
+
+def _gives_group_size(command: LaunchCommand, args: Sequence[str]) -> bool:
+    """Return whether the user has set `fault_tolerance.group_size`. The value in a stored config doesn't count."""
+    size_in_file = None if command.resumes else value_in_file(command.file, "fault_tolerance", "group_size")
+    return size_in_file is not None or last_value(args, "fault_tolerance.group_size") is not None
+
+
+def _parse_options(command: LaunchCommand, args: Sequence[str], front_end: LauncherFrontEnd) -> _Parsed:
+    """Parse the config file and the flags. A multi-host launch that resumes drops the stored addresses."""
+    parsed: _Parsed = front_end.parse(command.file, args, with_launch_options(front_end.settings_class))
+    if parsed.run_dir and parsed.job.run_dir and Path(parsed.run_dir).absolute() != Path(parsed.job.run_dir).absolute():
+        raise ConfigError(
+            f"--run-dir {parsed.run_dir} contradicts job.run_dir = {parsed.job.run_dir}: give one of them"
+        )
+    if command.resumes and (parsed.with_others or parsed.lighthouse or parsed.ray or parsed.nodes_per_group > 1):
+        return dataclasses.replace(parsed, fault_tolerance=_without_stored_addresses(parsed.fault_tolerance, args))
+    return parsed
+
+
+def _counts_all_groups(parsed: _Parsed) -> bool:
+    """Return whether `--groups` counts the groups of the entire run, and not only those on this host."""
+    return parsed.nodes_per_group > 1 or not (parsed.with_others or parsed.lighthouse)
+
+
+def _choose_ranks(parsed: _Parsed, args: Sequence[str], resumes: bool) -> int:
+    """Return the number of ranks per group, and reject a shard degree that contradicts it."""
+    degree = parsed.parallelism.data_parallel_shard_degree
+    if parsed.ranks_per_group is not None:
+        ranks = parsed.ranks_per_group
+    elif degree > 0:
+        ranks = degree
+    else:
+        ranks = parsed.nodes_per_group
+    if not 1 <= ranks <= MAX_RANKS:
+        raise ConfigError(f"--ranks-per-group {ranks}: expected 1 to {MAX_RANKS}")
+    degree_given = last_value(args, "parallelism.data_parallel_shard_degree") is not None
+    if degree not in (-1, ranks) and not (resumes and not degree_given):
+        raise ConfigError(
+            f"--ranks-per-group {ranks} contradicts parallelism.data_parallel_shard_degree = {degree}: remove that "
+            "setting, the launcher sets it"
+        )
+    return ranks
+
+
+def _choose_groups(parsed: _Parsed, command: LaunchCommand, ranks: int, size_given: bool) -> int:
+    """Return the number of groups to start, and reject a `fault_tolerance.group_size` that contradicts it."""
+    size = parsed.fault_tolerance.group_size
+    counts_all_groups = _counts_all_groups(parsed)
+    is_site = bool(parsed.lighthouse and parsed.fault_tolerance.bucket)
+    if parsed.groups is not None:
+        groups = parsed.groups
+    elif is_site or (command.data_parallel and not counts_all_groups):
+        groups = 1
+    elif command.data_parallel and not size_given:
+        groups = _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks)
+    elif size_given or command.resumes:
+        groups = size
+    else:
+        groups = DEFAULT_GROUPS
+    if not 1 <= groups <= MAX_GROUPS:
+        raise ConfigError(f"--groups {groups}: expected 1 to {MAX_GROUPS}")
+    if size_given and counts_all_groups and groups != size:
+        raise ConfigError(
+            f"--groups {groups} contradicts fault_tolerance.group_size = {size}: remove that setting, "
+            "the launcher sets it"
+        )
+    return groups
+
+
+def _choose_group_size(
+    parsed: _Parsed, command: LaunchCommand, groups: int, ranks: int, size_given: bool
+) -> tuple[int, bool]:
+    """Return the run's `fault_tolerance.group_size`, and whether it is only a lower bound."""
+    if _counts_all_groups(parsed):
+        return groups, False
+    # In semi-synchronous mode, group_size determines the batch size of inner steps, so a resumed run keeps it.
+    is_semi_sync = bool(parsed.fault_tolerance.semi_sync_method)
+    if size_given or (command.resumes and is_semi_sync):
+        return parsed.fault_tolerance.group_size, False
+    # The number of groups on other hosts is unknown.
+    if is_semi_sync and command.data_parallel:
+        return _needed_groups(command.data_parallel, 1 if command.has_mesh else ranks), True
+    return parsed.fault_tolerance.min_replica_size, True
+
+
+def _build_config(parsed: _Parsed, settings_class: type[Settings], group_size: int, ranks: int) -> Settings:
+    """Return the run's settings, with the values that the launcher controls and without secrets."""
+    sections = {f.name: getattr(parsed, f.name) for f in dataclasses.fields(settings_class)}
+    sections["fault_tolerance"] = dataclasses.replace(parsed.fault_tolerance, enable=True, group_size=group_size)
+    sections["parallelism"] = dataclasses.replace(parsed.parallelism, data_parallel_shard_degree=ranks)
+    sections["alerts"] = parsed.alerts.without_secrets()
+    return settings_class(**sections)
 
 
 def _choose_placement(parsed: _Parsed, lighthouse: str, names_run_dir: bool) -> Placement:
@@ -387,12 +440,13 @@ def _check_spanning_groups(parsed: _Parsed, run_dir: str, ranks: int) -> None:
     """Validate the options of a launch whose groups span several hosts."""
     flag = f"--nodes-per-group {parsed.nodes_per_group}"
     if ranks % parsed.nodes_per_group:
+        noun = "ranks" if ranks > 1 else "rank"
         raise ConfigError(
-            f"{flag} with {ranks} rank{'s' * (ranks > 1)} per group: expected a multiple of the number of hosts; "
+            f"{flag} with {ranks} {noun} per group: expected a multiple of the number of hosts; "
             "--ranks-per-group counts the ranks on all hosts of a group"
         )
     if parsed.lighthouse or not run_dir:
-        also = ", and remove --lighthouse" * bool(parsed.lighthouse)
+        also = ", and remove --lighthouse" if parsed.lighthouse else ""
         raise ConfigError(
             f"{flag} needs a place where the hosts find each other: give the same --checkpoint.store on every host, "
             f"or the same --run-dir on a shared file system{also}"

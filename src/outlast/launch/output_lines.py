@@ -31,7 +31,8 @@ class LineSplitter:
         """Consume `data` and return the lines that are now complete."""
         *ended, rest = (self._pending + data).split(b"\n")
         lines = [line for text in ended for line in self._finish_line(text)]
-        self._empty *= _CURSOR_UP not in rest
+        if _CURSOR_UP in rest:
+            self._empty = 0
         last = _OVERWRITE.split(rest)[-1]
         self._pending = b"\r" + last if last and last != rest else rest
         if len(self._pending) > self.MAX:
@@ -50,7 +51,8 @@ class LineSplitter:
         if not text.rstrip(b"\r"):
             self._empty += 1
             return []
-        empty, self._empty = [""] * (self._empty * (_CURSOR_UP not in text)), 0
+        empty = [] if _CURSOR_UP in text else [""] * self._empty
+        self._empty = 0
         *before, last = _OVERWRITE.split(text.rstrip(b"\r"))
         line = last.decode(errors="replace")
         if bar := _BAR.match(line):

@@ -76,7 +76,9 @@ class NoticeSource:
         return next((f"{event['EventType']} of {name}" for event in events if name in event["Resources"]), "")
 
     def _ask_url(self) -> str:
-        path = "/" * (not self._url.path) + (self._url.query and f"?{self._url.query}")
+        path = "" if self._url.path else "/"
+        if self._url.query:
+            path += f"?{self._url.query}"
         text = self._request(path, {}, may_be_absent=True)
         return "" if text.lower() == "false" else text[:200]
 

@@ -105,7 +105,8 @@ class FailureStreak:
         elif last and same_code and last.step == failure.step:  # bad data, reached again from the same checkpoint
             where = f"at step {failure.step}"
         elif same_code and failure.commits <= FEW_COMMITS:  # a bad GPU, while the other groups keep training
-            where = f"{failure.commits} step{'s' * (failure.commits != 1)} after starting"
+            noun = "step" if failure.commits == 1 else "steps"
+            where = f"{failure.commits} {noun} after starting"
         else:
             return FailureStreak(failure, 1)
         return FailureStreak(failure, self.count + 1, where)

@@ -76,39 +76,47 @@ def run_program(plan: RankPlan, prepare: Callable[[], AfterTraining]) -> int:
     retain_freed_memory()
     launch_context.adopt(replace(plan, config=configure_network(config, rank_env)))
     if UNDER_TORCHRUN not in os.environ:
-        num_gpus = plan.options.gpus_per_rank or 1
-        if rank_env.size == 1:
-            restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance), num_gpus)
-        elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
-            device = pick_device("auto", rank_env.local_rank, count=num_gpus)
-            if device.type == "cuda" and num_gpus > 1:
-                from outlast.parallel.torch_versions import bind_current_gpu_by_default
-
-                bind_current_gpu_by_default()
+        _select_gpus(rank_env, config, plan.options.gpus_per_rank or 1)
         _set_up_rendezvous(rank_env, config)
     try:
         code = _complete(program, prepare(), config.checkpoint.stop_grace_s)
     except (Exception, SystemExit) as e:
-        is_explained = isinstance(e.__context__ or e, UserError) or getattr(e, "code", None) == EXIT_STOPPED
-        if (
-            not (launch_context.has_begun or is_explained)
-            and config.job.run_dir
-            and has_started(Path(config.job.run_dir))
-        ):
+        is_clean_exit = isinstance(e, SystemExit) and not e.code
+        if _ended_early_on_restart(e, config.job.run_dir):
             logger.warning(
                 f"outlast: {program.target} ended before training, unlike earlier in this run. The script runs again "
                 "at each restart, so it must accept what it has written, such as a non-empty output directory"
             )
-            if isinstance(e, SystemExit) and not e.code:
+            if is_clean_exit:
                 if checkpoint_files.done_marker(config.job.run_dir):
                     raise
                 raise UserError(f"{program.target} exited with code 0, but its run is unfinished") from None
-        if launch_context.has_begun or not isinstance(e, SystemExit) or e.code:
+        if launch_context.has_begun or not is_clean_exit:
             raise
         code = EXIT_OK
     if not launch_context.has_begun:
         raise UserError(f"{program.target} exited without calling outlast.run: wrap its training loop in that call")
     return code
+
+
+def _select_gpus(rank_env: RankEnv, config: Settings, num_gpus: int) -> None:
+    """Make "cuda" refer to this rank's own GPUs, of which it has `num_gpus`."""
+    if rank_env.size == 1:
+        restrict_visible_gpu(rank_env.local_rank, uses_nccl(config.fault_tolerance), num_gpus)
+    elif config.training.device != "cpu":  # NCCL needs all GPUs visible; "cuda" means this rank's GPU
+        device = pick_device("auto", rank_env.local_rank, count=num_gpus)
+        if device.type == "cuda" and num_gpus > 1:
+            from outlast.parallel.torch_versions import bind_current_gpu_by_default
+
+            bind_current_gpu_by_default()
+
+
+def _ended_early_on_restart(error: BaseException, run_dir: str) -> bool:
+    """Return whether a program ended before training, for no known reason, although its run has started earlier."""
+    is_explained = isinstance(error.__context__ or error, UserError) or getattr(error, "code", None) == EXIT_STOPPED
+    if launch_context.has_begun or is_explained or not run_dir:
+        return False
+    return has_started(Path(run_dir))
 
 
 def _complete(program: Program, after_training: AfterTraining, grace_s: float) -> int:

@@ -58,7 +58,8 @@ def resolve_program(program: Program, options: Sequence[str]) -> tuple[Program, 
         if code or not file.exists():  # the subprocess has printed why
             raise SystemExit(code if code in (EXIT_OK, EXIT_REFUSED) else EXIT_FAILED)
         resolved = json.loads(file.read_text())
-    settings = [f"--ranks-per-group={resolved['ranks']}"] * (resolved["ranks"] > 1) + resolved["settings"]
+    settings = [f"--ranks-per-group={resolved['ranks']}"] if resolved["ranks"] > 1 else []
+    settings += resolved["settings"]
     if not any(last_value([*settings, *options], name) for name in ("run_dir", "job.run_dir")):
         settings.append(f"--run-dir={resolved['run_dir']}")  # so that the same command resumes, as in torchtitan
     return dataclasses.replace(program, target=TORCHTITAN_TRAIN, args=tuple(resolved["args"])), [*settings, *options]
@@ -104,7 +105,8 @@ def check_outlast_options(options: Sequence[str]) -> None:
         name = flag[2:].replace("-", "_").replace(".no_", ".")
         if name in ("module", _SHARD_DEGREE, *IGNORED_SETTINGS):
             raise _misplaced(flag)
-        ambiguous += [flag] * (name in _SHARED_SETTINGS)
+        if name in _SHARED_SETTINGS:
+            ambiguous.append(flag)
     if (file := take_config_file(options)[0]) and not file.endswith(".toml"):
         raise _misplaced("--config")
     if ambiguous:

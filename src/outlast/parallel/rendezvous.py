@@ -42,7 +42,8 @@ def join_rendezvous(rank: int, size: int, wait_s: float) -> Store:
 
     def missing() -> str:
         ranks = [other for other in range(size) if not store.check([f"{_RANK}/{other}"])]
-        return f"rank{'s' * (len(ranks) > 1)} {to_ranges(ranks)}"
+        noun = "ranks" if len(ranks) > 1 else "rank"
+        return f"{noun} {to_ranges(ranks)}"
 
     _wait(lambda: store.check([_ALL]), missing, size, deadline, should_log=rank == 0)
     return store

@@ -52,9 +52,8 @@ def _split_by_module(names: Sequence[str], modules: Sequence[Sequence[str]]) -> 
     for name in names:
         matches = [i for i, fragment in enumerate(modules) if any(_is_in_module(name, module) for module in fragment)]
         if len(matches) != 1:
-            raise ConfigError(
-                f"{setting}: {name} is in {len(matches) or 'no'} fragment{'s' * (len(matches) > 1)}; expected one"
-            )
+            found = f"{len(matches)} fragments" if matches else "no fragment"
+            raise ConfigError(f"{setting}: {name} is in {found}; expected one")
         fragments[matches[0]].append(name)
     for fragment in modules:
         for module in fragment:

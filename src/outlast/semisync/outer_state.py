@@ -69,6 +69,29 @@ def _fragments(model: nn.Module, names: list[str], settings: FaultToleranceSetti
     return [[name for name in names if in_model(name) in fragment] for fragment in fragments]
 
 
+def _outer_device(settings: FaultToleranceSettings, ranks: Ranks) -> torch.device:
+    """Return the device for the outer weights and the outer optimizer's state, or reject `outer_device`."""
+    device = torch.device("cpu") if settings.outer_device == "cpu" else ranks.device
+    if device != ranks.device and ranks.size > 1:
+        raise ConfigError(
+            f'fault_tolerance.outer_device = "cpu" is unsupported with {ranks.size} GPU ranks per group, because '
+            'shards are checkpointed from the model\'s device; use "model"'
+        )
+    return device
+
+
+def _persistent_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that are part of a model's state dict, by name."""
+    persistent = model.state_dict().keys()
+    return {name: buffer for name, buffer in model.named_buffers() if name in persistent}
+
+
+def _names_on_all_stages(names: list[str], ranks: Ranks) -> list[str]:
+    """Return the sorted union of the `names` of all pipeline stages. With a mesh, this is a collective."""
+    stages = ranks.by_stage(names) if ranks.layout else [names]
+    return sorted({name for stage in stages for name in stage})
+
+
 def _max_norms(tensors: Iterable[Tensor]) -> list[float]:
     """Return the largest magnitude in each tensor without copying it, or infinity if an element isn't finite."""
     extremes = [torch.stack(t.aminmax()).double() if t.numel() else t.new_zeros(2).double() for t in tensors]
@@ -115,29 +138,23 @@ class OuterState:
     ) -> None:
         self._settings = settings = config.fault_tolerance
         self._model, self._ranks, self.device = model, ranks, ranks.device
-        device = torch.device("cpu") if settings.outer_device == "cpu" else self.device
-        if device != self.device and ranks.size > 1:
-            raise ConfigError(
-                f'fault_tolerance.outer_device = "cpu" is unsupported with {ranks.size} GPU ranks per group, because '
-                'shards are checkpointed from the model\'s device; use "model"'
-            )
+        device = _outer_device(settings, ranks)
 
         trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        persistent = model.state_dict().keys()
-        self._model_tensors = trained | {name: b for name, b in model.named_buffers() if name in persistent}
+        self._model_tensors = trained | _persistent_buffers(model)
         self.fragments = _fragments(model, list(self._model_tensors), settings, ranks)
         external = {name: t for name, t in {**parameters, **statistics}.items() if not name.startswith("model.")}
         self._external_names = set(external)
         """Names of the parameters and buffers outside the model. They get no "model." prefix in the state."""
         self._model_tensors |= external
         self.fragments[-1].extend(external)
-        stages = ranks.by_stage([*self._model_tensors]) if ranks.layout else [self._model_tensors]
-        self.names = sorted({name for stage in stages for name in stage})
+        self.names = _names_on_all_stages([*self._model_tensors], ranks)
         """The names of the tensors of all pipeline stages. Groups refer to a tensor by its index here."""
 
         self.inner_weights = {name: local(_as_real(t).detach()) for name, t in self._model_tensors.items()}
         """θ: aliases of the model's local tensors."""
-        trained_names = [name for name in self._model_tensors if name in (parameters if name in external else trained)]
+        trainable = (trained.keys() - external.keys()) | (parameters.keys() & external.keys())
+        trained_names = [name for name in self._model_tensors if name in trainable]
         self._in_flat = {name for name in trained_names if self.inner_weights[name].dtype != torch.float64}
         """The names of the tensors that are exchanged as a pseudo-gradient."""
         self.weights = {
@@ -151,13 +168,15 @@ class OuterState:
             name: {key: torch.zeros_like(self.weights[name]) for key in self.method.state} for name in trained_names
         }
         """The outer optimizer's state for each parameter."""
-        self._total_steps, self._first_step = config.total_steps, 0
+        self._total_steps = config.total_steps
+        self._first_step = 0
         is_automatic = type(self.method) is DiLoCo and config.outer_optimizer.lr is None
         self.schedule = automatic_schedule(self.num_rounds, settings.groups) if is_automatic else None
         """DiLoCo's setting if `outer_optimizer.lr` is unset. It is chosen once and stored with the run."""
         self.recent_norms: list[Sequence[float]] = [[] for _ in self.fragments]
         """The norms of each fragment's last updates, for `exclude_outliers`."""
-        with_feedback = range(len(self.fragments) if settings.error_feedback or self.method.matrix_codec else 0)
+        has_feedback = settings.error_feedback or self.method.matrix_codec
+        with_feedback = range(len(self.fragments) if has_feedback else 0)
         self.residuals = {i: torch.zeros(self.numel(i), device=self.device) for i in with_feedback}
         """The error buffers: what the codecs dropped of each fragment, to be added to its next pseudo-gradient.
 

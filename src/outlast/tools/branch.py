@@ -13,6 +13,7 @@ from typing import Any
 
 from outlast.audit.event_source import open_run
 from outlast.config import Settings, kept_toml
+from outlast.config.script_options import ScriptOptions
 from outlast.config.skipped_batches import SKIP_BATCHES, format_spans, parse_spans
 from outlast.config.trainer_entry_points import BRANCH_CONFIG
 from outlast.errors import EXIT_OK, StorageError, UserError
@@ -161,7 +162,7 @@ def _write_events(run_dir: Path, staged: Path, plan: BranchPlan) -> None:
 def _report(run_dir: Path, new: Path, plan: BranchPlan, command: str) -> Iterator[str]:
     """Yield the lines that describe the new branch. The last one has the command that trains it."""
     text = f"{new} branches from {run_dir} after step {plan.step}"
-    plural = "s" * (sum(map(len, plan.skip)) > 1)
+    plural = "s" if sum(map(len, plan.skip)) > 1 else ""
     yield text + (f", without the data of step{plural} {format_spans(plan.skip)}" if plan.skip else "")
     if plan.later_changes:
         yield f"note: {run_dir} later changed {', '.join(plan.later_changes)}; the branch keeps the earlier values"
@@ -182,21 +183,38 @@ def _launch_options(new: Path, groups: int, ranks: int) -> list[str]:
     return ["--run-dir", str(new), "--groups", str(groups), *(["--ranks-per-group", str(ranks)] if ranks > 1 else [])]
 
 
+def _script_flags(options: ScriptOptions, plan: BranchPlan, is_deterministic: bool) -> list[str]:
+    """Return the launcher's flags for the settings in which the parent's script differed from the defaults."""
+    flags: list[str] = []
+    if options.survive is not None:
+        flags.append(f"--survive={options.survive}")
+    if options.gpus_per_rank:
+        flags.append(f"--gpus-per-rank={options.gpus_per_rank}")
+    threads = plan.fingerprint.get("threads", 1)
+    if threads != 1:
+        flags.append(f"--training.threads={threads}")
+    if not is_deterministic:
+        flags.append("--training.deterministic=false")
+    accumulation = plan.fingerprint.get("accumulation")
+    default_accumulation = "float" if options.data_parallel else "exact"
+    if accumulation not in (None, default_accumulation):
+        flags.append(f"--training.accumulation={accumulation}")
+    return flags
+
+
 def _record_script(run_dir: Path, staged: Path, new: Path, plan: BranchPlan) -> str:
     """Store how the parent's script was started, for `outlast launch --run-dir`, and return the branch's command."""
     record = RunRecord(run_dir, range(0))
     process = record.committers(min(plan.step + 1, record.last_step))[0]
-    if not (recorded := process.program) or not (program := recorded.program) or recorded.earlier_runs:
+    recorded = process.program
+    program = recorded.program if recorded else None
+    if not recorded or not program or recorded.earlier_runs:
         return f"run the script with {new.absolute()} as its run directory"
-    words = ["outlast", "launch", *["-m"] * bool(program.module_root), program.target]
+    target = ["-m", program.target] if program.module_root else [program.target]
+    words = ["outlast", "launch", *target]
     words += _launch_options(new.absolute(), process.start.groups or 1, plan.ranks)
-    flags = [f"--survive={recorded.options.survive}"] * (recorded.options.survive is not None)
-    flags += [f"--gpus-per-rank={recorded.options.gpus_per_rank}"] * bool(recorded.options.gpus_per_rank)
-    threads = plan.fingerprint.get("threads", 1)
-    flags += [f"--training.threads={threads}"] * (threads != 1)
-    flags += ["--training.deterministic=false"] * (process.start.platform.get("deterministic") is False)
-    accumulation, default = plan.fingerprint.get("accumulation"), "float" if recorded.options.data_parallel else "exact"
-    flags += [f"--training.accumulation={accumulation}"] * (accumulation not in (None, default))
+    is_deterministic = process.start.platform.get("deterministic") is not False
+    flags = _script_flags(recorded.options, plan, is_deterministic)
     layout = {"groups": process.start.groups or 1, "ranks": plan.ranks, "flags": flags}
     write_atomic(staged / "script.json", json.dumps(program.to_dict() | layout))
     command = shlex.join([*words, *flags, *(["--", *program.args] if program.args else [])])

@@ -56,12 +56,12 @@ def download_command(args: Sequence[str]) -> int:
             path.rename(directory / path.name)
     logger.info(f"downloaded {what} to {directory}")
     if not is_finished:
-        report_exit(
-            "the run hasn't finished, or hasn't copied its last outputs"
-            + f"; its newest checkpoint is of step {newest}" * bool(steps)
-            + ", whose weights --weights fetches" * bool(steps and not wants_weights)
-            + "; if no host is running, repeat the launch"
-        )
+        message = "the run hasn't finished, or hasn't copied its last outputs"
+        if steps:
+            message += f"; its newest checkpoint is of step {newest}"
+            if not wants_weights:
+                message += ", whose weights --weights fetches"
+        report_exit(f"{message}; if no host is running, repeat the launch")
     if not wants_weights and (lost := index.missing(rollbacks, newest)):
         logger.warning(describe_lost(lost))
         return EXIT_FAILED

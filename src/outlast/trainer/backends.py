@@ -110,7 +110,11 @@ def load_backends(config: Metrics) -> list[type[Backend]]:
     Raises:
         ConfigError: A custom class can't be loaded.
     """
-    builtin = [TensorBoard] * config.enable_tensorboard + [WandB] * config.enable_wandb
+    builtin: list[type[Backend]] = []
+    if config.enable_tensorboard:
+        builtin.append(TensorBoard)
+    if config.enable_wandb:
+        builtin.append(WandB)
     return builtin + [load_class("metrics.backends", spec, Backend) for spec in config.backends]
 
 

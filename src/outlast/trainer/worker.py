@@ -49,41 +49,19 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
     trainer: Trainer | None = None
     settings = ExitStack()
     try:
-        rank_env = RankEnv.from_env()
-        if config.fault_tolerance.enable:  # must come first: it forks, which is unsafe once there are threads
-            start_heartbeat(config.fault_tolerance, rank_env)
-        may_have_threads()
-        torch.set_num_threads(config.training.threads or max(1, usable_cores() // max(1, rank_env.local_size)))
-        retain_freed_memory()
-        settings.push(set_numerics(config.training, config.training.tf32))
-        config = configure_network(config, rank_env)
-        nccl = rank_env.size > 1 or uses_nccl(config.fault_tolerance)
-        device = pick_device(config.training.device, rank_env.local_rank, nccl)
-        ranks = Ranks(rank_env, device, Timeouts.from_config(config.fault_tolerance).rank_collective)
+        config, ranks = _set_up_process(config, settings, may_have_threads)
         incarnation, run_dir = ranks.first([incarnation, config.job.run_dir])
         config = with_run_dir(config, run_dir)
-        identity: dict[str, Any] = {"group": group, "life": incarnation, "rank": ranks.rank}
-        events = (
-            EventLog(config.job.run_dir, f"g{group}.{incarnation}", **identity)
-            if ranks.rank == 0
-            else NullEventLog(**identity)
-        )
+        events = _open_event_log(config.job.run_dir, group, incarnation, ranks.rank)
         shield_loader_workers(ranks)  # the trainer's constructor may start data loader workers
         trainer = load_trainer(config.job.trainer)(config, events, ranks)
         install_graceful_stop(trainer._outlast_engine.stop)
         done = ranks.by_first(partial(checkpoint_files.confirmed_end, run_dir, config.checkpoint), nullcontext)
         done = ranks.first(done)
         if done and not _should_continue(trainer, done):
-            code, reason = EXIT_OK, f"{trainer.run_dir} is finished (step {done['step']}): nothing to do"
-            trainer.say(reason)
-            for suspect in rollback.stored_suspects(Path(run_dir)) if ranks.rank == 0 else ():
-                trainer.say(f"warning: {suspect.describe(run_dir)}")
+            code, reason = EXIT_OK, _report_finished(trainer, ranks, run_dir, done["step"])
         else:
-            trainer.train()
-            finished = trainer.step == config.training.steps or ranks.first(trainer.is_done())
-            code, reason = (EXIT_OK, "finished") if finished else (EXIT_STOPPED, "stopped as asked")
-            if UNDER_TORCHRUN in os.environ:  # no launcher prints a summary, and only the leader logs its progress
-                trainer.say(f"{reason}: step {trainer.step}/{config.training.steps}")
+            code, reason = _train(trainer, ranks, config)
         ranks.close()
     except (UserError, OSError, MemoryError) as e:
         code = e.exit_code if isinstance(e, UserError) else EXIT_FAILED
@@ -111,6 +89,53 @@ def run_rank(config: Config, incarnation: str, may_have_threads: Callable[[], No
         events.emit("exit", code=code, step=trainer.step if trainer else 0, reason=reason)
         events.close()
     return code
+
+
+def _set_up_process(config: Config, settings: ExitStack, may_have_threads: Callable[[], None]) -> tuple[Config, Ranks]:
+    """Set up this process as a rank. Return the config with this host's network settings, and the group's ranks.
+
+    Closing `settings` undoes the determinism settings.
+    """
+    rank_env = RankEnv.from_env()
+    if config.fault_tolerance.enable:  # must come first: it forks, which is unsafe once there are threads
+        start_heartbeat(config.fault_tolerance, rank_env)
+    may_have_threads()
+    torch.set_num_threads(config.training.threads or max(1, usable_cores() // max(1, rank_env.local_size)))
+    retain_freed_memory()
+    settings.push(set_numerics(config.training, config.training.tf32))
+    config = configure_network(config, rank_env)
+    nccl = rank_env.size > 1 or uses_nccl(config.fault_tolerance)
+    device = pick_device(config.training.device, rank_env.local_rank, nccl)
+    ranks = Ranks(rank_env, device, Timeouts.from_config(config.fault_tolerance).rank_collective)
+    return config, ranks
+
+
+def _open_event_log(run_dir: str, group: int, incarnation: str, rank: int) -> EventLog:
+    """Return the group's event log on rank 0, and a log that writes nothing on the other ranks."""
+    identity: dict[str, Any] = {"group": group, "life": incarnation, "rank": rank}
+    if rank == 0:
+        return EventLog(run_dir, f"g{group}.{incarnation}", **identity)
+    return NullEventLog(**identity)
+
+
+def _report_finished(trainer: Trainer, ranks: Ranks, run_dir: str, step: int) -> str:
+    """Log that the run has already finished, and warn of its suspect steps. Return the reason for the exit."""
+    reason = f"{trainer.run_dir} is finished (step {step}): nothing to do"
+    trainer.say(reason)
+    if ranks.rank == 0:
+        for suspect in rollback.stored_suspects(Path(run_dir)):
+            trainer.say(f"warning: {suspect.describe(run_dir)}")
+    return reason
+
+
+def _train(trainer: Trainer, ranks: Ranks, config: Config) -> tuple[int, str]:
+    """Train until the run finishes or is asked to stop. Return the exit code and its reason."""
+    trainer.train()
+    finished = trainer.step == config.training.steps or ranks.first(trainer.is_done())
+    code, reason = (EXIT_OK, "finished") if finished else (EXIT_STOPPED, "stopped as asked")
+    if UNDER_TORCHRUN in os.environ:  # no launcher prints a summary, and only the leader logs its progress
+        trainer.say(f"{reason}: step {trainer.step}/{config.training.steps}")
+    return code, reason
 
 
 def _should_continue(trainer: Trainer, done: dict[str, Any]) -> bool:

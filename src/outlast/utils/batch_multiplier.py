@@ -74,8 +74,9 @@ def batch_size_notices(microbatches: int, samples: int | None, workers: int, epo
         )
         lines.append(f"{multiplier_flag()}: each step has {microbatches} microbatches{size}")
     if microbatches < workers and not data_parallel():  # with that option, the user has chosen the batch
+        noun = "microbatches" if microbatches > 1 else "microbatch"
         lines.append(
-            f"{IDLE_GROUPS} {microbatches} microbatch{'es' * (microbatches > 1)} for {workers} processes, so "
+            f"{IDLE_GROUPS} {microbatches} {noun} for {workers} processes, so "
             f"{workers - microbatches} of them will be idle; to use all, start a new run with "
             f"--data-parallel {workers}, which multiplies the global batch size as DDP does"
         )

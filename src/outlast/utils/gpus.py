@@ -38,8 +38,9 @@ def gpu_shortage_error(num_gpus: int, device: str, nccl_ranks: int, gpus_per_ran
     if device == "cuda" and not num_gpus:
         return 'training.device = "cuda", but torch sees no GPU; use "cpu" or "auto"'
     if 0 < num_gpus < nccl_ranks * gpus_per_rank:
+        noun = "GPUs" if num_gpus > 1 else "GPU"
         return (
-            f"this run puts at least {nccl_ranks} ranks on a host with {num_gpus} GPU{'s' * (num_gpus > 1)}: "
+            f"this run puts at least {nccl_ranks} ranks on a host with {num_gpus} {noun}: "
             f"NCCL needs {'one GPU' if gpus_per_rank == 1 else f'{gpus_per_rank} separate GPUs'} per rank; "
             'start fewer ranks, or use single-rank groups with fault_tolerance.process_group = "gloo"'
         )

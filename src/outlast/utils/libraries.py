@@ -33,7 +33,9 @@ def require_library(name: str, feature: str, oldest: str = "") -> None:
         ConfigError: The library is missing, too old or too new.
     """
     oldest, unsupported = oldest or OLDEST_TESTED.get(name, ""), FIRST_UNSUPPORTED.get(name, "")
-    requirement = name + f">={oldest}" * bool(oldest) + f",<{unsupported}" * bool(unsupported)
+    requirement = f"{name}>={oldest}" if oldest else name
+    if unsupported:
+        requirement += f",<{unsupported}"
     remedy = f"pip install '{requirement}'" if oldest else f"pip install {name}"
     spec = importlib.util.find_spec(name)
     if spec is None or spec.origin is None:  # a plain directory of that name has no origin

@@ -125,7 +125,8 @@ def raise_open_file_limit(ranks: int = 0, groups: int = 0) -> int:
     import resource  # not at the top: commands that run on Windows import this module
 
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    needed = ranks * (4 + max(groups, 16 * (groups > 1))) + _OTHER_FILES
+    min_connections = 16 if groups > 1 else 0
+    needed = ranks * (4 + max(groups, min_connections)) + _OTHER_FILES
     if ranks and 0 <= hard < needed:
         raise ConfigError(
             f"the hard limit on open files is {hard}: expected at least {needed} for {ranks * max(groups, 1)} ranks; "
@@ -310,7 +311,8 @@ def hosts_sending_data(sockets: dict[int, str], within_s: float, per_peer: int =
             host = str(s.getpeername()[0])
             # `tcpi_last_data_recv` of `struct tcp_info` (linux/tcp.h), in ms
             (last,) = struct.unpack_from("<L", s.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 52)
-            surplus[host] = surplus.get(host, 0) + per_peer * (last < 1000 * within_s) - 1
+            credit = per_peer if last < 1000 * within_s else 0
+            surplus[host] = surplus.get(host, 0) + credit - 1
     return {host for host, count in surplus.items() if count >= 0 and not is_loopback(host)}
 
 

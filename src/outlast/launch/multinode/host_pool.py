@@ -171,7 +171,8 @@ class HostPool(ReplicaPool):
         reason = transitions.waiting_reason(roster, me, self._unreachable(PATIENCE_S))
         if reason != self._status:
             hint = f"; hosts find each other through {self._run_dir.path}, which must be on a file system they share"
-            self._loop.log(reason + hint * (len(roster.hosts) == 1 and not self.groups and not self._files.is_remote))
+            needs_hint = len(roster.hosts) == 1 and not self.groups and not self._files.is_remote
+            self._loop.log(reason + hint if needs_hint else reason)
         self._status = reason
         if not roster.groups and now_s > self._idle_since_s + FINISHED_WAIT_S:
             done, steps = checkpoint_files.done_marker(self._run_dir.path), self.options.config.training.steps
@@ -286,7 +287,8 @@ class HostPool(ReplicaPool):
         if cause.code in (EXIT_OK, EXIT_STOPPED):
             return "stopped because one of its hosts was asked to" if cause.code and group.is_draining else reason
         where = f" on {host.name}" if (host := self._file.read().host(cause.host)) else ""
-        return f"rank {cause.rank}{where}: {reason}{'; ' * bool(cause.detail)}{cause.detail}"
+        detail = f"; {cause.detail}" if cause.detail else ""
+        return f"rank {cause.rank}{where}: {reason}{detail}"
 
     def _report_death(self, ending: Ending, wait_s: float | None, reason: str = "") -> None:
         """Write a dissolved group's `died` event, if that falls to this host and it hasn't yet."""

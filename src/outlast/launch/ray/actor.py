@@ -89,7 +89,7 @@ class GroupActor:
             (self._run_dir / name).mkdir(parents=True)
         os.environ.update({**spec.default_env, **os.environ, **spec.env})
         if spec.directory:  # Ray's copy serves other groups and later jobs too
-            shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] * (folder == "."))
+            shutil.copytree(".", work, symlinks=True, ignore=lambda folder, _: ["runs"] if folder == "." else [])
             program = program and _relocate(program, spec.directory, work)
         work.mkdir(exist_ok=True)
         os.chdir(work)

@@ -118,8 +118,11 @@ def _report_child(evidence: Evidence) -> None:
     remedy = "call the training function directly, and set the number of ranks with --ranks-per-group"
     if program and not (_rank_pid or sys.modules["multiprocessing"].parent_process()):
         ranks = os.environ.get("WORLD_SIZE", "1")
-        words = [*["-m"] * bool(program.module_root), program.target, f"--ranks-per-group={ranks}"]
-        remedy = f"use `outlast launch {shlex.join([*words, *['--'] * bool(program.args), *program.args])}`"
+        words = ["-m", program.target] if program.module_root else [program.target]
+        words.append(f"--ranks-per-group={ranks}")
+        if program.args:
+            words += ["--", *program.args]
+        remedy = f"use `outlast launch {shlex.join(words)}`"
     _report(evidence, f"the program trains in a child process, but only the launched one is fault-tolerant: {remedy}")
 
 

@@ -3,8 +3,9 @@
 import contextlib
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from outlast.config.store_urls import absolute_location, check_store, is_folder
 from outlast.errors import EXIT_OK, ConfigError, DataError
@@ -35,15 +36,13 @@ class StatusLine:
         members, has_groups = status["members"], status["state"] in ("training", "waiting")
         lost_time = format_lost_time(status["lost_s"] or 0.0)
         self._condition = status["state"], status["damaged"], status["at_risk"]["steps"]
-        age_s, save, at_risk = status["step_age_s"], status["save"], status["at_risk"]
+        age_s = status["step_age_s"]
         parts = [
             f"reading: {self._run.fraction_read:.0%}" if self._run.fraction_read < 1 else status["state"],
             f"step {status['step']}/{status['steps'] or '?'}" if status["step"] or status["steps"] else "",
             f"({format_duration(age_s)} ago)" if age_s is not None else "",
-            f"checkpoint {save['step']}" if save and save["step"] else "no checkpoint" * bool(status["step"]),
-            f"at risk: {pluralize(at_risk['steps'], 'step')} ({format_duration(at_risk['seconds'])})"
-            * bool(at_risk["steps"] or at_risk["unreported_s"])
-            + f" and up to {format_duration(at_risk['unreported_s'])} unreported" * bool(at_risk["unreported_s"]),
+            _format_checkpoint(status["save"], status["step"]),
+            _format_at_risk(status["at_risk"]),
             f"loss {status['loss']:.4f}" if status["loss"] is not None else "",
             format_rate(status["rate"] or 0.0, status["rate_unit"]),
             format_groups(len(members), status["max_groups"]) if has_groups else "",
@@ -59,6 +58,23 @@ class StatusLine:
     def mark(self) -> str:
         """Return a value that changes with new events and with the state, so that the status is printed again."""
         return f"{self._run.version} {self._condition}"
+
+
+def _format_checkpoint(save: Mapping[str, Any] | None, step: int) -> str:
+    """Name the newest checkpoint, or say that there is none although the run has made a step."""
+    if save and save["step"]:
+        return f"checkpoint {save['step']}"
+    return "no checkpoint" if step else ""
+
+
+def _format_at_risk(at_risk: Mapping[str, Any]) -> str:
+    """Describe the work that no checkpoint has yet, or return "" if there is none."""
+    if not (at_risk["steps"] or at_risk["unreported_s"]):
+        return ""
+    text = f"at risk: {pluralize(at_risk['steps'], 'step')} ({format_duration(at_risk['seconds'])})"
+    if at_risk["unreported_s"]:
+        text += f" and up to {format_duration(at_risk['unreported_s'])} unreported"
+    return text
 
 
 def _locate(run: str) -> tuple[Path, str]:

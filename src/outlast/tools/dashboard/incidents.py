@@ -74,7 +74,8 @@ class EventSummary:
             run = replace(read_run(parse_events(lines)), is_silent=is_silent, is_uploaded=is_uploaded)
             self._found, self._is_stale = {is_silent: find_disruptions(run)}, False
             took_s = time.thread_time() - began_s
-            self._reuse_until_s = time.monotonic() + 10 * took_s * (took_s > 0.5)  # after thousands of restarts
+            reuse_s = 10 * took_s if took_s > 0.5 else 0.0  # after thousands of restarts
+            self._reuse_until_s = time.monotonic() + reuse_s
         return self._found[is_silent]
 
 

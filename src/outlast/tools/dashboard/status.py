@@ -36,41 +36,40 @@ def display_end_time(run: RunState, now: float) -> float:
 
 def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[str, Any]:
     """Return a run's status at a Unix time, as JSON-compatible data. `run_dir` appears in suggested commands."""
-    steps = run.steps.between(max(1, run.steps.last - 10_000), run.steps.last)
-    times = run.steps.times(steps)
-    if len(steps):  # after a resume from an older checkpoint, the later steps are lost until they are redone
-        count = np.flatnonzero(run.steps.column("t", steps) == times[-1])[-1] + 1
-        steps, times = steps[:count], times[:count]
+    steps, times = _recent_steps(run)
     step, step_at = (int(steps[-1]), float(times[-1])) if len(steps) else (0, 0.0)
-    step_s, real_now, all_lost = _step_s(times, steps), now, run.update_disruptions(now)
-    if run.store:  # its events arrive late, so judge the run as of the last one
-        now = min(now, max(run.last_event_at, now - SILENCE_S))
-    state, reason = _state(run, now, step, step_at, step_s, all_lost)
-    if run.store and state in (*RUNNING_STATES, "silent") and real_now > run.downloaded_at + SILENCE_S:
+    step_s = _step_s(times, steps)
+
+    all_lost = run.update_disruptions(now)
+    # A store's events arrive late, so judge such a run as of the last one.
+    judged_at = min(now, max(run.last_event_at, now - SILENCE_S)) if run.store else now
+    state, reason = _state(run, judged_at, step, step_at, step_s, all_lost)
+    if run.store and state in (*RUNNING_STATES, "silent") and now > run.downloaded_at + SILENCE_S:
         state, reason = "unknown", f"waiting for an answer from {run.store}"
+    running = state in RUNNING_STATES
+
     save = _checkpoint_status(run)
     unsaved = 0 if state == "finished" else max(0, step - (save["step"] if save else 0))
-    running = state in RUNNING_STATES
-    unreported_s = HEARTBEAT_S if state == "silent" else max(0.0, real_now - run.last_event_at)
-    is_late = bool(run.store and step) and (running or state in ("silent", "unknown"))
-    tokens_s, steps_s = _rates(run, steps, times, step_s, now if running else step_at)
+    unreported_s = _unreported_s(run, state, step, now)
+
+    tokens_s, steps_s = _rates(run, steps, times, step_s, judged_at if running else step_at)
     rate, rate_unit = run.shape.measure(tokens_s, steps_s)
     left_s = (run.total_steps - step) / steps_s if running and run.total_steps and steps_s > 0 else math.nan
-    groups = group_states(run.timeline, now) if running else {}
+
+    groups = group_states(run.timeline, judged_at) if running else {}
     members = _current_members(run, groups)
     is_fault_tolerant = "quorum" in run.newest
     max_groups = run.shape.max_groups if is_fault_tolerant else 0
     commits = run.steps.commits_around_changes(run.interruptions.retried_steps)
-    losses = run.steps.column("loss", steps)
-    finite_losses = losses[np.isfinite(losses)]
+    loss = _last_finite_loss(run, steps)
     rounds = [commit for commit in run.rounds if commit["t"] > run.last_event_at - 10 * WINDOW_S]
     return {
         "state": state,
         "why": reason,
         "step": step,
-        "step_age_s": max(0.0, real_now - step_at) if step else None,
+        "step_age_s": max(0.0, now - step_at) if step else None,
         "steps": run.total_steps,
-        "loss": _number(finite_losses[-1]) if len(finite_losses) else None,
+        "loss": loss,
         **run.labels._asdict(),
         "tokens_s": _number(tokens_s),
         "rate": _number(rate),
@@ -83,14 +82,46 @@ def run_status(run: RunState, now: float, run_dir: str | Path = "RUN") -> dict[s
         "hosts": run.timeline.hosts(),
         "lost_s": run.interruptions.lost_time_s(commits, max_groups) if is_fault_tolerant else None,
         "save": save,
-        "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s * is_late},
+        "at_risk": {"steps": unsaved, "seconds": unsaved * step_s, "unreported_s": unreported_s},
         "rounds": round_status(rounds) if rounds else None,
-        "damaged": run.download_error
-        or run.first_damage + (f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""),
+        "damaged": _describe_damage(run),
         "suspect": [suspect.describe("RUN" if run.store else run_dir) for suspect in run.suspect_steps.suspects()],
         "heard": run.last_event_at,
-        "now": real_now,
+        "now": now,
     }
+
+
+def _recent_steps(run: RunState) -> tuple[Column, Column]:
+    """Return the recent steps and their times, up to the step that was committed last."""
+    steps = run.steps.between(max(1, run.steps.last - 10_000), run.steps.last)
+    times = run.steps.times(steps)
+    if not len(steps):
+        return steps, times
+    # After a resume from an older checkpoint, the later steps are lost until they are redone.
+    count = np.flatnonzero(run.steps.column("t", steps) == times[-1])[-1] + 1
+    return steps[:count], times[:count]
+
+
+def _unreported_s(run: RunState, state: str, step: int, now: float) -> float:
+    """Return for how long a run that is watched through its store may have trained since its last known event."""
+    if not (run.store and step) or state not in (*RUNNING_STATES, "silent", "unknown"):
+        return 0.0
+    return HEARTBEAT_S if state == "silent" else max(0.0, now - run.last_event_at)
+
+
+def _last_finite_loss(run: RunState, steps: Column) -> float | None:
+    """Return the last finite loss among those of `steps`, or None."""
+    losses = run.steps.column("loss", steps)
+    finite_losses = losses[np.isfinite(losses)]
+    return _number(finite_losses[-1]) if len(finite_losses) else None
+
+
+def _describe_damage(run: RunState) -> str:
+    """Return why some of the run's events couldn't be downloaded or read, or ""."""
+    if run.download_error:
+        return run.download_error
+    others = f" (and {run.num_damaged - 1:,} more)" if run.num_damaged > 1 else ""
+    return run.first_damage + others
 
 
 def _number(value: float) -> float | None:

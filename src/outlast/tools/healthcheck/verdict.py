@@ -27,7 +27,8 @@ def format_components(parts: Collection[Component]) -> str:
     numbers = sorted(number for part in parts for number in part.indices)
     if category == MULTI_CORE:
         return f"cores {to_ranges(numbers)} together"
-    return f"{category}{'s' * (len(numbers) > 1)} {to_ranges(numbers)}"
+    noun = f"{category}s" if len(numbers) > 1 else category
+    return f"{noun} {to_ranges(numbers)}"
 
 
 def judge(outcomes: Mapping[Component, CheckResult | WorkerFailure]) -> Verdict:

@@ -52,52 +52,92 @@ or a run fails; 2 if they can't be compared."""
 
 def rehearse_command(args: Sequence[str]) -> int:
     """Run `outlast rehearse`, and return the exit code."""
-    args = torchrun_flags.translate(args)
-    if "--original" in args[: args.index("--") if "--" in args else -1]:  # or its value is taken for the program
-        at = args.index("--original")
-        args[at : at + 2] = ["=".join(args[at : at + 2])]
+    args = _attach_original(torchrun_flags.translate(args))
     program, options, program_args = split_program(args)
     given, options = _parse(options)
     if given.original is not None and not (program and Program(given.original).find_script()):
         raise ConfigError("--original needs the port too, as in `outlast rehearse train.py --original train_old.py`")
-    words = ["-m"] * bool(program.module_root) + [program.target] if program else []
     file, rest = take_config_file(with_long_names(options))
     if not (program or file) and (given.bucket or last_value(options, "run_dir")):
         raise ConfigError("a rehearsal doesn't read the settings of an existing run: name the script, or pass --config")
     if flags := [f"--{name}" for name in _MULTI_HOST if getattr(given, name.replace("-", "_")) is not None]:
         _log(f"ignoring {', '.join(flags)}: all groups run on this host, so the times include no network")
-    # Both runs need one seed, and nothing may reach the user's run, store, alerts or trackers.
-    options = (
-        ["--default-seed=1729", *options, *_OVERRIDES] if program else [*options, *_OVERRIDES, *_TRAINER_OVERRIDES]
-    )
-    is_built_in = not program and asked_trainer(file, rest) == DEFAULT_TRAINER  # it only downloads into caches
+    is_built_in = not program and asked_trainer(file, rest) == DEFAULT_TRAINER
     handle_stop_signals(interrupt)
     with tempfile.TemporaryDirectory(prefix="outlast-rehearse-", ignore_cleanup_errors=True) as temporary:
-        scratch = Path(temporary, "launch").resolve()
-        writable = ["/"] if is_built_in else [str(scratch.parent), *given.allow_write]
-        batches = 0 if given.whole_epochs else None
-        request = RehearsalRequest(str(scratch), writable, is_built_in or given.allow_network, given.steps, batches)
-        options += [f"--run-dir={request.run_dir}", f"--job.run_dir={request.run_dir}"]
-        arguments = ["--", *program_args] if program_args else []
-        plain, report = list[dict[str, Any]](), dict[str, Any]()
-        try:
-            report, samples = _rehearse(request, [*words, *options, *arguments], plain, given.verbose)
-            if given.original:
-                request = replace(request, last_step=MIN_STEPS, epoch_batches=0, recorded_samples=2 * samples)
-                scripts = _Scripts(given.original, words, options, arguments, given.verbose)
-                report["original"] = asdict(verdict := _compare(request, scripts))
-                if _EXIT_CODES[report["verdict"]] == EXIT_OK and verdict.verdict != "identical":
-                    report |= report["original"] | {"reason": f"{_ORIGINAL[verdict.verdict]} {given.original}"}
-        except KeyboardInterrupt:
-            interrupted = Verdict("inconclusive", 0, reason="The rehearsal was interrupted")
-            if report:
-                _print(report | {"original": asdict(interrupted)}, given.json)
-            elif select(plain, STATE):
-                _print(to_json(interrupted, plain, [], read_events(request.scratch)), given.json)
-            raise
+        request = _make_request(given, Path(temporary, "launch").resolve(), is_built_in)
+        scripts = _Scripts(
+            original=given.original or "",
+            port=_program_words(program),
+            options=_isolate(options, request, is_script=program is not None),
+            arguments=["--", *program_args] if program_args else [],
+            verbose=given.verbose,
+        )
+        report = _make_report(request, scripts, given.json)
         ignore_stop_signals()
     _print(report, given.json)
     return _EXIT_CODES[report["verdict"]]
+
+
+def _attach_original(args: list[str]) -> list[str]:
+    """Rewrite `--original OLD.py` as `--original=OLD.py`, so that the value isn't taken for the program."""
+    end = args.index("--") if "--" in args else -1
+    if "--original" not in args[:end]:
+        return args
+    at = args.index("--original")
+    return [*args[:at], "=".join(args[at : at + 2]), *args[at + 2 :]]
+
+
+def _program_words(program: Program | None) -> list[str]:
+    """Return the arguments of `outlast launch` that name a script or a module. A trainer class needs none."""
+    if not program:
+        return []
+    return ["-m", program.target] if program.module_root else [program.target]
+
+
+def _make_request(given: argparse.Namespace, scratch: Path, is_built_in: bool) -> RehearsalRequest:
+    """Return the request for the first run. The built-in trainer isn't confined: it only downloads into caches."""
+    return RehearsalRequest(
+        scratch=str(scratch),
+        writable=["/"] if is_built_in else [str(scratch.parent), *given.allow_write],
+        allows_network=is_built_in or given.allow_network,
+        last_step=given.steps,
+        epoch_batches=0 if given.whole_epochs else None,
+    )
+
+
+def _isolate(options: list[str], request: RehearsalRequest, is_script: bool) -> list[str]:
+    """Return launch options that give all runs one seed, and spare the user's run, store, alerts and trackers."""
+    run_dir = [f"--run-dir={request.run_dir}", f"--job.run_dir={request.run_dir}"]
+    if is_script:
+        return ["--default-seed=1729", *options, *_OVERRIDES, *run_dir]
+    return [*options, *_OVERRIDES, *_TRAINER_OVERRIDES, *run_dir]
+
+
+def _make_report(request: RehearsalRequest, scripts: "_Scripts", as_json: bool) -> dict[str, Any]:
+    """Rehearse, compare with the original script if there is one, and return the report.
+
+    On `KeyboardInterrupt`, print what is known so far, and raise it again.
+    """
+    plain: list[dict[str, Any]] = []
+    report: dict[str, Any] = {}
+    args = [*scripts.port, *scripts.options, *scripts.arguments]
+    try:
+        report, samples = _rehearse(request, args, plain, scripts.verbose)
+        if scripts.original:
+            recording = replace(request, last_step=MIN_STEPS, epoch_batches=0, recorded_samples=2 * samples)
+            verdict = _compare(recording, scripts)
+            report["original"] = asdict(verdict)
+            if _EXIT_CODES[report["verdict"]] == EXIT_OK and verdict.verdict != "identical":
+                report |= report["original"] | {"reason": f"{_ORIGINAL[verdict.verdict]} {scripts.original}"}
+    except KeyboardInterrupt:
+        interrupted = Verdict("inconclusive", 0, reason="The rehearsal was interrupted")
+        if report:
+            _print(report | {"original": asdict(interrupted)}, as_json)
+        elif select(plain, STATE):
+            _print(to_json(interrupted, plain, [], read_events(request.scratch)), as_json)
+        raise
+    return report
 
 
 def _print(report: dict[str, Any], as_json: bool) -> None:
@@ -130,7 +170,8 @@ def _rehearse(
     if not select(plain, "start"):
         failure = failure.replace("outlast launch", "outlast rehearse")
         hints = "--verbose shows its output; --allow-network and --allow-write DIR let it download and cache"
-        raise UserError(f"can't rehearse: {failure}" + f" ({hints})" * bool(select(plain, "died")))
+        suffix = f" ({hints})" if select(plain, "died") else ""
+        raise UserError(f"can't rehearse: {failure}{suffix}")
     last = max(select(plain, STATE), key=lambda event: event["step"], default={})
     steps, observed = last.get("step", 0), read_events(request.scratch)
     if last.get("epoch_batches") and (failure or steps < MIN_STEPS):
@@ -150,7 +191,7 @@ def _rehearse(
 
 @dataclass(frozen=True)
 class _Scripts:
-    """The original script, the words that name the port, and what both are launched with."""
+    """The original script or "", the words that name the port, and what both are launched with."""
 
     original: str
     port: list[str]

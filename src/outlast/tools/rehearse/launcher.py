@@ -44,7 +44,9 @@ def launch(request: RehearsalRequest, args: Sequence[str], events: list[dict[str
     """
     tail, log = EventTail(request.run_dir, past=False), Path(request.scratch, "launch.log")
 
-    (tree := MirrorTree(request.mirror_dir)).detach(view := tree.view_of(Path.cwd()))
+    tree = MirrorTree(request.mirror_dir)
+    view = tree.view_of(Path.cwd())
+    tree.detach(view)
     env = os.environ | tree.cache_environment(str(Path.cwd()), request.writable)
     env |= _NO_TRACKERS | {REQUEST: json.dumps(asdict(request))}
     with log.open("wb") as file, ExitStack() as stack:

@@ -35,7 +35,8 @@ def compare_steps(original: Sequence[Record], port: Sequence[Record], failure: s
             return Verdict("different", step, (name,), text)
         for name, text in _differing_tensors(old, new, earlier):
             untied = [cause for cause, value in old["ties"].items() if value != new["ties"][cause]]
-            text += f". But the scripts also differ in {' and in '.join(untied)}, which may explain it" * bool(untied)
+            if untied:
+                text += f". But the scripts also differ in {' and in '.join(untied)}, which may explain it"
             return Verdict("inconclusive" if untied else "different", step, (name,), text)
     if not port or len(original) != len(port):
         counts = f"The port made {len(port)} steps of a torch.optim optimizer, and the original {len(original)}"
@@ -69,7 +70,9 @@ def _differing_tensors(old: Record, new: Record, earlier: dict[tuple[str, int], 
     yield from _unequal(old["norms"], new["norms"], TOLERANCE)
     floor = 0.01 * max(map(norm, theirs), default=0)
     for i, (name, found, expected) in enumerate(zip(old["names"], ours, theirs, strict=True)):
-        if not (error := norm(found - expected)) <= TOLERANCE * (size := max(norm(expected), floor)):
+        error = norm(found - expected)
+        size = max(norm(expected), floor)
+        if not error <= TOLERANCE * size:  # also if it is NaN
             ratio = f"{norm(found) / norm(expected):.3g} times" if expected.any() else "not zero like"
             yield (
                 f"{name}.grad",

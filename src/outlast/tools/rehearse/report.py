@@ -42,11 +42,13 @@ def to_json(verdict: Verdict, plain: Events, disturbed: Events, observed: Events
         warnings.append(f"the update of step {skipped['step']} was skipped: {skipped['skipped']}")
     variables = summarize(name for event in states for name in event["variables"])
     others = summarize(differing_variables(plain, disturbed)) if verdict.verdict == "identical" else ""
+    if others:
+        warnings.append(f"{others} differed between the runs, but the weights didn't")
     costs = _measure_costs(plain) if len({event["step"] for event in states}) > 2 else None
     return asdict(verdict) | {
         "faults": _measure_faults(disturbed, costs["step_s"] if costs else 0.0),
         "saved": [*(states[0]["saved"] if states else ()), *filter(None, variables.split(", "))],
-        "warnings": [*warnings, *[f"{others} differed between the runs, but the weights didn't"] * bool(others)],
+        "warnings": warnings,
         "notices": notices,
         "coverage": {
             "steps": max((event["step"] for event in rounds or states), default=0),
@@ -121,9 +123,10 @@ def _measure_faults(events: Events, step_s: float) -> dict[str, Any]:
 
 def format_report(report: Mapping[str, Any]) -> str:
     """Return the result of `to_json` as one screen of text."""
-    names = ", ".join(report["differing"][:4]) + f" and {len(report['differing']) - 4} more" * (
-        len(report["differing"]) > 4
-    )
+    differing = report["differing"]
+    names = ", ".join(differing[:4])
+    if len(differing) > 4:
+        names += f" and {len(differing) - 4} more"
     lines = [_HEADLINES[report["verdict"]].format(names=names, **report), *textwrap.wrap(report["reason"], _WIDTH), ""]
     for label, text in _rows(report):
         lines += textwrap.wrap(text, _WIDTH, initial_indent=label.ljust(_INDENT), subsequent_indent=" " * _INDENT)
@@ -177,12 +180,12 @@ def _rows(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         return
     microbatches = pluralize(costs["microbatches"], "microbatch", "es")
     work = f"{costs['working_groups']} of {costs['groups']} have work, with {microbatches} per step"
-    is_idle = costs["working_groups"] < costs["groups"]
-    remedy = ". The others are spares" if costs["shares"] else ". Use more microbatches, or a script's --data-parallel"
-    yield (
-        "groups",
-        f"{work}; up to {costs['throughput_without_one']:.0%} of the throughput if one is missing{remedy * is_idle}",
-    )
+    text = f"{work}; up to {costs['throughput_without_one']:.0%} of the throughput if one is missing"
+    if costs["working_groups"] < costs["groups"]:
+        text += (
+            ". The others are spares" if costs["shares"] else ". Use more microbatches, or a script's --data-parallel"
+        )
+    yield "groups", text
 
 
 def _time(seconds: float) -> str:

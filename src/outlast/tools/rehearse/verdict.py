@@ -128,9 +128,9 @@ def judge(plain: Events, disturbed: Events, failure: str) -> Verdict:
     """
     first, second, faults = audit(plain), audit(disturbed), find_faults(disturbed)
     steps = max((event["step"] for event in select(disturbed or plain, STATE)), default=0)
-    cause = (
-        first.nondeterminism or second.nondeterminism or _FLOAT * (first.accumulation == "float" and not first.shares)
-    )
+    cause = first.nondeterminism or second.nondeterminism
+    if not cause and first.accumulation == "float" and not first.shares:
+        cause = _FLOAT
     caveat = cause and f"The run isn't reproducible in general: {cause}"
     if not first.rounds and (found := min(_differences(plain, disturbed), key=lambda d: d[0], default=None)):
         step, names = found

@@ -150,7 +150,8 @@ class SegmentChecker:
 
 
 def _describe_files(files: list[str]) -> str:
-    return ", ".join(Path(file).name for file in files[:_SHOWN_FILES]) + ", …" * (len(files) > _SHOWN_FILES)
+    names = ", ".join(Path(file).name for file in files[:_SHOWN_FILES])
+    return f"{names}, …" if len(files) > _SHOWN_FILES else names
 
 
 def _changed_variables(processes: list[Process]) -> list[str]:

@@ -114,7 +114,8 @@ class Mirror:
                 continue
             setattr(module, name, wrapper := self._diverting(original, parameters))
             for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):
-                functions.update([wrapper] * (original in functions))
+                if original in functions:
+                    functions.add(wrapper)
 
     def _diverting(self, function: Callable[..., Any], parameters: dict[str, str]) -> Any:
         """Wrap a function so that it writes to the view of a file, and finds what was written there."""
@@ -122,7 +123,12 @@ class Mirror:
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             given = dict(zip(parameters, args, strict=False)) | kwargs
-            mode = given.get("mode") if "mode" in parameters else "a" * bool(given.get("flags", 0) & _WRITE_FLAGS)
+            if "mode" in parameters:
+                mode = given.get("mode")
+            elif given.get("flags", 0) & _WRITE_FLAGS:
+                mode = "a"
+            else:
+                mode = ""
             if all(value is None for key, value in kwargs.items() if key.endswith("dir_fd")):
                 given |= {k: self._target(v, mode or parameters[k]) for k, v in given.items() if parameters.get(k)}
             first = [given.pop(key) for key in [*parameters][: len(args)]]

@@ -94,7 +94,7 @@ class MirrorTree:
             skipped: The run directory.
         """
         found = islice(_walk(directory, {skipped.resolve(), self.root.parent}), MAX_SEARCHED_FILES)
-        recent = [(s.st_size * stat.S_ISREG(s.st_mode), path) for path, s in found if s.st_mtime >= since]
+        recent = [(s.st_size if stat.S_ISREG(s.st_mode) else 0, path) for path, s in found if s.st_mtime >= since]
         budget = MAX_COPIED_BYTES
         for size, path in sorted(recent):
             if (budget := budget - size) < 0:

@@ -155,7 +155,9 @@ class RunRecord:
         """
         current, is_replicated, shares = None, False, None
         for step in range(begin + 1, end + 1):
-            if not (commit := self.commit(step)) or not (processes := self.committers(step)):
+            commit = self.commit(step)
+            processes = self.committers(step) if commit else []
+            if not commit or not processes:
                 continue
             if current and (self._is_boundary(step - 1, current, processes) or self._run.shares_of(commit) != shares):
                 yield Segment(begin, step - 1, current, is_replicated, shares)

@@ -55,7 +55,9 @@ def describe_inconclusive(outcome: Outcome) -> str:
     if outcome.matched_steps:  # then the cause matters only now, if at all
         earlier, wrong = f", after {pluralize(outcome.matched_steps, 'matching step')}", {*difference.microbatches}
         names = [_describe_group(x) for x in outcome.computed_by if not wrong or wrong & {*x.microbatches}]
-        groups = f", computed by {', '.join(names[:_MAX_NAMED_GROUPS])}{', …' * (len(names) > _MAX_NAMED_GROUPS)}"
+        groups = f", computed by {', '.join(names[:_MAX_NAMED_GROUPS])}"
+        if len(names) > _MAX_NAMED_GROUPS:
+            groups += ", …"
     return single_line(
         f"can't confirm step {difference.step}{earlier}: {'; '.join(outcome.causes)}. So the difference need not be "
         f"corruption ({_describe_values(difference)}{groups}); replay with the run's code, data and platform"
@@ -83,7 +85,8 @@ def verdict_lines(run_dir: Path, outcome: Outcome) -> Iterator[str]:
 def _match_lines(outcome: Outcome) -> Iterator[str]:
     losses = "losses" if outcome.has_exact_losses else "losses as an earlier release rounded them"
     compared = [losses, "gradient hashes" if outcome.has_gradient_hashes else "gradient norms"]
-    compared += [pluralize(outcome.matched_digests, "state digest")] * bool(outcome.matched_digests)
+    if outcome.matched_digests:
+        compared.append(pluralize(outcome.matched_digests, "state digest"))
     steps = _describe_steps(outcome.checkpoint + 1, outcome.last_step)
     yield f"verified: the replay of {steps} is bitwise identical to the record ({', '.join(compared)})"
     if outcome.unrecorded_steps:
@@ -102,11 +105,12 @@ def _describe_steps(first: int, last: int) -> str:
 
 
 def _describe_microbatches(indices: Sequence[int]) -> str:
-    return f"microbatch{'es' * (len(indices) > 1)} {to_ranges(indices)}"
+    noun = "microbatches" if len(indices) > 1 else "microbatch"
+    return f"{noun} {to_ranges(indices)}"
 
 
 def _describe_group(group: Contributor) -> str:
-    mark = " (quarantined)" * group.is_quarantined
+    mark = " (quarantined)" if group.is_quarantined else ""
     return f"{group.group}:{group.incarnation} on {group.host or 'an unrecorded host'}{mark}"
 
 
@@ -169,14 +173,16 @@ def _sample_lines(microbatches: Sequence[Mapping[str, Any]], count: int | None) 
     shown = samples[:count]
     if shown:
         order = "by their loss" if has_losses else "by the loss of their microbatch"
-        more = "; --samples N shows more" * (len(shown) < len(samples))
+        more = "; --samples N shows more" if len(shown) < len(samples) else ""
         yield from ("", f"{len(shown)} of {pluralize(len(samples), 'sample')}, {order}{more}")
     for microbatch, row, sample in shown:
         number = f" (sample {sample['index']})" if "index" in sample else f" (number {microbatch['number']})"
         loss = f", loss {_number(sample['loss'])}" if "loss" in sample else ""
         yield f"microbatch {microbatch['index']}, row {row}{number}{loss}:"
         ids = sample.get("token_ids", ())
-        described = f"token ids {' '.join(map(str, ids[:_MAX_SHOWN_IDS]))}{' …' * (len(ids) > _MAX_SHOWN_IDS)}"
+        described = f"token ids {' '.join(map(str, ids[:_MAX_SHOWN_IDS]))}"
+        if len(ids) > _MAX_SHOWN_IDS:
+            described += " …"
         text = sample.get("text", sample.get("summary", described))
         # Colors are spelled out too, since they are part of the data.
         yield from (f"  | {line}" for line in escape_controls(text.replace("\x1b", r"\x1b")).split("\n"))

@@ -73,7 +73,7 @@ def make_request(run_dir: Path, segment: Segment, options: ReplayOptions, scratc
         run_dir=str(run_dir.absolute()),
         end=segment.end,
         trajectory=trajectory,
-        groups=(process.start.groups or 2) * segment.is_replicated,
+        groups=(process.start.groups or 2) if segment.is_replicated else 0,
         ranks=options.ranks or process.start.ranks,
         threads=threads if type(threads) is int and not has_own_threads else 0,
         deterministic=process.start.platform.get("deterministic") is not False,

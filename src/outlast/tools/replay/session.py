@@ -161,9 +161,13 @@ class Replay:
                         return False
         except ReplayFailedError as e:
             is_offline = not request.allows_network and not request.connection_file.exists()  # else it is named
-            hints = checker.explain_failure() or ["--verbose shows its output"] * (not options.shows_output)
-            hints += ["if a write was denied, --allow-write DIR permits it"] * ("/" not in request.writable)
-            hints += ["if it needs a connection, pass --allow-network"] * is_offline
+            hints = checker.explain_failure()
+            if not hints and not options.shows_output:
+                hints.append("--verbose shows its output")
+            if "/" not in request.writable:
+                hints.append("if a write was denied, --allow-write DIR permits it")
+            if is_offline:
+                hints.append("if it needs a connection, pass --allow-network")
             hint = "; ".join(hints)
             problem = str(e).replace(str(request.mirror_dir), "")
             raise UserError(f"can't replay {self.run_dir}: {problem}{f' ({hint})' if hint else ''}") from None

@@ -47,7 +47,8 @@ def supervise(request_file: str, parent: int) -> str:
                 stack.callback(_kill, process)
         while not stops and ranks[0].returncode is None:
             time.sleep(POLL_S)
-            if failed := [(code, log) for each, log in zip(ranks, logs, strict=True) if (code := each.poll())]:
+            codes = [process.poll() for process in ranks]
+            if failed := [(code, log) for code, log in zip(codes, logs, strict=True) if code]:
                 return _describe_exit(*min(failed, key=lambda pair: pair[1].stat().st_mtime))
     return "the program ended before it reached the step"
 

@@ -59,16 +59,14 @@ def _summarize(c: Config, ranks: int) -> list[str]:
     Raises:
         UserError: The model settings are invalid.
     """
-    t, s = c.training, c.lr_scheduler
+    t = c.training
     tokens = t.global_batch_size * t.seq_len
     microbatch_size = f"{pluralize(t.local_batch_size * ranks, 'sequence')} each"
     microbatch_size += f", {ranks} ranks per group" if ranks > 1 else ""
     lines = [
         f"{pluralize(t.steps, 'step')} of {tokens:,} tokens, {t.steps * tokens:,} in total",
         f"{pluralize(c.units(ranks), 'microbatch', 'es')} per step, {microbatch_size}",
-        f"learning rate {c.optimizer.lr:g} after {pluralize(s.warmup_steps, 'warm-up step')}, then {s.decay_type}"
-        + " (warning: the run ends during warm-up; lower lr_scheduler.warmup_steps)" * (s.warmup_steps >= t.steps)
-        + (f" ({reason})" if (reason := default_lr.default_lr_note(c)) else ""),
+        _describe_learning_rate(c),
     ]
     if c.job.trainer != DEFAULT_TRAINER:  # a custom trainer defines the model and data
         return lines
@@ -93,3 +91,14 @@ def _summarize(c: Config, ranks: int) -> list[str]:
         total = sum(p.numel() for p in module.parameters())
         return [*lines, f"{count:,} trainable parameters, {count / total:.2%} of the total"]
     return [*lines, f"{count:,} parameters, {t.steps * tokens / count:.3g} tokens per parameter"]
+
+
+def _describe_learning_rate(c: Config) -> str:
+    """Return the summary line on the learning rate and its schedule."""
+    s = c.lr_scheduler
+    line = f"learning rate {c.optimizer.lr:g} after {pluralize(s.warmup_steps, 'warm-up step')}, then {s.decay_type}"
+    if s.warmup_steps >= c.training.steps:
+        line += " (warning: the run ends during warm-up; lower lr_scheduler.warmup_steps)"
+    if reason := default_lr.default_lr_note(c):
+        line += f" ({reason})"
+    return line

@@ -260,7 +260,7 @@ def export_command(args: Sequence[str]) -> int:
     result = export(options.run, options.to, options.step, options.dtype, adapter=options.adapter)
     rounded = ", with both models' weights rounded" if options.dtype != "float32" else ""
     difference = f"logits differ by at most {result.difference:.1e} (largest logit: {result.largest:.2g}){rounded}"
-    files = f"{result.files} file{'s' * (result.files > 1)}"
+    files = f"{result.files} files" if result.files > 1 else f"{result.files} file"
     print(
         f"step {result.step}: {result.parameters:,} parameters in {files} ({options.dtype})\n"
         f"verified with {result.reader}: {difference}; token ids match those used in training\n"

@@ -73,7 +73,8 @@ class Manifest:
         """Hash the manifest fields that determine the token ids. In an intact manifest, the result equals `hash`."""
         parts = [self.format_version, self.tokenizer_sha256, self.vocab_size, self.end_of_text]
         parts += [self.dtype, self.num_tokens, self.block_bytes, self.blocks]
-        parts += [self.start_of_text] * bool(self.start_of_text)
+        if self.start_of_text:
+            parts += [self.start_of_text]
         return xxhash.xxh3_128_hexdigest(json.dumps(parts).encode())
 
 

@@ -47,7 +47,7 @@ def write_tokens(directory: Path, reader: Sources, vocabulary: Vocabulary, encod
     dtype = token_store.MARKED_DTYPE if has_examples else token_store.dtype_for(vocabulary.vocab_size)
     at_doc_start = True
     with token_store.TokenWriter(directory, dtype) as writer, _progress(reader) as show_progress:
-        for batch in itertools.chain([first] * bool(first), batches):
+        for batch in itertools.chain([first] if first else [], batches):
             texts = [piece for piece in batch if not isinstance(piece, Example)]
             ids = iter(encode_documents(vocabulary, texts, at_doc_start))
             at_doc_start = batch[-1] is None

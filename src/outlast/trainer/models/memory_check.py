@@ -81,7 +81,8 @@ def check_training_fits(model: nn.Module, config: Config, ranks: int, device: to
         num_bytes += (accumulator + moments) * sum(p.numel() for p in params if p.requires_grad)
     num_bytes //= ranks
     subject = f"training a model of {sum(p.numel() for p in params):,} parameters"
-    subject += f" on each of {ranks} ranks" * (ranks > 1)
+    if ranks > 1:
+        subject += f" on each of {ranks} ranks"
     check_fits(num_bytes, subject, "choose a smaller model, or shard it over more ranks (--ranks-per-group)", device)
     if is_standard and isinstance(model, Llama):
         # Backward needs each block's input, in 16 bits or more, even with activation checkpointing.

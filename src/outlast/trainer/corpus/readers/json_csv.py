@@ -354,7 +354,8 @@ def _large_object_rows(file: Path, values: _JsonStream, column: str) -> Iterator
         if may_hold_rows and (
             name in WRAPPER_KEYS or (WRAPPER_KEYS.isdisjoint(lists) and _are_rows(values.first_items(), column))
         ):
-            lists += [name] * (name not in lists)
+            if name not in lists:
+                lists.append(name)
             if not WRAPPER_KEYS.issuperset(lists) and len(lists) > 1:
                 raise _ambiguous_lists_error(where, lists)
             values.object_line = 0

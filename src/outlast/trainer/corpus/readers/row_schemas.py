@@ -308,7 +308,9 @@ def _parse_tools(fields: Row, where: str) -> list[Row]:
 def _find_column_pair(fields: Row, where: str) -> tuple[str, str] | None:
     """Return the names of the prompt and answer columns, or None if either is missing."""
     prompt_key = next((name for name in PROMPT_COLUMNS if name in fields), None)
-    answers = [name for name in ANSWER_COLUMNS if name in fields] or ["chosen"] * isinstance(fields.get("chosen"), str)
+    answers = [name for name in ANSWER_COLUMNS if name in fields]
+    if not answers and isinstance(fields.get("chosen"), str):
+        answers = ["chosen"]
     if prompt_key is None or not answers:
         return None
     if len(answers) > 1 and (prompt_key, answers[0]) != ("instruction", "output"):
@@ -327,7 +329,8 @@ def _instruction_example(fields: Row, where: str, prompt_key: str, answer_key: s
     history = _history_messages(fields.get("history"), where)
     question = f"{task}\n{context}" if context else task
     messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
-    messages = [{"role": "system", "content": system}] * bool(system) + history + messages
+    preamble = [{"role": "system", "content": system}] if system else []
+    messages = preamble + history + messages
     if history:
         return Example(where, messages=messages)
     return Example(where, alpaca_prompt(task, context, system), answer, messages)

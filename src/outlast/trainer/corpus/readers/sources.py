@@ -108,10 +108,11 @@ class Sources:
                 f"split {split}: not found in any source; expected a dataset directory with files such as "
                 f"{split}.jsonl, or omit --split"
             )
-        options = f", column {column}" * bool(column) + f", encoding {encoding}" * bool(encoding)
-        self.names = [f"{p}{f', split {split}' * (p in self._datasets)}{options}" for p in self._paths] or [
-            stdlib_name()
-        ]
+        options = f", column {column}" if column else ""
+        if encoding:
+            options += f", encoding {encoding}"
+        names = [f"{p}, split {split}{options}" if p in self._datasets else f"{p}{options}" for p in self._paths]
+        self.names = names or [stdlib_name()]
 
     def total_bytes(self) -> int:
         """Return the total size of all source files, including those that aren't text."""

@@ -71,23 +71,25 @@ def find_split(
     def is_trainable(file: Path) -> bool:
         return format_extension(file) in ARROW_EXTENSIONS or has_known_rows(file)
 
-    if (directory / "dataset_dict.json").is_file() or (directory / "state.json").is_file():
+    if _is_saved_dataset(directory):
         return Split(_select_split(directory, _saved_splits(directory, split), split))
+
     candidates = [file for file in files() if not _is_metadata(file)]
     tables = [file for file in candidates if format_extension(file) in ROW_EXTENSIONS and holds_rows(file)]
     if not tables or any(format_extension(file) == ".arrow" for file in tables):
         return None
     others = sorted({*candidates} - {*tables})
-    texts = [
-        file for file in others if format_extension(file) in _TEXT_EXTENSIONS or CODE_EXTENSION.fullmatch(file.suffix)
-    ]
+    texts = [file for file in others if _is_text_or_code(file)]
     held_out = [file for file in tables if _HELD_OUT_NAME.fullmatch(file.name) and is_trainable(file)]
-    if split == "train" and len(texts) > len(tables) and _size(texts) > _size(tables):
+    if split == "train" and _outweighs(texts, tables):
         return Split((), held_out=held_out)
+
     card_lists_files = _card_lists_files(directory)
     splits = _group_by_split(directory, candidates if card_lists_files else tables, card_lists_files)
-    if others and not card_lists_files and (not splits or (split == "train" and len(splits) == 1)):
+    names_imply_dataset = len(splits) > 1 if split == "train" else bool(splits)
+    if others and not card_lists_files and not names_imply_dataset:
         return Split((), held_out=held_out)
+
     splits = splits or {"train": tables}
     read = {file for part in splits.values() for file in part}
     unread = [file for file in [*texts, *tables] if file not in read]
@@ -99,6 +101,21 @@ def find_split(
             "wouldn't be read; list the files explicitly"
         )
     return Split(_select_split(directory, splits, split), unread)
+
+
+def _is_saved_dataset(directory: Path) -> bool:
+    """Return whether `save_to_disk` wrote a directory."""
+    return (directory / "dataset_dict.json").is_file() or (directory / "state.json").is_file()
+
+
+def _is_text_or_code(file: Path) -> bool:
+    """Return whether a file has the extension of a text document or of source code."""
+    return format_extension(file) in _TEXT_EXTENSIONS or CODE_EXTENSION.fullmatch(file.suffix) is not None
+
+
+def _outweighs(files: Sequence[Path], others: Sequence[Path]) -> bool:
+    """Return whether `files` exceed `others` both in number and in total size."""
+    return len(files) > len(others) and _size(files) > _size(others)
 
 
 def _is_metadata(file: Path) -> bool:

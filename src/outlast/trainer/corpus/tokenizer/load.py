@@ -121,7 +121,9 @@ def _convert_legacy(directory: Path) -> bytes:
             f"tokenizer {directory}: no {TOKENIZER} in this directory; give the path of a Hugging Face tokenizers "
             "JSON, or of a directory that contains one"
         )
-    needed = ["transformers"] + ["sentencepiece"] * any(name.endswith(".model") for name in legacy_files)
+    needed = ["transformers"]
+    if any(name.endswith(".model") for name in legacy_files):
+        needed.append("sentencepiece")
     missing = [name for name in needed if importlib.util.find_spec(name) is None]
     if missing:
         raise DataError(
