@@ -174,7 +174,9 @@ class DataCheck:
                 yield from self._driver.runner.accumulate(task, numbers[task.index], plan.is_redo)
             has_drawn |= _has_drawn_on_gpu()
         has_drawn = engine.ranks.any(has_drawn)
-        epsilon = max(engine.ranks.all(accumulator.epsilon)) * engine.reproducibility.allows_rounding
+        epsilon = max(engine.ranks.all(accumulator.epsilon))
+        if not engine.reproducibility.allows_rounding:
+            epsilon = 0.0
         origin, machine = self._state.origin, self._machine()
         try:
             for number, loss in zip(numbers, accumulator.mean_losses(), strict=False):

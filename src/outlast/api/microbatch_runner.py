@@ -274,48 +274,79 @@ class MicrobatchRunner:
         self, slot: int, microbatch: Microbatch, is_padding: bool = False
     ) -> Generator[Microbatch, None, None]:
         """Seed the RNGs, yield a microbatch to the script, and record its side effects."""
-        loop, is_marked, terms = self._loop, self._front_end.marks_microbatches, self._summed_losses(microbatch.number)
-        layout, stream = loop.engine.ranks.layout, loop.rng_stream
-        suffix = [self.phase, 0, 0, 0, stream] if stream else [self.phase, 0, 0, 0] if self.phase else []
-        loop.seed(microbatch.number, *suffix)
-        records, scaling = {hook.key: dict[str, Any]() for hook in self.hooks}, self._scalings[self.phase]
+        loop = self._loop
+        is_marked = self._front_end.marks_microbatches
+        terms = self._summed_losses(microbatch.number)
+        loop.seed(microbatch.number, *self._seed_suffix())
+        records = {hook.key: dict[str, Any]() for hook in self.hooks}
+        scaling = self._scalings[self.phase]
         if self._feed and loop.accumulator.scatters_in_backward:
             microbatch.expect(1, 1 / terms)  # for a plain backward pass; any other declares its own weight
         microbatch.hashes_batch = not (slot or self.phase) and loop.verifier.hashes_batch
         if not is_marked:
             self.loss_scaling.warn_of_unregistered()
-        with ExitStack() as stack:
-            if not is_marked:  # an integration's callbacks may run while a microbatch is open, so it encloses less
-                stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
-                stack.enter_context(self.watching_collectives(nullcontext))
-            if self.phase not in self._observed_phases:
-                self._observed_phases.add(self.phase)
-                weights = (p.dtype for module in loop.objects.modules() for p in module.parameters())
-                loop.accumulator.epsilon = max(loop.accumulator.epsilon, lowest_epsilon(weights))  # even frozen ones
-                stack.enter_context(loop.accumulator.observing_precision())
-            for hook in self.hooks:
-                stack.enter_context(hook.recording(records[hook.key], slot))
+        with ExitStack() as recording:
+            self._begin_recording(recording, slot, microbatch, records)
             expected = (lambda: PADDING) if is_padding else partial(self._expected, slot, microbatch, terms)
             microbatch.losses.backward_pass = partial(loop.gradients.backward_pass, expected)
             clearable = loop.gradients.params if loop.state.omits_cleared_losses else ()
             with self.watcher.collecting(clearable) as losses, ExitStack() as folding:
-                # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
-                is_alone = microbatch.is_void or self.is_hashed
-                folding.enter_context(loop.accumulator.computing(is_alone, is_watched=not is_marked, slot=slot))
-                if not (is_marked or layout):  # a mesh's microbatch encloses only its backward pass
-                    folding.enter_context(microbatch.backward_pass())
-                if not is_marked:
-                    folding.enter_context(loop.gradients.watching_reads())
+                self._begin_folding(folding, slot, microbatch)
                 yield microbatch
             if self.watcher.num_passes > 1 and loop.gradients.has_freed_gradients:
                 loop.accumulator.folder.disable()  # the script may have cleared the first pass's gradients
-            if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
-                losses.clear()
-            reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
-            microbatch.losses.count_unreported(losses, reported / self.loss_scaling.scale if losses else 1.0, 1 / terms)
-            if not (is_marked or layout or loop.accumulator.scatters_in_backward):
-                self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
+            self._count_plain_losses(microbatch, losses, terms, scaling)
         microbatch.records |= {key: record for key, record in records.items() if record}
+
+    def _seed_suffix(self) -> list[int]:
+        """Return what follows a microbatch's number in its seed, to tell phases and the ranks of a mesh apart."""
+        if stream := self._loop.rng_stream:
+            return [self.phase, 0, 0, 0, stream]
+        if self.phase:
+            return [self.phase, 0, 0, 0]
+        return []
+
+    def _begin_recording(
+        self, stack: ExitStack, slot: int, microbatch: Microbatch, records: dict[str, dict[str, Any]]
+    ) -> None:
+        """Observe a microbatch's side effects until `stack` is closed. Each hook fills its entry of `records`."""
+        loop = self._loop
+        # An integration's callbacks may run while a microbatch is open, so it encloses less.
+        if not self._front_end.marks_microbatches:
+            stack.enter_context(loop.side_effects.computing(microbatch.is_repeat, self.phase, microbatch))
+            stack.enter_context(self.watching_collectives(nullcontext))
+        if self.phase not in self._observed_phases:
+            self._observed_phases.add(self.phase)
+            weights = (p.dtype for module in loop.objects.modules() for p in module.parameters())
+            loop.accumulator.epsilon = max(loop.accumulator.epsilon, lowest_epsilon(weights))  # even frozen ones
+            stack.enter_context(loop.accumulator.observing_precision())
+        for hook in self.hooks:
+            stack.enter_context(hook.recording(records[hook.key], slot))
+
+    def _begin_folding(self, stack: ExitStack, slot: int, microbatch: Microbatch) -> None:
+        """Have the accumulator follow a microbatch's gradients until `stack` is closed."""
+        loop = self._loop
+        is_marked = self._front_end.marks_microbatches
+        # In a framework's loop, `p.grad` holds the sum so far, as it does without outlast.
+        is_alone = microbatch.is_void or self.is_hashed
+        stack.enter_context(loop.accumulator.computing(is_alone, is_watched=not is_marked, slot=slot))
+        if not is_marked:
+            if not self._engine.ranks.layout:  # a mesh's microbatch encloses only its backward pass
+                stack.enter_context(microbatch.backward_pass())
+            stack.enter_context(loop.gradients.watching_reads())
+
+    def _count_plain_losses(
+        self, microbatch: Microbatch, losses: list[torch.Tensor], terms: float, scaling: Scaling
+    ) -> None:
+        """Count the losses of a microbatch's plain `backward()` calls. `terms` is the result of `_summed_losses`."""
+        layout = self._engine.ranks.layout
+        if layout and layout.size("pp") > 1:  # a stage's backward pass starts from activations
+            losses.clear()
+        reported = terms if self._omitted_divisor == 1 else 1.0  # the script's own loss is undivided then
+        multiplier = reported / self.loss_scaling.scale if losses else 1.0
+        microbatch.losses.count_unreported(losses, multiplier, 1 / terms)
+        if not (self._front_end.marks_microbatches or layout or self._loop.accumulator.scatters_in_backward):
+            self._allow_continue(microbatch, is_summed=bool(losses) and not scaling.reports_losses)
 
     def _allow_continue(self, microbatch: Microbatch, is_summed: bool) -> None:
         """Count a microbatch as empty if the script has left it before a backward pass.

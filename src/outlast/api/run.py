@@ -44,7 +44,7 @@ from outlast.api.training_run import Run
 from outlast.api.workload import CustomLoop
 from outlast.config import Settings, with_run_dir
 from outlast.config.launch_context import launch_context, training_location, training_suffix
-from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL
+from outlast.config.settings import DEFAULT_CHECKPOINT_INTERVAL, TrainingSettings
 from outlast.config.store_urls import check_store
 from outlast.config.timeouts import Timeouts
 from outlast.data.open_source import stored_metadata, was_read_by_index
@@ -147,33 +147,35 @@ def run(
         save_every: The original name of `checkpoint_every`.
     """
     with closing(ExitStack()) as settings, exit_on_user_error():
+        # Check the arguments, and fill in their defaults from the launcher's settings.
         default_microbatches = 1 if accelerator is None else accumulation_steps(accelerator, microbatches or units)
         microbatches = either("microbatches", microbatches, "units", units, default=default_microbatches)
-        seed, notices = (0, unused_seed_notices()) if seed is None else (seed, [])
+        notices: list[str] = []
+        if seed is None:
+            seed = 0
+            notices = unused_seed_notices()
         check_sizes(steps, epochs, microbatches, has_data=data is not None)
         check_model(model)
         check_flag("accumulate_in_backward", accumulate_in_backward)
         others = tuple(o for o in others if o is not None)
-        others = others if accelerator is None else with_scaler(others, accelerator)
+        if accelerator is not None:
+            others = with_scaler(others, accelerator)
         run_class = RUN_CLASS.get()
         front_end = run_class.front_end
         microbatches *= 1 if front_end.multiplies_batch_size else batch_multiplier()
         config, incarnation = _process_config(str(run_dir), settings)
         interval = checkpoint_interval(checkpoint_every, save_every, config.checkpoint.interval)
-        allow_change = [*config.checkpoint.allow_change, *sorted(check_names("allow_change", allow_change))]
-        allow_change += ["steps"] * ("epochs" in allow_change)
+        allow_change = _allowed_changes(config, allow_change)
         check_microbatches(microbatches, config.fault_tolerance)
         is_semi_sync = bool(config.fault_tolerance.semi_sync_method)
         is_deterministic = config.training.deterministic if deterministic is None else deterministic
         is_required = config.training.require_deterministic if deterministic is None else deterministic
-        device = device_of([model, *others])
-        modules = [o for o in (model, *others) if isinstance(o, nn.Module)]
-        settings.push(use_script_device(device, is_deterministic, is_required, modules))
-        if exact is False and is_deterministic and device.type == "cuda":
-            pin_nccl_algorithm()
-        ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)
-        if mesh is not None:
-            ranks.layout = MeshLayout.of(mesh, ranks.rank, ranks.size)
+        if load_step is None:
+            load_step = config.checkpoint.load_step
+
+        # Connect the group's ranks, and give them the same seed, run directory and weights.
+        device = _set_up_device([model, *others], is_deterministic, is_required, exact, settings)
+        ranks = _connect_ranks(config, device, mesh)
         if ranks.layout:
             check_mesh_options(ranks.layout, others, has_data=data is not None)
         elif ranks.size > 1:
@@ -183,31 +185,32 @@ def run(
         check_unsharded_optimizers(others)
         broadcast_weights([model, *others], ranks)
 
-        feed = None
-        if data is not None:
-            readers, was_indexed = None if is_semi_sync else ranks, ranks.first(was_read_by_index(run_dir))
-            feed = BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
+        # Open the data, which may determine the number of steps.
+        feed = None if data is None else _open_feed(data, seed, microbatches, is_semi_sync, ranks, run_dir)
+        store_url = training_location(store or config.checkpoint.store, launch_context.training)
         if feed and epochs:
-            store_url = training_location(store or config.checkpoint.store, launch_context.training)
-            stored = stored_metadata(run_dir, store_url, is_newest=True) if ranks.rank == 0 else None
-            total = min(feed.total_steps(epochs), steps or math.inf)
-            rolls_back_to = config.checkpoint.load_step if load_step is None else load_step
-            has_other_batch = stored and _has_other_batch(stored, microbatches, total, allow_change, rolls_back_to)
-            if ranks.first(bool(has_other_batch)) and not is_semi_sync:
-                total = min(OPEN_ENDED_STEPS + epochs, steps or math.inf)
-            steps = int(total)
-        training: dict[str, Any] = {"deterministic": is_deterministic, "require_deterministic": is_required}
-        if exact is not None:
-            training["accumulation"] = "exact" if exact else "float"
+            steps = _steps_for_epochs(
+                config,
+                feed,
+                ranks,
+                epochs=epochs,
+                max_steps=steps or math.inf,
+                microbatches=microbatches,
+                store_url=store_url,
+                allow_change=allow_change,
+                load_step=load_step,
+            )
+
+        # Put the arguments into the settings.
         config = replace(
             config,
-            training=replace(config.training, steps=steps, **training),
+            training=_training_settings(config.training, steps, is_deterministic, is_required, exact),
             checkpoint=replace(
                 config.checkpoint,
                 interval_s=checkpoint_interval_s(checkpoint_every_s, config.checkpoint.interval_s),
-                store=training_location(store or config.checkpoint.store, launch_context.training),
+                store=store_url,
                 allow_change=tuple(allow_change),
-                load_step=config.checkpoint.load_step if load_step is None else load_step,
+                load_step=load_step,
             ),
         )
         check_store("store", store)
@@ -217,6 +220,7 @@ def run(
         if device.type != "cpu" and not is_deterministic:
             check, recheck = False, 0.0
 
+        # Build the run.
         built_in = BuiltInObjects(model, others, feed, epochs, variables, allow_change, check_data, front_end)
         objects = StatefulObjects(model, [*others, *built_in.in_order], front_end)
         events = _open_events(config, incarnation, ranks)
@@ -238,9 +242,79 @@ def run(
         loop.state.notices += notices + loop.gradients.notices()
         loop.tracker.program.untracked = check_names("untracked", untracked)
         loop.tracker.program.skip_variables(variables)
-        if (caller := sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]) != "outlast":
-            loop.tracker.program.scope.package = caller
+        calling_package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
+        if calling_package != "outlast":
+            loop.tracker.program.scope.package = calling_package
         return run_class(loop, built_in, check, check_data, epochs, settings, accelerator)
+
+
+def _allowed_changes(config: Settings, allow_change: Sequence[str]) -> list[str]:
+    """Return the names of what may differ from the resumed run, by the launcher's settings and by the argument."""
+    names = [*config.checkpoint.allow_change, *sorted(check_names("allow_change", allow_change))]
+    if "epochs" in names:
+        names.append("steps")
+    return names
+
+
+def _set_up_device(
+    objects: Sequence[Any], is_deterministic: bool, is_required: bool, exact: bool | None, settings: ExitStack
+) -> torch.device:
+    """Return the device of the objects' weights, after selecting it and its kernels until `settings` is closed."""
+    device = device_of(objects)
+    modules = [o for o in objects if isinstance(o, nn.Module)]
+    settings.push(use_script_device(device, is_deterministic, is_required, modules))
+    if exact is False and is_deterministic and device.type == "cuda":
+        pin_nccl_algorithm()
+    return device
+
+
+def _connect_ranks(config: Settings, device: torch.device, mesh: DeviceMesh | None) -> Ranks:
+    """Return the ranks of this group, with the layout of the script's mesh if it has one."""
+    ranks = Ranks(RankEnv.from_env(), device, Timeouts.from_config(config.fault_tolerance).rank_collective)
+    if mesh is not None:
+        ranks.layout = MeshLayout.of(mesh, ranks.rank, ranks.size)
+    return ranks
+
+
+def _open_feed(data: Any, seed: int, microbatches: int, is_semi_sync: bool, ranks: Ranks, run_dir: str) -> BatchFeed:
+    """Return the feed of the script's `data`. All ranks call this together."""
+    readers = None if is_semi_sync else ranks
+    was_indexed = ranks.first(was_read_by_index(run_dir))
+    return BatchFeed(data, seed, microbatches, is_semi_sync, ranks=readers, was_indexed=was_indexed)
+
+
+def _steps_for_epochs(
+    config: Settings,
+    feed: BatchFeed,
+    ranks: Ranks,
+    *,
+    epochs: int,
+    max_steps: float,
+    microbatches: int,
+    store_url: str,
+    allow_change: Sequence[str],
+    load_step: int,
+) -> int:
+    """Return the number of steps of a run whose length is given in epochs. All ranks call this together.
+
+    A synchronous run whose number of microbatches has changed is open-ended instead; see `_has_other_batch`.
+    """
+    stored = stored_metadata(config.job.run_dir, store_url, is_newest=True) if ranks.rank == 0 else None
+    total = min(feed.total_steps(epochs), max_steps)
+    has_other_batch = stored and _has_other_batch(stored, microbatches, total, allow_change, load_step)
+    if ranks.first(bool(has_other_batch)) and not config.fault_tolerance.semi_sync_method:
+        total = min(OPEN_ENDED_STEPS + epochs, max_steps)
+    return int(total)
+
+
+def _training_settings(
+    defaults: TrainingSettings, steps: int | None, is_deterministic: bool, is_required: bool, exact: bool | None
+) -> TrainingSettings:
+    """Return the launcher's `training` section with the arguments of `run` in it."""
+    changes: dict[str, Any] = {"steps": steps, "deterministic": is_deterministic, "require_deterministic": is_required}
+    if exact is not None:
+        changes["accumulation"] = "exact" if exact else "float"
+    return replace(defaults, **changes)
 
 
 def _has_other_batch(

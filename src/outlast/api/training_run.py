@@ -31,6 +31,7 @@ from outlast.api.step_sequence import StepSequence
 from outlast.api.variables import ScriptVariables
 from outlast.api.wandb_runs import follow_leader
 from outlast.api.workload import CustomLoop
+from outlast.config import Settings
 from outlast.config.launch_context import launch_context
 from outlast.errors import (
     EXIT_OK,
@@ -255,70 +256,98 @@ class Run:
     # Start and end ---------------------------------------------------------------------------------
 
     def __enter__(self) -> "Run":
-        engine, objects, until_exit = self._engine, self._loop.objects, self._until_exit
+        engine = self._engine
         config = engine.config  # resuming a run that ended early shortens `training.steps`
         is_verifiable = engine.sync.is_synchronous
         try:
             if not launch_context.holds_run_lock and self._ranks.rank == 0:
-                from outlast.state.storage.run_lock import RunLock, lock_holder_for  # the launcher's ranks need none
-
-                copy = None if launch_context.is_launched else SchedulerTask.from_env()
-                lock = RunLock(engine.run_dir, replace(lock_holder_for(config, copy), script=True))
-                until_exit.callback(lock.close)
-                lock.start_heartbeat()
-            until_exit.enter_context(warning_if_concurrent(engine.log))
-            until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
-            self._displaced_handlers = program_handlers()
-            until_exit.callback(install_graceful_stop(engine.stop))
-            until_exit.callback(self._unapplied.watch())
-            until_exit.enter_context(self._loop.shared_weights.watching_optimizers())
-            if self._changes:
-                until_exit.enter_context(self._changes.watch())
-            if not self.front_end.marks_microbatches:
-                steps = until_exit.enter_context(
-                    accelerate_loops.adapting(self._loop, keeps_division=self._has_accelerator)
-                )
-                self._runner.adapt_to_accelerate(steps, keeps_division=self._has_accelerator)
-                until_exit.enter_context(self._runner.watcher.installed())
-                until_exit.enter_context(self._runner.overriding_accumulation())
+                self._lock_run_dir(config)
+            self._watch_script()
             if self._feed:
-                until_exit.callback(self._feed.source.close)
+                self._until_exit.callback(self._feed.source.close)
             engine.coordinator.__enter__()
-            until_exit.enter_context(self._loop.side_effects.cleanup)
+            self._until_exit.enter_context(self._loop.side_effects.cleanup)
             if not self.front_end.has_fixed_loop:  # a framework may restore a finished run's values after it
-                until_exit.callback(self._loop.tracker.close)
-            saved = engine.resume()
-            if self._feed and saved and not (engine.sync.is_synchronous or engine.sync.round):
-                self._feed.check_continues_after(saved.step)
-            self._loop.state.reject_if_new(describe_split_data(objects, self._ranks), not self._runner.check)
-            self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.is_replay
-            engine.check_disk_space(engine.tensors())
-            self._resumed_values = dict(self.state)
+                self._until_exit.callback(self._loop.tracker.close)
+            self._resume(is_verifiable)
             if self._ranks.first(engine.is_done()):
-                self._leads_after_end = self._ranks.first(self.group == self._leader_of_finished_run())
-                if self._leads_after_end and engine.step < engine.total_steps and not config.checkpoint.enable:
-                    raise WeightsLostError(
-                        f"the run in {engine.run_dir} is finished, but checkpoint.enable is false, so the rest of the "
-                        "script can't run again with the trained weights; start over in another --run-dir"
-                    )
+                self._enter_finished_run(config)
         except BaseException as e:
             engine.coordinator.__exit__(type(e), e, None)
             self._close(e)
             if isinstance(e, UserError):
                 raise exit_for_error(e) from None
             raise
+        self._announce_start(config, is_verifiable)
+        if not self.front_end.has_fixed_loop:
+            self._loop.tracker.derived.start(self._loop.state.tensors().values())
+        return self
+
+    def _lock_run_dir(self, config: Settings) -> None:
+        """Register this process as a user of the run directory until the run is left."""
+        from outlast.state.storage.run_lock import RunLock, lock_holder_for  # the launcher's ranks need none
+
+        copy = None if launch_context.is_launched else SchedulerTask.from_env()
+        lock = RunLock(self._engine.run_dir, replace(lock_holder_for(config, copy), script=True))
+        self._until_exit.callback(lock.close)
+        lock.start_heartbeat()
+
+    def _watch_script(self) -> None:
+        """Install the signal handlers, and the hooks that observe the script, until the run is left."""
+        until_exit = self._until_exit
+        until_exit.enter_context(warning_if_concurrent(self._engine.log))
+        until_exit.enter_context(rejecting_cuda_graphs(self._loop.state.reject_if_new))
+        self._displaced_handlers = program_handlers()
+        until_exit.callback(install_graceful_stop(self._engine.stop))
+        until_exit.callback(self._unapplied.watch())
+        until_exit.enter_context(self._loop.shared_weights.watching_optimizers())
+        if self._changes:
+            until_exit.enter_context(self._changes.watch())
+        if not self.front_end.marks_microbatches:
+            adapting = accelerate_loops.adapting(self._loop, keeps_division=self._has_accelerator)
+            steps = until_exit.enter_context(adapting)
+            self._runner.adapt_to_accelerate(steps, keeps_division=self._has_accelerator)
+            until_exit.enter_context(self._runner.watcher.installed())
+            until_exit.enter_context(self._runner.overriding_accumulation())
+
+    def _resume(self, is_verifiable: bool) -> None:
+        """Load the newest checkpoint, if there is one, and check that training can go on from there."""
+        engine = self._engine
+        saved = engine.resume()
+        if self._feed and saved and not (engine.sync.is_synchronous or engine.sync.round):
+            self._feed.check_continues_after(saved.step)
+        self._loop.state.reject_if_new(describe_split_data(self._loop.objects, self._ranks), not self._runner.check)
+        self._loop.verifier.is_requested = self._verifies and is_verifiable and not engine.is_replay
+        engine.check_disk_space(engine.tensors())
+        self._resumed_values = dict(self.state)
+
+    def _enter_finished_run(self, config: Settings) -> None:
+        """Learn whether this group leads the rest of the script, in a run that was already finished.
+
+        Raises:
+            WeightsLostError: It does, but no checkpoint has the trained weights.
+        """
+        engine = self._engine
+        self._leads_after_end = self._ranks.first(self.group == self._leader_of_finished_run())
+        if self._leads_after_end and engine.step < engine.total_steps and not config.checkpoint.enable:
+            raise WeightsLostError(
+                f"the run in {engine.run_dir} is finished, but checkpoint.enable is false, so the rest of the "
+                "script can't run again with the trained weights; start over in another --run-dir"
+            )
+
+    def _announce_start(self, config: Settings, is_verifiable: bool) -> None:
+        """Emit the start event, and log the notices and warnings about this run's setup."""
+        engine = self._engine
         engine.emit_start(SCRIPT_TRAINER, 1, self._loop.gradients.num_elements, config.total_steps)
         if self._ranks.rank == 0 and not engine.is_replay:
             self._report_sources()
         if not self._ranks.layout:  # with a mesh, `--data-parallel` counts groups
-            warn_at_start(objects.modules(), self._ranks.size, is_custom_loop=not self.front_end.marks_microbatches)
+            modules = self._loop.objects.modules()
+            warn_at_start(modules, self._ranks.size, is_custom_loop=not self.front_end.marks_microbatches)
         if self._runner.check is False and is_verifiable and not (engine.step or self.group):
             engine.log("notice: the program is declared not to be reproducible, so resumes and heals aren't verified")
         if not self.front_end.multiplies_batch_size:
             self.report_batch_size(self._feed and self._feed.batch_size)
-        if not self.front_end.has_fixed_loop:
-            self._loop.tracker.derived.start(self._loop.state.tensors().values())
-        return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

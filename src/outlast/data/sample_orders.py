@@ -149,7 +149,9 @@ class SampleOrders:
         while self._starts[-1] <= number:  # any earlier epoch may be longer or shorter than the sampler's len
             self._starts.append(self._starts[-1] + self._numbered_length(len(self._starts) - 1))
         epoch = bisect.bisect_right(self._starts, number) - 1
-        if (length := self._numbered_length(epoch)) != (known := self._starts[epoch + 1] - self._starts[epoch]):
+        length = self._numbered_length(epoch)
+        known = self._starts[epoch + 1] - self._starts[epoch]
+        if length != known:
             raise _changed_length(epoch, length, known)
         return epoch, number - self._starts[epoch]
 

@@ -36,7 +36,9 @@ def fingerprint_entries(trainer: Any, steps: StepLoader, others: Mapping[str, An
     args, model = trainer.args, trainer.model
     inherited = {field.name for field in dataclasses.fields(TrainingArguments)}
     added = [f.name for f in dataclasses.fields(args) if f.name not in inherited and not _IRRELEVANT.search(f.name)]
-    names = (*ARGUMENTS, *(EVALUATION if args.metric_for_best_model else ()), *added, *["fp16"] * args.fp16)
+    names = [*ARGUMENTS, *(EVALUATION if args.metric_for_best_model else ()), *added]
+    if args.fp16:
+        names.append("fp16")
     config = model.config.to_dict() if hasattr(getattr(model, "config", None), "to_dict") else {}
     settings = {
         "args": {name: getattr(args, name) for name in names if hasattr(args, name)},

@@ -80,7 +80,8 @@ class LogHistory(SummarizedState):
 
     def speed_metrics(self, split: str, start_time: float, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Call transformers' function, with the time that earlier processes have spent on the steps that it counts."""
-        return speed_metrics(split, start_time - self._earlier_s * (split == "train"), *args, **kwargs)
+        earlier_s = self._earlier_s if split == "train" else 0.0
+        return speed_metrics(split, start_time - earlier_s, *args, **kwargs)
 
     def summary(self) -> dict[str, Any]:
         """Return the history's length, and the current step's entries as JSON text."""

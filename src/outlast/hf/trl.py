@@ -39,45 +39,70 @@ _MAX_REFUSALS, _UPDATE_S = 32, 600.0
 
 def check_supported(trainer: Any, options: Mapping[str, Any] | None = None) -> None:
     """Raise a `ConfigError` if a TRL trainer lacks an expected attribute, or has an unsupported setting."""
-    t, args, prompts = trainer, trainer.args, (options or {}).get("prompts_per_item", 1)
+    prompts = (options or {}).get("prompts_per_item", 1)
+    name = type(trainer).__name__
     if type(prompts) is not int or prompts < 1:
-        raise ConfigError(f"survive({type(t).__name__}): prompts_per_item={prompts!r}: expected a positive integer")
-    if not is_from(t, "trl"):
+        raise ConfigError(f"survive({name}): prompts_per_item={prompts!r}: expected a positive integer")
+    if not is_from(trainer, "trl"):
         return
-    names = [*(ENTROPY_NAMES if _adapts_entropy(t) else ())]
-    names += ["_metrics", counter_name(t)] if generates_completions(t) else []
-    if missing := [name for name in names if not hasattr(t, name)]:
-        raise ConfigError(f"TRL's {type(t).__name__} has no {missing[0]}: expected the tested version, 1.21")
-    is_online = generates_completions(t) or (_trl_attribute(t, "generation_config") and getattr(t, "lmbda", 1) > 0)
-    uses_vllm = getattr(t, "use_vllm", False)
-    unsupported = {
-        "its rollout worker generates in the background, so groups would train on different queues of completions: "
-        "use GRPOTrainer or DistillationTrainer": hasattr(t, "rollout_worker"),
-        "fsdp isn't supported, because sharded ranks must run each forward pass together but generate completions of "
-        "different lengths; remove fsdp (a LoRA adapter helps the model fit)": is_online and args.fsdp,
-        "TRL connects only a group's first rank to the vLLM server, but each rank generates: use one rank per group": (
-            uses_vllm and args.vllm_mode == "server" and args.world_size > 1
-        ),
-        "vllm_tensor_parallel_size makes ranks generate together, but each has its own prompts: set it to 1": (
-            uses_vllm and args.vllm_mode == "colocate" and args.vllm_tensor_parallel_size > 1
-        ),
-        "it sends adapters to vLLM through files, which the groups would overwrite for each other: start the server "
-        "without --enable-lora": launch_context.num_groups > 1
-        and getattr(getattr(t, "vllm_generation", None), "lora_sync", False),
-        "continuous batching casts the weights to 16 bits, in only the groups that generate: turn it off, or give all "
-        "parameters that dtype": getattr(t, "use_transformers_continuous_batching", False)
-        and (args.bf16 or args.fp16)
-        and any(p.dtype == torch.float32 for p in t.model.parameters()),
-        "it buffers images, which can't be sent to other groups: use DistillationTrainer": (
-            getattr(t, "_vlm_collator", None) is not None and args.gradient_accumulation_steps * batch_multiplier() > 1
-        ),
-    }
-    reject_unsupported(t, unsupported)
-    if getattr(t, "calculate_KL", False) and (launch_context.ddp_ranks or 1) > 1:
+    _check_private_attributes(trainer)
+    reject_unsupported(trainer, _unsupported_settings(trainer))
+    if getattr(trainer, "calculate_KL", False) and (launch_context.ddp_ranks or 1) > 1:
         logger.warning(
-            f"{FEWER_RANKS} {type(t).__name__} estimates its KL term from one rank's batch instead of all: use "
+            f"{FEWER_RANKS} {name} estimates its KL term from one rank's batch instead of all: use "
             "--data-parallel 1 with the combined batch size"
         )
+
+
+def _check_private_attributes(trainer: Any) -> None:
+    """Raise a `ConfigError` if a TRL trainer lacks a private attribute that is needed for its features."""
+    names: list[str] = []
+    if _adapts_entropy(trainer):
+        names += ENTROPY_NAMES
+    if generates_completions(trainer):
+        names += ["_metrics", counter_name(trainer)]
+    if missing := [name for name in names if not hasattr(trainer, name)]:
+        raise ConfigError(f"TRL's {type(trainer).__name__} has no {missing[0]}: expected the tested version, 1.21")
+
+
+def _unsupported_settings(trainer: Any) -> dict[str, Any]:
+    """Return the message for each unsupported setting -> whether a TRL trainer has that setting."""
+    args = trainer.args
+    is_online = generates_completions(trainer) or (
+        _trl_attribute(trainer, "generation_config") and getattr(trainer, "lmbda", 1) > 0
+    )
+    uses_vllm = getattr(trainer, "use_vllm", False)
+    has_rollout_worker = hasattr(trainer, "rollout_worker")
+    generates_with_fsdp = is_online and args.fsdp
+    ranks_share_server = uses_vllm and args.vllm_mode == "server" and args.world_size > 1
+    ranks_generate_together = uses_vllm and args.vllm_mode == "colocate" and args.vllm_tensor_parallel_size > 1
+    groups_share_files = launch_context.num_groups > 1 and getattr(
+        getattr(trainer, "vllm_generation", None), "lora_sync", False
+    )
+    casts_weights = (
+        getattr(trainer, "use_transformers_continuous_batching", False)
+        and (args.bf16 or args.fp16)
+        and any(p.dtype == torch.float32 for p in trainer.model.parameters())
+    )
+    has_images = getattr(trainer, "_vlm_collator", None) is not None
+    buffers_images = has_images and args.gradient_accumulation_steps * batch_multiplier() > 1
+    return {
+        "its rollout worker generates in the background, so groups would train on different queues of completions: "
+        "use GRPOTrainer or DistillationTrainer": has_rollout_worker,
+        "fsdp isn't supported, because sharded ranks must run each forward pass together but generate completions of "
+        "different lengths; remove fsdp (a LoRA adapter helps the model fit)": generates_with_fsdp,
+        "TRL connects only a group's first rank to the vLLM server, but each rank generates: use one rank per group": (
+            ranks_share_server
+        ),
+        "vllm_tensor_parallel_size makes ranks generate together, but each has its own prompts: set it to 1": (
+            ranks_generate_together
+        ),
+        "it sends adapters to vLLM through files, which the groups would overwrite for each other: start the server "
+        "without --enable-lora": groups_share_files,
+        "continuous batching casts the weights to 16 bits, in only the groups that generate: turn it off, or give all "
+        "parameters that dtype": casts_weights,
+        "it buffers images, which can't be sent to other groups: use DistillationTrainer": buffers_images,
+    }
 
 
 def _trl_attribute(trainer: Any, *names: str) -> str:

@@ -133,8 +133,8 @@ def _own_device(devices: list[torch.device], rank_env: RankEnv) -> torch.device:
 def _check_ranks(devices: int, num_ranks: int) -> None:
     if devices != num_ranks:
         raise ConfigError(
-            f"the trainer has {devices} device{'s' * (devices > 1)}, but a group has {num_ranks} "
-            f"rank{'s' * (num_ranks > 1)}: expected one rank per device; use {_flag()} {devices}, or set "
+            f"the trainer has {devices} device{'s' if devices > 1 else ''}, but a group has {num_ranks} "
+            f"rank{'s' if num_ranks > 1 else ''}: expected one rank per device; use {_flag()} {devices}, or set "
             f"devices={num_ranks}"
         )
 

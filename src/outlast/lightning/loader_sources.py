@@ -42,22 +42,20 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 
             f"the training loaders have the mode {combined._mode!r}, which Lightning can't train on: expected one of "
             f"{', '.join(MODES)}"
         )
-    strategy, cycles = loop.trainer.strategy, combined._mode == "max_size_cycle" and len(loaders) > 1
-    root, launched = Path(loop.trainer.default_root_dir), launch_context.run_dir
-    # The default directory holds the runs of many experiments.
-    was_indexed = bool(launched or root.resolve() != Path.cwd()) and was_read_by_index(launched or run_dir_in(root))
+    strategy = loop.trainer.strategy
+    cycles = combined._mode == "max_size_cycle" and len(loaders) > 1
+    was_indexed = _was_read_by_index(loop.trainer)
 
     def open_loader(i: int, device: int | None) -> BatchSource:
-        loader, own_seed = loaders[i], seed + (i << 32)
+        loader = loaders[i]
+        own_seed = seed + (i << 32)
         if num_turns > 1 and loader is combined.flattened[i]:  # Lightning leaves a sequence of batches alone
             loader = with_distributed_sampler(loop.trainer, loader, seed)
-        is_dealt = num_turns > 1 and isinstance(getattr(loader, "sampler", None), DistributedSampler)
-        if device is not None or is_dealt or (cycles and _needs_epoch(loader)):
-            sampler = _EpochSampler(_sampler(loader), own_seed, device, num_turns if is_dealt else 1)
-            loader = _with_sampler(loader, sampler)
+        loader = _with_epoch_sampler(loader, own_seed, device, num_turns, cycles)
         if device is not None:  # or each process would start the workers of all devices, and not only of those it reads
             vars(loader)["persistent_workers"] = False
-        return open_source(loader, own_seed + ((device or 0) << 48), was_indexed=was_indexed or device is not None)
+        device_seed = own_seed + ((device or 0) << 48)
+        return open_source(loader, device_seed, was_indexed=was_indexed or device is not None)
 
     def open_device(device: int | None) -> BatchSource:
         sources = [open_loader(i, device) for i in range(len(loaders))]
@@ -69,6 +67,25 @@ def open_loaders(loop: Any, loaders: Sequence[Any], seed: int, num_turns: int = 
     for loader in loaders:
         _check_sharded(loader, strategy.world_size)
     return _DeviceSources([open_device(device) for device in range(strategy.world_size)], strategy)
+
+
+def _was_read_by_index(trainer: Any) -> bool:
+    """Return whether the run that a trainer resumes has read its data by index."""
+    root = Path(trainer.default_root_dir)
+    if launched := launch_context.run_dir:
+        return was_read_by_index(launched)
+    if root.resolve() == Path.cwd():  # the default directory holds the runs of many experiments
+        return False
+    return was_read_by_index(run_dir_in(root))
+
+
+def _with_epoch_sampler(loader: Any, seed: int, device: int | None, num_turns: int, cycles: bool) -> Any:
+    """Return a loader with an `_EpochSampler` if devices, turns or cycling need one, or else the loader itself."""
+    is_dealt = num_turns > 1 and isinstance(getattr(loader, "sampler", None), DistributedSampler)
+    if device is not None or is_dealt or (cycles and _needs_epoch(loader)):
+        sampler = _EpochSampler(_sampler(loader), seed, device, num_turns if is_dealt else 1)
+        return _with_sampler(loader, sampler)
+    return loader
 
 
 def unsharded(loader: Any) -> Any:

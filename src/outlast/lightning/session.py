@@ -262,15 +262,7 @@ class Session:
                 f"accumulate_grad_batches was changed to {trainer.accumulate_grad_batches} during fit: expected "
                 f"{self._num_microbatches} for the entire run"
             )
-        # If Lightning makes more steps than expected, they become part of the last one.
-        has_more = self.step is not None and (self.step < self._num_steps or launch_context.is_semi_sync)
-        is_complete = self.step and self.step.settled if self._manual else trainer.global_step != self._global_step
-        if has_more and is_complete:
-            self.commit()
-        if has_more and self._window is None:
-            self._make_extra_steps()
-            if self.step is None:
-                raise StateReplaced
+        self._commit_if_complete()
         self.clock.before_batch()
         self.reader.reach(index)
         self.reader.use(index)
@@ -287,6 +279,29 @@ class Session:
             self._stage_weights()
         reseed(trainer, self._number(index), Phase.BEFORE_BATCH)
         return self._last_batch
+
+    def _commit_if_complete(self) -> None:
+        """Commit the current step if it has had its update, and make any extra steps that are due before the next.
+
+        If Lightning makes more steps than expected, they become part of the last one.
+
+        Raises:
+            StateReplaced: The loop has to continue from another state, or to end.
+        """
+        if self.step is None:
+            return
+        if not (self.step < self._num_steps or launch_context.is_semi_sync):
+            return
+        if self._manual:
+            is_complete = self.step and self.step.settled
+        else:
+            is_complete = self._trainer.global_step != self._global_step
+        if is_complete:
+            self.commit()
+        if self._window is None:
+            self._make_extra_steps()
+            if self.step is None:
+                raise StateReplaced
 
     def loss_factor(self) -> float:
         """Return the factor for the current batch's loss, which differs from 1 only with a batch multiplier."""

@@ -86,7 +86,8 @@ class _SavedPosition:
         if self._at is None:
             return {}
         loader_pass, index = iter(self._stream), 0
-        if (snapshot := self._at.snapshot()) and (encoded := snapshot.workers[0].encoded):
+        snapshot = self._at.snapshot()
+        if snapshot and (encoded := snapshot.workers[0].encoded):
             loader_pass.load_state_dict(decode_state(encoded)["iterator"])
             index = snapshot.num_batches
         for _ in range(index, self._at.index):

@@ -135,7 +135,9 @@ def auxiliary_losses(config: Any) -> tuple[bool, str]:
         return False, ""
     base = import_module("torchtitan.models.common.aux_loss").AuxLoss
     rolling = import_module("torchtitan.models.common.moe").BatchWiseLoadBalanceLoss
-    return any(config.model.traverse(base.Config)), rolling.__name__ * any(config.model.traverse(rolling.Config))
+    has_auxiliary_loss = any(config.model.traverse(base.Config))
+    has_rolling_loss = any(config.model.traverse(rolling.Config))
+    return has_auxiliary_loss, rolling.__name__ if has_rolling_loss else ""
 
 
 @contextmanager

@@ -107,7 +107,12 @@ def translate(config: Any, flags: Mapping[str, str], options: Sequence[str], not
     method = values.pop("semi_sync_method", "").lower().replace("none", "")
     settings = {"fault_tolerance.semi_sync_method": method} if method else {}
     if section:
-        for key in (*_MANAGER_KEYS, *_DILOCO_KEYS * (method != "diloco"), *("sync_steps",) * (not method)):
+        unused: list[str] = [*_MANAGER_KEYS]
+        if method != "diloco":
+            unused += _DILOCO_KEYS
+        if not method:
+            unused.append("sync_steps")
+        for key in unused:
             values.pop(key, None)  # torchtitan ignores them too
         if method == "diloco":
             values |= _fragments(config, values)

@@ -128,35 +128,52 @@ class StreamCursor:
             self._drop()
         if self._is_at(at):
             return True
-        if self._marked_epoch < 0 and not (at.epoch or at.index):
-            self._check = self._check or self._reader.start_check()
-        if self._marked_epoch < 0 or (at.epoch > self._marked_epoch and not self._reader.can_carry_over):
-            self._close_pass()
-            self._reader.mark()
-            self._marked_epoch = at.epoch
+        self._mark_dataset(at)
         is_rewind = (self._epoch, self._index) > (at.epoch, at.index) or (self._epoch == at.epoch and not self._pass)
         snapshot = at.snapshot()
         if snapshot and (is_rewind or snapshot[:2] > (self._epoch, self._requests)):
-            try:
-                if self._replay(at, snapshot):
-                    return True
-            except Exception:  # the user's load_state_dict; any other error recurs in the replay
-                pass
-            self._reader.warn_of_replay("doesn't reproduce its batches")
-            self._reset()
-        elif is_rewind or (not self._pass and self._epoch in dict(at.carried)):
-            self._reset()
-        elif self._pass and self._epoch not in (at.epoch, *dict(at.carried)) and self._reader.has_changed:
-            with replaying(None) as advance:  # for the run, the end of this pass undid the change
-                while self._pull(keeps=False):
-                    self._drop()
-                    advance()
+            if self._try_snapshot(at, snapshot):
+                return True
+        else:
+            self._prepare_replay(at, is_rewind)
         is_same = self._replay(at, None)
         if is_rewind and not (is_same and self._starts_as_before(at)):
             raise RewindError(
                 f"{self._reader.name} gave other batches when this process read epoch {at.epoch} again: {REMEDY}"
             )
         return is_same
+
+    def _mark_dataset(self, at: StreamPosition) -> None:
+        """Remember the dataset's state before the first pass, and before each epoch if changes can't carry over."""
+        is_first = self._marked_epoch < 0
+        if is_first and not (at.epoch or at.index):
+            self._check = self._check or self._reader.start_check()
+        if is_first or (at.epoch > self._marked_epoch and not self._reader.can_carry_over):
+            self._close_pass()
+            self._reader.mark()
+            self._marked_epoch = at.epoch
+
+    def _try_snapshot(self, at: StreamPosition, snapshot: Snapshot) -> bool:
+        """Return whether a position was reached from a snapshot. If not, warn and reset the stream for a replay."""
+        try:
+            if self._replay(at, snapshot):
+                return True
+        except Exception:  # the user's load_state_dict; any other error recurs in the replay
+            pass
+        self._reader.warn_of_replay("doesn't reproduce its batches")
+        self._reset()
+        return False
+
+    def _prepare_replay(self, at: StreamPosition, is_rewind: bool) -> None:
+        """Reset the stream or finish the current pass, if reading on from here wouldn't lead to a position."""
+        carried = dict(at.carried)
+        if is_rewind or (not self._pass and self._epoch in carried):
+            self._reset()
+        elif self._pass and self._epoch not in (at.epoch, *carried) and self._reader.has_changed:
+            with replaying(None) as advance:  # for the run, the end of this pass undid the change
+                while self._pull(keeps=False):
+                    self._drop()
+                    advance()
 
     def _starts_as_before(self, at: StreamPosition) -> bool:
         before = None if at.index else self._first_hashes.get(at.epoch)

@@ -336,8 +336,10 @@ class LighthouseServer:
         """
         if not 0 < len(name) <= MAX_NAME:
             raise RejectedError(f"replica_id has {len(name)} characters: expected 1 to {MAX_NAME}")
-        given, later = call.headers.get(messages.JOB, ""), _LATER_TRAINING.fullmatch(name)
-        if entry := self.jobs.get(key := given + (later[1] if later else "")):
+        given = call.headers.get(messages.JOB, "")
+        later = _LATER_TRAINING.fullmatch(name)
+        key = given + (later[1] if later else "")
+        if entry := self.jobs.get(key):
             return entry
         if not _KEY.fullmatch(given):
             raise RejectedError(

@@ -43,32 +43,50 @@ def plan_quarantine(
         diverged_after: The last step at which the hosts' states were intact, if they have diverged.
     """
     healthy = [m for m in members if m.machine not in hosts]
-    unchecked, budget_s = merge(*(m.unchecked for m in members)), rules.max_rollback_s
-    # The faulty groups' share falls to the others, and their run directories may be out of reach.
-    step_s = typical_step_us(members) / 1e6 * len(members) / max(1, len(healthy)) or math.inf
+    unchecked = merge(*(m.unchecked for m in members))
+    budget_s = rules.max_rollback_s
+    step_s = _recomputed_step_s(members, healthy)
+    # The faulty groups' run directories may be out of reach.
     checkpoints = {0, *(saved for m in healthy for saved in m.restorable)}
     changed_at = max(m.changed_at for m in members)  # earlier steps would be recomputed with the wrong settings
 
-    kept, detail = step if diverged_after is None else diverged_after, ""
+    kept = step if diverged_after is None else diverged_after
+    detail = ""
     for host in sorted(hosts):
         if not (steps := unchecked_range(unchecked, host, step)):
             continue
         first, last = steps
         restart = max(saved for saved in checkpoints if saved < first)
         cost_s = (step - restart) * step_s
-        if restart >= changed_at and cost_s <= budget_s:
+        has_same_settings = restart >= changed_at
+        if has_same_settings and cost_s <= budget_s:  # all of the host's unchecked work is recomputed
             kept = min(kept, first - 1 if rules.checkpoints else 0)
             continue
-        obstacle = _describe_cost(cost_s, budget_s) if restart >= changed_at else "undo a change of settings"
+        # Otherwise only its work since it was last verified is.
+        obstacle = _describe_cost(cost_s, budget_s) if has_same_settings else "undo a change of settings"
         detail = f" (recomputing all its work would {obstacle})"
-        records = [m.verified_steps for m in [m for m in healthy if m.step == step] or members if m.verified_steps]
-        verified = max(first - 1, changed_at, min((record.get(host, 0) for record in records), default=0))
+        verified = max(first - 1, changed_at, _last_verified_step(host, step, members, healthy))
         # No checkpoint is kept for a host that has long been absent, so that rollback could undo the entire run.
         is_long_gone = last < step and (step - last) * step_s > budget_s
         if rules.checkpoints and verified < last and not is_long_gone:
             kept = min(kept, verified)
     suspects = {host: unchecked_range(unchecked, host, kept) for host in sorted(hosts)}
     return Quarantine(kept, suspects, detail if any(suspects.values()) else "")
+
+
+def _recomputed_step_s(members: Sequence[MemberInfo], healthy: Sequence[MemberInfo]) -> float:
+    """Return the seconds per step once the faulty groups' share falls to the others, or infinity if that is unknown."""
+    step_s = typical_step_us(members) / 1e6 * len(members) / max(1, len(healthy))
+    return step_s or math.inf
+
+
+def _last_verified_step(host: str, step: int, members: Sequence[MemberInfo], healthy: Sequence[MemberInfo]) -> int:
+    """Return the last step at which a host was verified. If the witnesses disagree, return the earliest.
+
+    The witnesses are the healthy members that are at `step`, or all members if there are none.
+    """
+    witnesses = [m for m in healthy if m.step == step] or members
+    return min((m.verified_steps.get(host, 0) for m in witnesses if m.verified_steps), default=0)
 
 
 def _describe_cost(cost_s: float, budget_s: float) -> str:

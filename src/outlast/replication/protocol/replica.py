@@ -228,14 +228,30 @@ class Replica:
     def _await_quorum(self, action: AwaitQuorum) -> EffectGenerator:
         """Request a quorum from the lighthouse, and return this group's next action."""
         p = self.protocol
+        if leave := (yield from self._prepare_for_quorum(action)):
+            return leave
+        optional = self.at_end and (self._quorum_failed or not p.num_quorums)  # the others may have finished and left
+        request = yield from self._with_checkpoints(action.request)
+        result = yield effects.RequestQuorum(request, bool(p.held), optional)
+        self._quorum_failed = isinstance(result, Failed)
+        if isinstance(result, Failed):
+            return (yield from self._handle_quorum_failure(result))
+        return (yield from self._handle_quorum(result))
+
+    def _prepare_for_quorum(self, action: AwaitQuorum) -> EffectGenerator:
+        """Disconnect and pause as the action says, or exit if there is no reason to go on.
+
+        Return `Leave` if this group must restart from a newer checkpoint, and otherwise None.
+        """
         if action.cancel:
             yield effects.Disconnect()
-        status, self._status = self._status or (yield effects.PollStatus()), None
+        status = self._status or (yield effects.PollStatus())
+        self._status = None
         self._status_before_quorum = status
         if status.done and not self.at_end:  # the others have finished without this group
             self.is_leader = False
             yield from self._leave()
-        if self._may_stop(status) and (p.held or action.pause_s):
+        if self._may_stop(status) and (self.protocol.held or action.pause_s):
             yield from self._leave()
         if action.pause_s >= LONG_PAUSE_S:
             yield effects.ReportWaiting(action.reason)
@@ -245,23 +261,26 @@ class Replica:
             yield from self._stay_away(action)
         elif action.pause_s:
             yield effects.Sleep(action.pause_s)
-        optional = self.at_end and (self._quorum_failed or not p.num_quorums)  # the others may have finished and left
-        request = yield from self._with_checkpoints(action.request)
-        result = yield effects.RequestQuorum(request, bool(p.held), optional)
-        self._quorum_failed = isinstance(result, Failed)
-        if isinstance(result, Failed):
-            status = yield effects.PollStatus()
-            if not self._should_continue(status):
-                yield from self._leave()  # there is no time to wait for it
-            if not (self.at_end or status.done):  # no step is left to retry, and the peers may have exited
-                yield from self._emit_retry(result.reason)
-            if result.permanent and not self.at_end:
-                raise StorageError(
-                    f"{result.reason}; the lighthouse has been unreachable for too long: check that it is running"
-                )
-            return p.on_quorum_failure(result.reason)
+        return None
+
+    def _handle_quorum_failure(self, failed: Failed) -> EffectGenerator:
+        """Return the action that retries a failed quorum request, unless this group must stop or give up."""
+        status = yield effects.PollStatus()
+        if not self._should_continue(status):
+            yield from self._leave()  # there is no time to wait for it
+        if not (self.at_end or status.done):  # no step is left to retry, and the peers may have exited
+            yield from self._emit_retry(failed.reason)
+        if failed.permanent and not self.at_end:
+            raise StorageError(
+                f"{failed.reason}; the lighthouse has been unreachable for too long: check that it is running"
+            )
+        return self.protocol.on_quorum_failure(failed.reason)
+
+    def _handle_quorum(self, quorum: effects.QuorumResult) -> EffectGenerator:
+        """Pass a quorum to the state machine, log the plan, save any planned checkpoint, and return the next action."""
+        p = self.protocol
         known = p.checkpoint
-        next_action = p.on_quorum(result)
+        next_action = p.on_quorum(quorum)
         if p.checkpoint > known:
             yield effects.Emit("checkpoint", {"action": "peer", "step": p.checkpoint})
         if p.plan:

@@ -29,7 +29,7 @@ def state_name(step: int, lineage: str, unsharded: bool = False) -> str:
 
 def update_name(step: int, lineage: str, unsharded: bool = False) -> str:
     """Return the payload name of the update that follows a commit. `unsharded` selects full tensors."""
-    return f"{'whole-' * unsharded}update/{step}/{lineage}"
+    return f"{'whole-update' if unsharded else 'update'}/{step}/{lineage}"
 
 
 class SnapshotCache:

@@ -75,8 +75,13 @@ class EncodingCache:
         """
         known, entries, result = iter(self._previous.get(path, ())), list[_Entry](), _EncodedList()
         for part in _split(values):
-            (block, named), found = next(known, (_Block(None, []), {})), list[Tensor]()
-            signature = _signature(plain := part) or _signature(plain := _without_tensors(part, found, special_keys))
+            block, named = next(known, (_Block(None, []), {}))
+            found = list[Tensor]()
+            plain = part
+            signature = _signature(plain)
+            if not signature:
+                plain = _without_tensors(part, found, special_keys)
+                signature = _signature(plain)
             if signature and block.signature == signature and _shows(named, found) and tensors.keys().isdisjoint(named):
                 tensors |= named
             else:

@@ -295,22 +295,20 @@ class _Encoder:
         return {"reference": known or name}
 
     def _tensor(self, t: Tensor, name: str) -> dict[str, Any]:
+        """Return the node for a tensor, and add the dense tensors that hold its elements to the named ones."""
         t = t.detach()
         if t.layout != torch.strided and not t.is_nested and not t.is_mkldnn:
             return self._sparse(t, name)
         if t.dtype not in _DTYPES and t.is_complex():
             return {"view_as_complex": self._tensor(torch.view_as_real(t.resolve_conj()), name)}
         if t.dtype not in _DTYPES or t.is_meta or t.is_nested or t.is_mkldnn:
-            kind = "meta" if t.is_meta else "nested" if t.is_nested else "MKL-DNN" if t.is_mkldnn else t.dtype
+            kind = _unsupported_kind(t)
             raise UserError(f"{name} is a {kind} tensor, which can't be saved: expected a dense or sparse tensor")
         if 0 in t.stride() and t.numel():
             compact = t[tuple(slice(None if stride else 1) for stride in t.stride())]
             if compact.shape != t.shape:
                 return {"expand": self._tensor(compact, name), "shape": list(t.shape)}
-        if isinstance(t, DTensor) and any(p.is_partial() for p in t.placements):
-            t = t.redistribute(placements=[Replicate() if p.is_partial() else p for p in t.placements])
-        if t.is_conj() or t.is_neg():
-            t = t.resolve_conj().resolve_neg()
+        t = _resolved(t)
         while name in self._tensors and memory_of(self._tensors[name]) != memory_of(t):
             name += "'"  # the keys 1 and "1" have the same path
         self._tensors[name] = t
@@ -329,6 +327,26 @@ class _Encoder:
             "shape": list(t.shape),
             "coalesced": t.is_sparse and t.is_coalesced(),
         }
+
+
+def _unsupported_kind(t: Tensor) -> str:
+    """Return the property of a tensor that keeps it from being saved."""
+    if t.is_meta:
+        return "meta"
+    if t.is_nested:
+        return "nested"
+    if t.is_mkldnn:
+        return "MKL-DNN"
+    return str(t.dtype)
+
+
+def _resolved(t: Tensor) -> Tensor:
+    """Return a tensor whose memory holds its values, without a pending reduction, conjugation or negation."""
+    if isinstance(t, DTensor) and any(p.is_partial() for p in t.placements):
+        t = t.redistribute(placements=[Replicate() if p.is_partial() else p for p in t.placements])
+    if t.is_conj() or t.is_neg():
+        t = t.resolve_conj().resolve_neg()
+    return t
 
 
 class _Decoder:

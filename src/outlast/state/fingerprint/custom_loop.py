@@ -3,7 +3,7 @@
 The keys are stored in checkpoints and compared on resume, so their wording is a format.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -87,7 +87,8 @@ def _merge_stages(stages: Sequence[dict[str, Any]]) -> dict[str, Any]:
     for stage, entries in enumerate(stages[1:], 1):
         for key, value in entries.items():
             if key in (INITIAL_STATE, FROZEN) or str(value).startswith("#"):
-                out[key] = f"#{short_hash([out.get(key, ''), value])}" + ON_GPU * str(value).endswith(ON_GPU)
+                suffix = ON_GPU if str(value).endswith(ON_GPU) else ""
+                out[key] = f"#{short_hash([out.get(key, ''), value])}{suffix}"
             elif value != stages[0].get(key):
                 out[stage_prefix(stage) + key] = value
     return out
@@ -109,47 +110,84 @@ def experiment_fingerprint(
     """
     if on_gpu is None:
         on_gpu = any(p.is_cuda for p in model.parameters()) and not config.fault_tolerance.semi_sync_method
-    t, integration_entries = config.training, [o for o in others if isinstance(o, FingerprintEntries)]
-    modules = [model, *(o for o in others if isinstance(o, nn.Module))]
-    optimizers = [o for o in others if isinstance(o, Optimizer)]
-    semi_sync = ("fault_tolerance.", "outer_optimizer.")
     state, required = _state_entries([*map(unwrap, others)])
     digests = initial_digests(unwrap(model), [*map(unwrap, others)], unwrapped_name, on_gpu)
-    previous: dict[str, Any] = {key: value for each in integration_entries for key, value in each.previous.items()}
-    if any(unwrap(layer) is not layer for module in modules for layer in module.modules()):
-        previous |= {} if on_gpu else initial_digests(model, others)
-        previous["parameter groups"] = parameter_groups_digest(modules, optimizers)
+
+    # What the same script had in earlier releases, so that their runs resume; see `ScriptVersion`.
+    previous = _previous_values(model, others, on_gpu)
     released: dict[str, Collection[str]] = {key: {state[key]} for key in required}
-    wrapped = wrapped_digests(model, others) if front_end.had_wrapped_model and not on_gpu else {}
-    released |= {key: {previous.get(key, value), *wrapped.get(key, ())} for key, value in digests.items()}
-    released |= {key: {value} for each in integration_entries for key, value in each.released.items()}
+    released |= _released_hashes(model, others, digests, previous, front_end.had_wrapped_model and not on_gpu)
     if PrivateGenerators.were_found:
         previous |= dict.fromkeys(BATCH_KEYS)
         released.pop("Given.the first batch, hashed", None)
+
     if config.fault_tolerance.semi_sync_method:  # all groups start from one group's weights
         del digests[INITIAL_STATE], released[INITIAL_STATE]
-    entries = {
-        **{key: value for each in integration_entries for key, value in each.entries.items()},
-        "optimizers": ", ".join(map(_describe_classes, optimizers)),
+    entries = _object_entries(model, others, state)
+    if INITIAL_STATE in digests:
+        entries["parameter groups"] = parameter_groups_digest(
+            _modules(model, others), _optimizers(others), unwrapped_name
+        )
+    training = config.training
+    sizes = {"steps": training.steps, "units": microbatches, "seed": seed, "accumulation": training.accumulation}
+    semi_sync = _semi_sync_settings(config)
+    readable = {key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes}
+    hashed = {key: value for key, value in entries.items() if value.startswith("#")}
+    version = ScriptVersion(SCRIPT_NUMERICS, released, previous)
+    return {**sizes, **semi_sync, **readable, **hashed, **digests, NUMERICS_KEY: version}
+
+
+def _previous_values(model: nn.Module, others: Sequence[Any], on_gpu: bool) -> dict[str, Any]:
+    """Return the hashes as they were before numerics 0.3.0, when they included the wrappers of modules."""
+    modules = _modules(model, others)
+    previous: dict[str, Any] = {key: value for each in _given_entries(others) for key, value in each.previous.items()}
+    if any(unwrap(layer) is not layer for module in modules for layer in module.modules()):
+        if not on_gpu:
+            previous |= initial_digests(model, others)
+        previous["parameter groups"] = parameter_groups_digest(modules, _optimizers(others))
+    return previous
+
+
+def _released_hashes(
+    model: nn.Module, others: Sequence[Any], digests: Mapping[str, str], previous: Mapping[str, Any], was_wrapped: bool
+) -> dict[str, set[str]]:
+    """Return the values that each hash may have had with numerics 0.1.0. For `was_wrapped`, see `wrapped_digests`."""
+    wrapped = wrapped_digests(model, others) if was_wrapped else {}
+    released = {key: {previous.get(key, value), *wrapped.get(key, ())} for key, value in digests.items()}
+    return released | {key: {value} for each in _given_entries(others) for key, value in each.released.items()}
+
+
+def _object_entries(model: nn.Module, others: Sequence[Any], state: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries that describe the stateful objects, ending with `state`, which `_state_entries` returns."""
+    return {
+        **{key: value for each in _given_entries(others) for key, value in each.entries.items()},
+        "optimizers": ", ".join(map(_describe_classes, _optimizers(others))),
         "schedulers": ", ".join(_describe_classes(o) for o in others if _is_scheduler(o)) or "none",
-        **{key: value for key, value in module_entries(modules).items() if key not in state},
+        **{key: value for key, value in module_entries(_modules(model, others)).items() if key not in state},
         **state,
     }
-    if INITIAL_STATE in digests:
-        entries["parameter groups"] = parameter_groups_digest(modules, optimizers, unwrapped_name)
-    sizes = {"steps": t.steps, "units": microbatches, "seed": seed, "accumulation": t.accumulation}
+
+
+def _semi_sync_settings(config: Settings) -> dict[str, Any]:
+    """Return the settings of semi-synchronous training that determine the weights."""
+    sections = ("fault_tolerance.", "outer_optimizer.")
     return {
-        **sizes,
-        **{
-            key: value
-            for key, value, marks in marked_values(config)
-            if marks.get("trajectory") and key.startswith(semi_sync)
-        },
-        **{key: value for key, value in entries.items() if not value.startswith("#") and key not in sizes},
-        **{key: value for key, value in entries.items() if value.startswith("#")},
-        **digests,
-        NUMERICS_KEY: ScriptVersion(SCRIPT_NUMERICS, released, previous),
+        key: value
+        for key, value, marks in marked_values(config)
+        if marks.get("trajectory") and key.startswith(sections)
     }
+
+
+def _modules(model: nn.Module, others: Sequence[Any]) -> list[nn.Module]:
+    return [model, *(o for o in others if isinstance(o, nn.Module))]
+
+
+def _optimizers(others: Sequence[Any]) -> list[Optimizer]:
+    return [o for o in others if isinstance(o, Optimizer)]
+
+
+def _given_entries(others: Sequence[Any]) -> list[FingerprintEntries]:
+    return [o for o in others if isinstance(o, FingerprintEntries)]
 
 
 def _state_entries(others: Sequence[Any]) -> tuple[dict[str, str], list[str]]:

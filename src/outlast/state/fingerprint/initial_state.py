@@ -36,7 +36,8 @@ def initial_digests(
 
     `on_gpu` selects the hash function that copies no tensor to the host. Either gives one result on all devices.
     """
-    (frozen, state), suffix = _hashes(model, dict(enumerate(others)), "", rename, on_gpu), ON_GPU * on_gpu
+    frozen, state = _hashes(model, dict(enumerate(others)), "", rename, on_gpu)
+    suffix = ON_GPU if on_gpu else ""
     return {**({FROZEN: frozen + suffix} if frozen else {}), INITIAL_STATE: state.hexdigest() + suffix}
 
 

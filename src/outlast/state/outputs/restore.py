@@ -108,12 +108,15 @@ def restore_logs(journal: Journal) -> None:
 
     for name, data in (run_briefly(download) or {}).items():
         with suppress(OSError), logs_lock(journal):
-            (path := path_of(journal, name)).parent.mkdir(parents=True, exist_ok=True)
+            path = path_of(journal, name)
+            path.parent.mkdir(parents=True, exist_ok=True)
             if path.exists():
                 flush_files()
             path.touch()
             with path.open("r+b") as file:  # in place, because the program may have it open
-                if (joined := join_logs(data, local := file.read())) != local:
+                local = file.read()
+                joined = join_logs(data, local)
+                if joined != local:
                     file.seek(0)
                     file.write(joined)
             if joined == data:

@@ -38,28 +38,57 @@ def find_outputs(journal: Journal, records: Records, is_finished: bool = False) 
 
     A trainer's resumable checkpoints are none, except the newest of a finished run that has saved no other weights.
     """
-    launched_ns, logs, cwd = min(records["launch"], default=0), {*map(Path, records["log"])}, Path(journal.cwd)
+    launched_ns = min(records["launch"], default=0)
+    logs = {*map(Path, records["log"])}
+    cwd = Path(journal.cwd)
+    written = _written_files(records, logs, launched_ns)
+    found = _without_preparation(written, records, logs, cwd)
+    if journal.is_private:
+        found |= {path for path in cwd.rglob("*") if _is_new_file(path, launched_ns) and path.suffix != ".pyc"}
+    results = _without_resumable(found, records, is_finished)
+    names = {path: (name_of(journal, path), path in logs) for path in results}
+    names |= _run_files(journal, launched_ns)
+    return {name: (path, is_log) for path, (name, is_log) in sorted(names.items()) if name.isprintable()}
+
+
+def _written_files(records: Records, logs: set[Path], launched_ns: int) -> set[Path]:
+    """Return the recorded files, and those in recorded directories, that have changed since the launch."""
     written = logs | {Path(path) for kind in ("file", "weights") for path in records[kind]}
     written |= {path for directory in records["directory"] for path in Path(directory).glob("[!.]*")}
-    written = {path for path in written if _is_new_file(path, launched_ns)}
-    # What a program writes before it trains, such as a dataset, it writes again on another host.
+    return {path for path in written if _is_new_file(path, launched_ns)}
+
+
+def _without_preparation(written: set[Path], records: Records, logs: set[Path], cwd: Path) -> set[Path]:
+    """Return the logs, and the files in or below a directory that has been written to since training started.
+
+    What a program writes before it trains, such as a dataset, it writes again on another host.
+    """
     started_ns = min(records["start"], default=0)
     beside = {path.parent for path in written if _changed_since(path, started_ns)}
     above = beside - {cwd, *cwd.parents}
-    found = {path for path in written if path in logs or path.parent in beside or not above.isdisjoint(path.parents)}
-    if journal.is_private:
-        found |= {path for path in cwd.rglob("*") if _is_new_file(path, launched_ns) and path.suffix != ".pyc"}
+    return {path for path in written if path in logs or path.parent in beside or not above.isdisjoint(path.parents)}
+
+
+def _without_resumable(found: set[Path], records: Records, is_finished: bool) -> set[Path]:
+    """Omit a trainer's resumable checkpoints, but add the newest if it has a finished run's only weights."""
     resumable = [path for path in map(Path, records["resumable"]) if path.exists()]
     skipped = set(resumable)
     results = {path for path in found if skipped.isdisjoint((path, *path.parents))}
     if is_finished and resumable and results.isdisjoint(map(Path, records["weights"])):
-        results |= {path for path in (resumable[-1], *resumable[-1].rglob("*")) if path.is_file()}
-    names = {path: (name_of(journal, path), path in logs) for path in results}
+        newest = resumable[-1]
+        results |= {path for path in (newest, *newest.rglob("*")) if path.is_file()}
+    return results
+
+
+def _run_files(journal: Journal, launched_ns: int) -> dict[Path, tuple[str, bool]]:
+    """Return the path of each new output in the run directory -> its name, and whether it is a log."""
+    names: dict[Path, tuple[str, bool]] = {}
     for pattern in _RUN_FILES:
-        for path in (path for path in Path(journal.run_dir).glob(pattern) if _is_new_file(path, launched_ns)):
-            name = f"{LOGS}/{path.name}" if pattern.startswith("logs/") else str(path.relative_to(journal.run_dir))
-            names[path] = name, pattern in _RUN_LOGS
-    return {name: (path, is_log) for path, (name, is_log) in sorted(names.items()) if name.isprintable()}
+        for path in Path(journal.run_dir).glob(pattern):
+            if _is_new_file(path, launched_ns):
+                name = f"{LOGS}/{path.name}" if pattern.startswith("logs/") else str(path.relative_to(journal.run_dir))
+                names[path] = name, pattern in _RUN_LOGS
+    return names
 
 
 def find_left_out(journal: Journal, records: Records, copied: set[Path]) -> list[str]:

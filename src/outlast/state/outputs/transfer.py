@@ -7,10 +7,11 @@ STORE/outputs/_partial/         uploads that are about to replace an output
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import astuple
 from pathlib import Path
+from typing import NamedTuple
 
 import xxhash
 
@@ -28,6 +29,14 @@ SETTLED_S = 2.0
 """Time without a change after which a file counts as complete, while the program runs."""
 LOCK_TIMEOUT_S = 120.0
 """The longest wait for another process of this host that is copying logs."""
+
+
+class _Upload(NamedTuple):
+    """An output's name, its local file, and the `version_of` that file when it was chosen for upload."""
+
+    name: str
+    path: Path
+    version: list[int]
 
 
 def copy_logs(journal: Journal) -> None:
@@ -108,44 +117,72 @@ def _precedes_checkpoint(path: Path, records: Records) -> bool:
 
 
 def _copy_files(journal: Journal, remote: RemoteFS, is_last: bool, is_finished: bool) -> set[Path]:
-    records, stored = journal.read(), remote.files()
-    outputs, files, versions = _current_outputs(journal, records, is_finished), dict[str, Path](), {}
+    """Do the work of `copy_files`, while its lock is held."""
+    records = journal.read()
+    stored = remote.files()
+    outputs = _current_outputs(journal, records, is_finished)
+    uploads: dict[str, _Upload] = {}
     for name, (path, is_log) in [*outputs.items()]:
-        version, sent = version_of(path), records["sent"].get(name) if name in stored else None
+        version = version_of(path)
+        sent = records["sent"].get(name) if name in stored else None
         if not version or version == sent or _is_log(path, is_log):
             continue
         if name in records["restored"] and version == records["sent"].get(name):  # the leader has removed it since
             del outputs[name]
             continue
-        is_lesser = not leads(records) and stored.get(name, 0) > version[0] and not (sent and sent[0] == stored[name])
         is_settled = abs(time.time() - version[1] / 1e9) > SETTLED_S or _precedes_checkpoint(path, records)
-        if is_lesser or (records["superseded"] and name in stored):
+        if name in stored and _keeps_stored_version(records, stored[name], version[0], sent):
             del outputs[name]
         elif is_last or is_settled:
             # A file that changes during its upload must not replace a complete one.
             target = name if is_last or name not in stored else PARTIAL + unique_suffix()
-            files[target], versions[target] = path, (name, version)
+            uploads[target] = _Upload(name, path, version)
+    _upload_files(journal, remote, records, uploads, is_last)
+    _remove_obsolete(journal, remote, records, stored, is_finished)
+    return {path for path, _ in outputs.values()}
+
+
+def _keeps_stored_version(records: Records, stored_bytes: int, local_bytes: int, sent: list[int] | None) -> bool:
+    """Return whether the store's version of an output takes precedence over this host's, which last sent `sent`."""
+    if records["superseded"]:
+        return True
+    is_own = bool(sent and sent[0] == stored_bytes)
+    return not leads(records) and stored_bytes > local_bytes and not is_own
+
+
+def _upload_files(
+    journal: Journal, remote: RemoteFS, records: Records, uploads: Mapping[str, _Upload], is_last: bool
+) -> None:
+    """Upload files to the targets by which they are keyed. Keep those that haven't changed, under their own names."""
 
     def on_done(target: str) -> None:
-        name, version = versions[target]
-        if is_intact := version_of(files[target]) == version:
+        name, path, version = uploads[target]
+        is_intact = version_of(path) == version
+        if is_intact:
             if target != name:
                 remote.copy(target, name)
             with suppress(FileNotFoundError):
-                journal.note("stored", name, astuple(OutputVersion.of(files[target], records)))
+                journal.note("stored", name, astuple(OutputVersion.of(path, records)))
             journal.note("sent", name, version)
         elif is_last:
-            raise OSError(f"{files[target]} has changed during its upload")
+            raise OSError(f"{path} has changed during its upload")
         if target != name or not is_intact:
             remote.remove(target)
 
-    remote.put_files(files, on_done)
+    remote.put_files({target: upload.path for target, upload in uploads.items()}, on_done)
+
+
+def _remove_obsolete(
+    journal: Journal, remote: RemoteFS, records: Records, stored: Mapping[str, int], is_finished: bool
+) -> None:
+    """On the leader's host, remove the outputs that the program has deleted, and a finished run's partial uploads."""
     deleted = {Path(name_of(journal, Path(path))) for path in records["deleted"]}
-    for name in stored if leads(records) else ():
+    if not leads(records):
+        return
+    for name in stored:
         is_deleted = not deleted.isdisjoint((Path(name), *Path(name).parents)) and not path_of(journal, name).exists()
         if is_deleted or (is_finished and name.startswith(PARTIAL)):
             remote.remove(name)
-    return {path for path, _ in outputs.values()}
 
 
 def _is_log(path: Path, is_appended: bool) -> bool:

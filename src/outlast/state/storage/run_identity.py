@@ -156,32 +156,45 @@ def _is_script(fingerprint: Mapping[str, Any]) -> bool:
 
 
 def _across_versions(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, list[Any]]:
-    old, new = ({**UNSAID, **fingerprint} for fingerprint in (old, new))
+    """Return the differences between a fingerprint of an older numerics version and one of a newer version."""
+    old = {**UNSAID, **old}
+    new = {**UNSAID, **new}
     if _is_script(old) and numerics_version(old) < (0, 3) <= numerics_version(new):
-        unknown = dict.fromkeys(REDEFINED)  # a stored fingerprint was checked when its run was upgraded
-        for key, value in getattr(new[NUMERICS_KEY], "previous", unknown).items():
-            is_waived = key == INITIAL_STATE and old.get(key) == new.get(key)  # for a script that sets no seed
-            if key in old and key in new and not is_waived:
-                new[key] = old[key] if value is None else value
+        new = _with_previous_hashes(old, new)
     out = {key: [old[key], value] for key, value in new.items() if old.get(key, value) != value and key != NUMERICS_KEY}
     was_semi_sync = bool(old.get(SEMI_SYNC_METHOD))
     if _is_script(old) and numerics_version(old) == _FIRST_RELEASE:
         was_semi_sync = INITIAL_STATE not in old
-        if any(key.startswith("Given.") for key in old):  # an integration: its digests covered a wrapper of the model
-            out = {key: values for key, values in out.items() if key not in (INITIAL_STATE, FROZEN)}
-        out |= {key: [old[key], None] for key in old if key not in new and (".param_groups." in key or key == FROZEN)}
-        released = getattr(new[NUMERICS_KEY], "released", {})
-        for key, values in released.items():
-            if old.get(key) not in values:
-                out[key] = [old.get(key), new.get(key, min(values))]
+        out = _adjust_for_first_release(out, old, new)
     if was_semi_sync != bool(new.get(SEMI_SYNC_METHOD)):
-        return {
-            SEMI_SYNC_METHOD: [
-                old.get(SEMI_SYNC_METHOD, "semi-sync" if was_semi_sync else None),
-                new.get(SEMI_SYNC_METHOD),
-            ],
-            **out,
-        }
+        old_method = old.get(SEMI_SYNC_METHOD, "semi-sync" if was_semi_sync else None)
+        return {SEMI_SYNC_METHOD: [old_method, new.get(SEMI_SYNC_METHOD)], **out}
+    return out
+
+
+def _with_previous_hashes(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `new` with the hashes that it would have had before numerics 0.3.0, or `old`'s if those are unknown."""
+    result = dict(new)
+    unknown = dict.fromkeys(REDEFINED)  # a stored fingerprint was checked when its run was upgraded
+    for key, value in getattr(new[NUMERICS_KEY], "previous", unknown).items():
+        is_waived = key == INITIAL_STATE and old.get(key) == new.get(key)  # for a script that sets no seed
+        if key in old and key in new and not is_waived:
+            result[key] = old[key] if value is None else value
+    return result
+
+
+def _adjust_for_first_release(
+    found: Mapping[str, list[Any]], old: Mapping[str, Any], new: Mapping[str, Any]
+) -> dict[str, list[Any]]:
+    """Return the differences from a script's fingerprint of numerics 0.1.0, given those in the keys that both have."""
+    out = dict(found)
+    if any(key.startswith("Given.") for key in old):  # an integration: its digests covered a wrapper of the model
+        out = {key: values for key, values in out.items() if key not in (INITIAL_STATE, FROZEN)}
+    out |= {key: [old[key], None] for key in old if key not in new and (".param_groups." in key or key == FROZEN)}
+    released = getattr(new[NUMERICS_KEY], "released", {})
+    for key, values in released.items():
+        if old.get(key) not in values:
+            out[key] = [old.get(key), new.get(key, min(values))]
     return out
 
 

@@ -99,7 +99,11 @@ def find_lock_holders(run_dir: Path, own_file: Path | None = None) -> list[LockH
     refresh(run_dir)
     for file in sorted({*(run_dir / "users").glob("*.json")} - {own_file}):
         with contextlib.suppress(OSError):
-            if (other := _read(file)) and (alive := _is_alive(file, other)) is not False:
+            other = _read(file)
+            if not other:
+                continue
+            alive = _is_alive(file, other)
+            if alive is not False:
                 found[file] = other
                 if alive is None and abs(file_heartbeat.apparent_age_s(file)) >= GONE_S:
                     unconfirmed.append(file)

@@ -27,9 +27,11 @@ def hash_arguments(args: Sequence[str], salt: str) -> dict[str, str]:
     words, name = dict[str, list[str]](), _POSITIONAL
     for arg in args:
         if option := _OPTION.match(arg):
-            has_value = option[0].endswith("=")
-            words.setdefault(option[1], []).extend([option[1], *[arg[option.end() :]] * has_value])
-            name = _POSITIONAL if has_value else option[1]
+            name = option[1]
+            words.setdefault(name, []).append(name)
+            if option[0].endswith("="):
+                words[name].append(arg[option.end() :])
+                name = _POSITIONAL
         else:
             words.setdefault(name, []).append(arg)
     return {n: hashlib.pbkdf2_hmac("sha256", ascii(w).encode(), salt.encode(), 5000, 4).hex() for n, w in words.items()}

@@ -166,23 +166,24 @@ class Scope:
         if kind is Kind.DICT:
             return dict((OrderedDict if issubclass(cls, OrderedDict) else dict).items(value))
         if kind is Kind.VARIABLES or issubclass(cls, type):
-            found = dict(vars(value) if kind is Kind.OBJECT else value)
-            found = {name: v for name, v in found.items() if not str(name).endswith("__") or callable(v)}
-            return found | {"__bases__": value.__bases__} if kind is Kind.OBJECT else found
+            return _variables(value, is_class=kind is Kind.OBJECT)
         if (memory := c_memory(value)) is not None:
             return {"value": bytes(memory)}
         if cls is Batches:
             return {"_loader": value._loader}
         if issubclass(cls, types.ModuleType):
             return {"__dict__": attributes(value)}
+        return self._instance_members(value)
+
+    def _instance_members(self, value: Any) -> dict[str, Any]:
+        """Return the attributes and slots of an instance that are inspected, and its class if that is the user's."""
+        cls = type(value)
         found = dict(attributes(value))
         for name, slot in _slots(cls).items():
             with suppress(AttributeError):
                 found[name] = slot.__get__(value)
         if cls is types.FunctionType:
-            cells = dict(zip(value.__code__.co_freevars, value.__closure__ or (), strict=True))
-            found |= {"__defaults__": value.__defaults__, **cells}
-            found |= {"__globals__": value.__globals__} if self.is_users(value.__globals__.get("__name__")) else {}
+            found |= self._function_members(value)
         elif cls is types.CellType:
             with suppress(ValueError):
                 found["cell_contents"] = value.cell_contents
@@ -195,7 +196,17 @@ class Scope:
         for base, is_inspected in self.filters.items():
             if issubclass(cls, base):
                 found = {name: member for name, member in found.items() if is_inspected(value, name)}
-        return found | {"__class__": cls} if self.follows_code and self.is_users(cls.__module__) else found
+        if self.follows_code and self.is_users(cls.__module__):
+            found["__class__"] = cls
+        return found
+
+    def _function_members(self, function: types.FunctionType) -> dict[str, Any]:
+        """Return a function's default arguments and closure cells, and its globals if they are the user's."""
+        cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+        found: dict[str, Any] = {"__defaults__": function.__defaults__, **cells}
+        if self.is_users(function.__globals__.get("__name__")):
+            found["__globals__"] = function.__globals__
+        return found
 
     def _module_members(self, module: nn.Module, found: dict[str, Any]) -> dict[str, Any]:
         if isinstance(module, DistributedDataParallel) or unwrap(module) is not module:
@@ -207,6 +218,15 @@ class Scope:
         if not self.tracks_modes:
             del found["training"]
         return found | {name: t for name, t in module._buffers.items() if name in module._non_persistent_buffers_set}
+
+
+def _variables(value: Any, is_class: bool) -> dict[Any, Any]:
+    """Return the variables of a frame, a Python module or a class, without data under names such as `__doc__`."""
+    found = dict(vars(value) if is_class else value)
+    found = {name: member for name, member in found.items() if not str(name).endswith("__") or callable(member)}
+    if is_class:
+        found["__bases__"] = value.__bases__
+    return found
 
 
 @functools.lru_cache(4096)

@@ -30,7 +30,8 @@ def summarize(names: Iterable[str]) -> str:
         name = re.sub(r"^'*\w+\(\)\.", "", name).partition("[")[0]
         groups.setdefault(".".join(name.split(".")[:2]), set()).add(name)
     short = [members.pop() if len(members) == 1 else prefix for prefix, members in groups.items()]
-    return ", ".join(short[:_MAX_LISTED]) + f" and {len(short) - _MAX_LISTED} more" * (len(short) > _MAX_LISTED)
+    listed = ", ".join(short[:_MAX_LISTED])
+    return f"{listed} and {len(short) - _MAX_LISTED} more" if len(short) > _MAX_LISTED else listed
 
 
 class ClockReadings:

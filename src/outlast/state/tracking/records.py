@@ -262,19 +262,14 @@ class RecordWriter(_References, Encoder):
             return record_types.encode_int(value)
 
     def _mutable(self, value: Any, kind: Kind) -> Any:
-        cls, then = type(value), self._at and self._at.entries.get(id(value))
+        """Return a mutable object as JSON, in the form for its type."""
+        cls = type(value)
         if kind is Kind.ARRAY:
-            is_aliased = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
-            if is_aliased and (name := self._saved_memory.get(memory_of(value.detach()))):
-                return ["detached", name]
-            plain = self._view(value) or self.encode_elements(
-                value if not then or then.contents is None else then.contents
-            )
-            is_leaf = isinstance(value, Tensor) and (cls is nn.Parameter or (value.requires_grad and value.is_leaf))
-            return record_types.encode_leaf(value, plain) if is_leaf else plain
+            return self._array(value)
         if cls is weakref.ref and isinstance(value(), Tensor):
             return record_types.encode_weakref(self, value)
-        if (contents := self.snapshot.view(value, self._at, kind).contents) is None or kind is Kind.VARIABLES:
+        contents = self.snapshot.view(value, self._at, kind).contents
+        if contents is None or kind is Kind.VARIABLES:
             raise UnsupportedValue
         self._spend(1 if kind is Kind.GENERATOR else len(contents))
         if kind is not Kind.OBJECT and self.can_create_subclass(cls):
@@ -288,11 +283,27 @@ class RecordWriter(_References, Encoder):
             return [*head, [*map(self.encode, parts)]]
         if cls.__module__ in ("builtins", "functools") or isinstance(value, type):
             raise UnsupportedValue
-        has_hooks = isinstance(value, nn.Module) and bool(value._forward_hooks or value._forward_pre_hooks)
-        can_create = self.can_create(cls) and id(value) not in self._saved_names and not has_hooks
+        can_create = self._can_recreate(value)
         if not can_create:
             self._unsupported(value, kind)
         return record_types.encode_object(self, value, contents, can_create)
+
+    def _can_recreate(self, value: Any) -> bool:
+        """Return whether decoding may build an equivalent of an object from its attributes."""
+        has_hooks = isinstance(value, nn.Module) and bool(value._forward_hooks or value._forward_pre_hooks)
+        return self.can_create(type(value)) and id(value) not in self._saved_names and not has_hooks
+
+    def _array(self, value: Any) -> Any:
+        """Return a tensor or array as an alias of a saved tensor, as a view of another one, or by its elements."""
+        is_dense_tensor = isinstance(value, Tensor) and value.layout is torch.strided and not value.is_nested
+        if is_dense_tensor and (name := self._saved_memory.get(memory_of(value.detach()))):
+            return ["detached", name]
+        then = self._at.entries.get(id(value)) if self._at else None
+        elements = value if then is None or then.contents is None else then.contents
+        plain = self._view(value) or self.encode_elements(elements)
+        if isinstance(value, Tensor) and (type(value) is nn.Parameter or (value.requires_grad and value.is_leaf)):
+            return record_types.encode_leaf(value, plain)
+        return plain
 
     def _view(self, value: Any) -> list[Any] | None:
         """Return a tensor or array as a view of one that a restart has too, or None if it has its memory alone."""

@@ -42,23 +42,21 @@ class SideEffects:
     @contextmanager
     def computing(self, is_repeat: bool, phase: int = 0, microbatch: object = ...) -> Iterator[None]:
         """Context manager for a microbatch. It observes the first two, and undoes what a repeated one accumulates."""
-        tracker, program, count = self._tracker, self._program, self._counts.get(phase, 0)
+        tracker, program = self._tracker, self._program
+        count = self._counts.get(phase, 0)
         if count >= 2 and not (is_repeat and self.accumulated):
             yield
             return
         self._counts[phase] = count + 1
-        before, trial = program.snapshot(), self._before_trial
+        before = program.snapshot()
+        trial = self._before_trial
         self._before_trial = (tracker.num_commits, before) if is_repeat and not count else None
         yield
-        changes = program.changes(before)
-        program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
-        changes = [change for change in changes if change.value is not microbatch]
-        program.per_group |= set(map(_container, changes))
+        changes = self._note_changes(before, microbatch)
+        if count == 0:
+            return
         if count == 1:
-            again = [c for c in changes if not c.is_equal and not program.clocks.describe(c.name, c.value)]
-            again = [change for change in again if not program.is_cache(change)]
-            self.accumulated |= set(map(_container, again))
-            self.edited |= {change.name for change in changes if change.key is MISSING and not program.is_cache(change)}
+            again = self._note_accumulated(changes)
             if is_repeat and trial and trial[0] == tracker.num_commits:
                 changes = program.changes(trial[1])  # those of both trials
                 tracker.report(
@@ -66,10 +64,32 @@ class SideEffects:
                     "warning: each microbatch changes {}, which with several groups will count only one group's "
                     "batches, and retried ones twice. For totals, use step.loss, microbatch.values or self.log",
                 )
-        if count and is_repeat:
+        if is_repeat:
             self._undo_accumulated(changes)
-        if count and not self._reads:  # the microbatch loads its own data, so what it changes only once is a cache
-            program.ignored |= dict.fromkeys({_container(c) for c in changes if c.dataset} - self.accumulated, _LOADING)
+        if not self._reads:  # the microbatch loads its own data, so what it changes only once is a cache
+            caches = {_container(change) for change in changes if change.dataset} - self.accumulated
+            program.ignored |= dict.fromkeys(caches, _LOADING)
+
+    def _note_changes(self, before: Snapshot, microbatch: object) -> list[Change]:
+        """Return what a microbatch has changed, and mark that as differing between groups.
+
+        New variables, and those that hold the microbatch itself, are no longer tracked.
+        """
+        program = self._program
+        changes = program.changes(before)
+        program.ignored |= {c.name: "" for c in changes if c.is_new_variable or c.value is microbatch}
+        changes = [change for change in changes if change.value is not microbatch]
+        program.per_group |= set(map(_container, changes))
+        return changes
+
+    def _note_accumulated(self, changes: list[Change]) -> list[Change]:
+        """Add a second microbatch's changes to `accumulated` and `edited`, and return those that accumulate."""
+        program = self._program
+        again = [c for c in changes if not c.is_equal and not program.clocks.describe(c.name, c.value)]
+        again = [change for change in again if not program.is_cache(change)]
+        self.accumulated |= set(map(_container, again))
+        self.edited |= {change.name for change in changes if change.key is MISSING and not program.is_cache(change)}
+        return again
 
     def _undo_accumulated(self, changes: Iterable[Change]) -> None:
         owners = {prefix for name in self.accumulated for prefix in prefixes(name)}
@@ -86,8 +106,10 @@ class SideEffects:
         recent = () if self._tracker.num_commits else (*gc.get_objects(0), *gc.get_objects(1))
         for wrapper in (o for o in recent if type(o) in (enumerate, zip)):
             parts = [p for held in gc.get_referents(wrapper) for p in (held if type(held) is tuple else [held])]
+            if not any(map(is_own_iterator, parts)):
+                continue
             self._tracker.report(
-                [type(wrapper).__name__] * any(map(is_own_iterator, parts)),
+                [type(wrapper).__name__],
                 "warning: {}() around the run's loop starts from its beginning after a restart. If training depends on "
                 "its values, derive them from the step or epoch number",
             )

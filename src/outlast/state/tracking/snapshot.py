@@ -254,40 +254,52 @@ class Snapshot:
 
     def read(self, value: Any, kind: Kind | None = None, copies: bool = True) -> Entry:
         """Return the present state of one object. Unless `copies` is set, a list or tensor is its own contents."""
-        entry, limits = Entry(value, kind := kind or self.scope.kind_of(value)), self.limits
+        kind = kind or self.scope.kind_of(value)
+        entry = Entry(value, kind)
         if kind is Kind.ARRAY:
-            if not is_readable(value):
-                return entry
-            entry.signature = array_hash(value, limits.hashed_bytes)
-            if not copies:
-                entry.contents = value
-            elif self._reserve_copy(value):
-                entry.contents = value.copy() if isinstance(value, np.ndarray) else value.detach().clone()
-            if isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference():
-                entry.signature = entry.signature, value._version
+            self._read_array(entry, copies)
         elif kind is Kind.GENERATOR:
             entry.contents = generator_states({"": value})[""]
-            entry.signature = limits.hashed_bytes is not None and hash_batch(entry.contents)
-        elif kind is Kind.OPAQUE and limits.hashed_bytes and is_table(value):
-            entry.signature = value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
-        elif kind is Kind.OPAQUE and limits.hashed_bytes and type(value) in (bytearray, array.array):
-            entry.signature = array_hash(np.frombuffer(value, np.uint8))
-        elif kind is Kind.OPAQUE and limits.hashed_bytes and (memory := c_memory(value)) is not None:
-            entry.signature = array_hash(np.frombuffer(memory, np.uint8))
+            entry.signature = self.limits.hashed_bytes is not None and hash_batch(entry.contents)
+        elif kind is Kind.OPAQUE and self.limits.hashed_bytes:
+            entry.signature = _opaque_signature(value)
         elif kind is Kind.ITERATOR:
             entry.signature = _position(value, 4)
         elif kind in _COLLECTIONS:
-            base: Any = next(base for base in (list, tuple, dict, set, deque) if issubclass(type(value), base))
-            if (length := base.__len__(value)) > limits.length // (1 if kind is Kind.SEQUENCE else 50):
-                entry.signature = length
-            elif kind is Kind.DICT:
-                entry.contents = self.scope.members(value, kind)
-            else:
-                is_usable = type(value) is tuple or (type(value) is list and not copies)
-                entry.contents = value if is_usable else (set if kind is Kind.SET else list)(base.__iter__(value))
+            self._read_collection(entry, copies)
         elif kind in KEYED:
             entry.contents = self.scope.members(value, kind)
         return entry
+
+    def _read_array(self, entry: Entry, copies: bool) -> None:
+        """Fill in the hash of a tensor or array, and its contents if the limits allow."""
+        value = entry.value
+        if not is_readable(value):
+            return
+        entry.signature = array_hash(value, self.limits.hashed_bytes)
+        if not copies:
+            entry.contents = value
+        elif self._reserve_copy(value):
+            entry.contents = value.copy() if isinstance(value, np.ndarray) else value.detach().clone()
+        if isinstance(value, Tensor) and value.numel() > _SAMPLED_ELEMENTS and not value.is_inference():
+            entry.signature = entry.signature, value._version
+
+    def _read_collection(self, entry: Entry, copies: bool) -> None:
+        """Fill in the items of a collection, or only its length if it is too long to copy."""
+        value, kind = entry.value, entry.kind
+        base: Any = next(base for base in (list, tuple, dict, set, deque) if issubclass(type(value), base))
+        length = base.__len__(value)
+        max_length = self.limits.length if kind is Kind.SEQUENCE else self.limits.length // 50
+        if length > max_length:
+            entry.signature = length
+        elif kind is Kind.DICT:
+            entry.contents = self.scope.members(value, kind)
+        elif type(value) is tuple or (type(value) is list and not copies):
+            entry.contents = value
+        elif kind is Kind.SET:
+            entry.contents = set(base.__iter__(value))
+        else:
+            entry.contents = list(base.__iter__(value))
 
     def _reserve_copy(self, value: Any) -> bool:
         """Return whether the limits allow a copy of a tensor or array, and count it."""
@@ -455,6 +467,17 @@ def array_hash(array: Any, max_bytes: int | None = MAX_HASHED_BYTES) -> Any:
         span = 1 + sum((size - 1) * stride for size, stride in zip(t.shape, t.stride(), strict=True))
         t = t.as_strided([span], [1])[:: span // _SAMPLED_ELEMENTS | 1]
     return hash_batch(t if t.is_cpu or t.numel() <= _SAMPLED_ELEMENTS else device_hash(t.resolve_conj().resolve_neg()))
+
+
+def _opaque_signature(value: Any) -> Any:
+    """Return a hash of a table, a byte array or a ctypes object, or None for any other opaque object."""
+    if is_table(value):
+        return value.shape, hash(value.iloc[:: value.size // _SAMPLED_ELEMENTS + 1].to_csv())
+    if type(value) in (bytearray, array.array):
+        return array_hash(np.frombuffer(value, np.uint8))
+    if (memory := c_memory(value)) is not None:
+        return array_hash(np.frombuffer(memory, np.uint8))
+    return None
 
 
 def _is_large(array: Any) -> bool:

@@ -167,8 +167,10 @@ class StateTracker:
         if str(epoch) not in self._epoch_starts:
             records = {change.subject: Record.unstored(change) for change in changes}
             short = [c for c in changes if c.action != "append" or len(c.value) <= _EPOCH_START_ITEMS]
-            while len(fitting := _within_budget(short, written := self.program.write(short))) < len(short):
-                short = fitting  # encoded again, because a record may refer to the values in another
+            written = self.program.write(short)
+            while len(fitting := _within_budget(short, written)) < len(short):
+                short = fitting
+                written = self.program.write(short)  # again, because a record may refer to the values in another
             for record in written:
                 records[record.subject] = record._replace(tensors=[t.to("cpu", copy=True) for t in record.tensors])
             self._epoch_starts = {number: each for number, each in self._epoch_starts.items() if int(number) in kept}
@@ -280,10 +282,13 @@ class StateTracker:
 
     def _report_native_state(self, change: Change) -> None:
         """Name a library's object, such as a simulator, whose numbers change and which has parts that can't be read."""
-        if (owner := self.program.library_owner(change)) and not self.program.has_state_dict(change):
-            parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
+        owner = self.program.library_owner(change)
+        if not owner or self.program.has_state_dict(change):
+            return
+        parts = (part for each in owner.contents.values() for part in (each[:1] if type(each) is list else [each]))
+        if any(map(is_native_or_process, parts)):
             self.report(
-                [owner.name] * any(map(is_native_or_process, parts)),
+                [owner.name],
                 "warning: {} has changed, and may keep state in native code or in other processes, which a restart "
                 "can't restore. If training depends on it, reset it with a seed that follows from the step number",
             )
@@ -356,7 +361,9 @@ def _untracked() -> str:
 
 def _parts(change: Change) -> tuple[Any, ...]:
     """Return a change's value, or the items of a collection, of which each change has a new copy."""
-    if (cls := type(value := change.value)) in (dict, set) and change.key is MISSING:
+    value = change.value
+    cls = type(value)
+    if cls in (dict, set) and change.key is MISSING:
         return tuple(value.items()) if cls is dict else tuple(sorted(map(id, value)))
     return tuple(value[-_EPOCH_START_ITEMS:]) if cls is list else (value,)
 

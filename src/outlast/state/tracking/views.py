@@ -33,11 +33,10 @@ class SharedMemory:
 
     def base_of(self, value: Any) -> tuple[Any, list[Any] | None] | None:
         """Return what a value overlaps, and the arguments for `make_view` if it lies within that. None for a copy."""
-        if (
-            0 in value.shape
-            or not (allocation := _allocation(value))
-            or (owner := self.owners.get(allocation)) is value
-        ):
+        if 0 in value.shape or not (allocation := _allocation(value)):
+            return None
+        owner = self.owners.get(allocation)
+        if owner is value:
             return None
         if owner is not None:
             return owner, _layout(value, owner, is_copied=True)
