@@ -76,7 +76,7 @@ def accumulate_microbatch(trainer: AnyTrainer, engine: TrainerEngine, unit: int,
     if squares and not engine.ranks.any(not trainer.sums.folder.verify()):
         engine.code_check.record(rank_samples, counts, loss, squares)
 
-    time.sleep(max(0.0, engine.config.training.min_unit_ms / 1000 - seconds_since(started_at)))
+    time.sleep(max(0.0, trainer.config.training.min_unit_ms / 1000 - seconds_since(started_at)))
     data_hash = hash_samples(batch.numpy(), rank_samples.start) if counts else 0
     engine.record(task, MicrobatchResult(loss, num_targets, data_hash, samples, started_at, side_values=side_values))
     limiter.wait_for_previous()
