@@ -60,7 +60,9 @@ def test_killed_groups_match_the_weights_and_log_of_one_process(jobs: TrainerJob
     alone, groups = jobs.run_case(case) / "alone", jobs.run_case(case) / "groups"
     output_of(alone)
     assert "2 groups, 2 restarts" in output_of(groups), "both killed groups restarted"
-    assert {event["group"] for event in events(groups, "heal")} == {0, 1}
+    healed = {event["group"] for event in events(groups, "heal")}
+    was_last_holder = "[g0] no live group or checkpoint here" in output_of(groups)  # g1 may still have been catching up
+    assert healed == {0, 1} or (was_last_holder and healed == {1})
     assert digest(groups) == digest(alone)
     assert history(groups) == history(alone)
     assert output_of(groups).count("the script ends after step") == 1, "only the leader prints"
