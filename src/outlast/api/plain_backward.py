@@ -9,11 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.parallel.shards import local
 from outlast.utils.patching import assigned, replaced
-
-_GRAD: Any = Tensor.grad
-"""Reads `p.grad` unseen by the watchers that wait for the script to use it."""
 
 
 class BackwardWatcher:
@@ -57,14 +55,14 @@ class BackwardWatcher:
             yield
 
     def _gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
-        return ((p, grad) for p in self._params if (grad := _GRAD.__get__(p)) is not None)
+        return ((p, grad) for p in self._params if (grad := unobserved_grad(p)) is not None)
 
     def _has_cleared_gradients(self) -> bool:
         """Return whether the last backward pass left gradients, and the script has removed or zeroed all of them."""
         if self._sample is None:
             return False
         p, earlier, version = self._sample
-        if (grad := _GRAD.__get__(p)) is not None and grad is earlier() and grad._version == version:
+        if (grad := unobserved_grad(p)) is not None and grad is earlier() and grad._version == version:
             return False
         return not any(local(grad).any() for _, grad in self._gradients())
 

@@ -15,6 +15,13 @@ from outlast.utils.patching import replaced
 
 T = TypeVar("T")
 
+_GRAD: Any = Tensor.grad
+
+
+def unobserved_grad(tensor: Tensor) -> Tensor | None:
+    """Return `tensor.grad`, unseen by the watchers that wait for the user's program to use it."""
+    return _GRAD.__get__(tensor)
+
 
 class GradientSummary(Generic[T]):
     """Applies a function to each gradient of one microbatch, whether or not the backward pass has freed it."""

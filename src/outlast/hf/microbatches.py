@@ -24,6 +24,7 @@ from outlast.api.step import Microbatch, Step
 from outlast.config.launch_context import launch_context
 from outlast.errors import ConfigError, UserError
 from outlast.gradients import side_values
+from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.gradients.numerics.rng import RngState
 from outlast.hf import mean_loss
 from outlast.hf.data import StepLoader
@@ -343,8 +344,7 @@ class MicrobatchRunner:
 
     def _gradient_versions(self) -> list[tuple[int, int]]:
         # The run would take a read of `p.grad` for a change, and repeat the all-reduce.
-        read: Any = torch._C.TensorBase.grad
-        return [(id(g), g._version) for g in map(read.__get__, self._trainer.model.parameters()) if g is not None]
+        return [(id(g), g._version) for g in map(unobserved_grad, self._trainer.model.parameters()) if g is not None]
 
     def _read(self, step: int, slot: int) -> tuple[Any, dict[str, Any], Any]:
         """Return a batch of a step, the record of its read, and the step's `num_items_in_batch`.

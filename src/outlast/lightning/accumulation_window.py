@@ -29,6 +29,7 @@ from outlast.api.step import Microbatch, Step
 from outlast.config import remedies
 from outlast.config.launch_context import launch_context
 from outlast.data.batch_contents import copy_batch
+from outlast.gradients.gradient_hooks import unobserved_grad
 from outlast.lightning.attributes import UserAttributes, batch_changes, describe
 from outlast.lightning.batch_buffers import BatchBuffers
 from outlast.lightning.batch_effects import BatchEffects, Recording
@@ -342,7 +343,8 @@ class Window:
 
     def _gradient_versions(self) -> list[Any]:
         tensors = self._watched.tensors.values() if self._watched else ()
-        return [t.grad is not None and (id(t.grad), t.grad._version) for t in tensors if t.is_leaf]
+        gradients = (unobserved_grad(t) for t in tensors if t.is_leaf)  # or the run couldn't split shares
+        return [grad is not None and (id(grad), grad._version) for grad in gradients]
 
     def _enter_hooks(self, gradient_versions: list[Any]) -> None:
         if self._watched and not self._dependency:

@@ -71,3 +71,8 @@ def test_a_few_dozen_programs_catch_a_planted_fault(plant: str) -> None:
     )
     assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
     assert re.search(f"AssertionError: {PLANTS[plant].symptom}", done.stdout), done.stdout
+
+
+def test_lightning_splits_a_share_while_it_watches_a_teacher() -> None:
+    """outlast's own look at `p.grad` between the batches isn't a use by the program."""
+    check(Program("lightning", average="teacher", microbatches=3, shares=1))
