@@ -123,6 +123,7 @@ class ForkServer:
 
     def _release_in_child(self) -> None:
         self.ranks.clear()  # the rank exits through `serve`, which would kill them
+        self._results.clear()  # unmaps the other ranks' results, so that this one can't overwrite them
         self.sock.close()
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, self._previous_handler or signal.SIG_DFL)

@@ -1,16 +1,18 @@
 """Ordinary variables are healed from a donor that is in the middle of a step, and resumed on other ranks."""
 
 import os
+import shutil
 
 import pytest
 from cases import in_full
 from forked import Forked, outlast
-from paths import PROGRAMS_DIR
+from paths import DATA_DIR, PROGRAMS_DIR
 
-from outlast.errors import EXIT_OK
+from outlast.errors import EXIT_OK, EXIT_STOPPED
 from outlast.state.storage.checkpoint_files import done_marker
 
 SCRIPT = str(PROGRAMS_DIR / "ordinary_variables.py")
+COUNTS_IN_MAIN = str(PROGRAMS_DIR / "counts_in_main.py")
 
 
 def launch(directory, *options, **env):
@@ -40,3 +42,18 @@ def test_a_run_that_ended_in_mid_epoch_continues_with_the_variables_of_that_epoc
             Forked([SCRIPT], tmp_path / "out.txt", None, os.environ | {"END_AT": end}, tmp_path).wait(120.0) == EXIT_OK
         )
     assert_matches_one_process(tmp_path)
+
+
+def test_a_launch_restores_the_variables_of_main_from_a_run_that_python_has_started(tmp_path):
+    first = Forked([COUNTS_IN_MAIN], tmp_path / "out.txt", None, os.environ | {"STOP_AT": "3"}, tmp_path)
+    assert first.wait(120.0) == EXIT_STOPPED
+    done = outlast("launch", COUNTS_IN_MAIN, "--run-dir=run", "--groups=1", cwd=tmp_path)
+    assert done.returncode == EXIT_OK and "total 6" in done.stdout, done.stdout + done.stderr
+
+
+def test_the_variables_of_main_are_restored_from_a_run_that_0_3_0_has_launched(tmp_path):
+    """That release wrote the checkpoint with `STOP_AT=3 outlast launch counts_in_main.py --run-dir run --groups 1`."""
+    shutil.copytree(DATA_DIR / "launched_run", tmp_path / "run")
+    done = outlast("launch", COUNTS_IN_MAIN, "--run-dir=run", "--groups=1", cwd=tmp_path)
+    assert done.returncode == EXIT_OK and "resumed from step 3" in done.stdout, done.stdout + done.stderr
+    assert "total 6" in done.stdout and "warning" not in done.stdout

@@ -9,6 +9,20 @@ from types import FrameType
 from typing import Any
 
 from outlast.state.tracking.objects import MISSING, Scope, attributes
+from outlast.utils.user_program import Program
+
+
+def user_frames(scope: Scope) -> list[FrameType]:
+    """Return the frames of the user's program that are on the calling thread's stack, outermost first.
+
+    The frames that have started the program aren't the user's, although their module is named `__main__` too.
+    """
+    found, frame = list[FrameType](), sys._getframe(1)
+    while frame and frame.f_code is not Program.run.__code__:
+        if scope.is_users(frame.f_globals.get("__name__", "")):
+            found.append(frame)
+        frame = frame.f_back
+    return found[::-1]
 
 
 class Frames:
@@ -36,14 +50,10 @@ class Frames:
     def read(self, ignored: Collection[str]) -> None:
         """Copy the variables of the frames that are on the stack now, except those whose full names are `ignored`."""
         previous, self.frames, is_in_loop = self.frames, {}, bool(self.globals)
-        stack, frame = list[FrameType](), sys._getframe(1)
-        while frame:
-            stack += [frame] if self._scope.is_users(frame.f_globals.get("__name__", "")) else []
-            frame = frame.f_back
         for mirror in self.mirrors.values():
             for key in mirror.keys() - {"__name__", "__builtins__"}:
                 del mirror[key]
-        for frame in dict.fromkeys([*reversed(stack), *self._kept]):
+        for frame in dict.fromkeys([*user_frames(self._scope), *self._kept]):
             self.globals[f"module {frame.f_globals.get('__name__')}"] = frame.f_globals
             if (variables := frame.f_locals) is frame.f_globals:
                 continue

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,6 +18,10 @@ from outlast.state.tracking.records import Record
 
 KEY = "tracked"
 """The entry of a state's `plain` metadata, and the prefix of its tensors."""
+_VERSION = 2
+"""The version of that entry. Releases up to 0.3.0 wrote none, and their frames' names count the launcher's frames."""
+_FORK_SERVER_FUNCTIONS = ("main", "serve", "_handle_request", "_run_rank")
+"""The functions through which those releases started a launched program."""
 
 
 @dataclass(frozen=True)
@@ -48,20 +53,49 @@ class TrackedState:
         text = json.dumps(vars(self) | {"records": rows(self.records, ""), "epoch_starts": starts})
         tensors[KEY] = tensor_from_bytes(text.encode())
         specs = [{key: v for key, v in spec.items() if key != "view"} for spec in describe(tensors, {})]
-        return {spec["name"]: tensors[spec["name"]] for spec in specs}, {"tensors": specs}
+        return {spec["name"]: tensors[spec["name"]] for spec in specs}, {"tensors": specs, "version": _VERSION}
 
     @classmethod
-    def read(cls, stored: StoredState, parameters: Iterable[Tensor]) -> "TrackedState":
-        """Read a state into host memory, except for sharded tensors. All ranks call this together."""
+    def read(cls, stored: StoredState, parameters: Iterable[Tensor], functions: Sequence[str]) -> "TrackedState":
+        """Read a state into host memory, except for sharded tensors. All ranks call this together.
+
+        Args:
+            stored: The checkpoint or the peer's state.
+            parameters: The model's parameters.
+            functions: The names of the program's functions that are on the stack.
+        """
         if KEY not in stored.facts["plain"]:
             return cls()
         specs, allocator = stored.facts["plain"][KEY]["tensors"], Allocator(parameters)
         stored.read_into(tensors := {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in specs})
         tensors |= {alias: tensors[spec["name"]] for spec in specs for alias in spec.get("aliases", ())}
-        state = cls(**json.loads(tensors[KEY].numpy().tobytes()))
+        text = tensors[KEY].numpy().tobytes().decode()
+        if "version" not in stored.facts["plain"][KEY]:
+            for function in _launcher_functions(json.loads(text)["roots"], functions):
+                text = _without_outermost_frame(text, function)
+        state = cls(**json.loads(text))
 
         def records(rows: Iterable[Any]) -> list[Record]:
             return [Record(name, text, unflatten(nodes, tensors), *rest) for name, text, nodes, *rest in rows]
 
         starts = {epoch: records(rows) for epoch, rows in state.epoch_starts.items()}
         return dataclasses.replace(state, records=records(state.records), epoch_starts=starts)
+
+
+def _launcher_functions(roots: Sequence[str], functions: Sequence[str]) -> Sequence[str]:
+    """Return the launcher's functions among an earlier release's `roots`, given the program's own on the stack."""
+    if "_run_rank()" in roots:
+        return _FORK_SERVER_FUNCTIONS
+    # `python -m outlast.script` has only added a function named `main`.
+    num_stored, num_own = sum(root.lstrip("'") == "main()" for root in roots), functions.count("main")
+    return ["main"] if num_own and num_stored == num_own + 1 else []
+
+
+def _without_outermost_frame(text: str, function: str) -> str:
+    """Rename the frames in a state's JSON, as if the outermost one of a function had not been on the stack.
+
+    A frame's name has an apostrophe for each outer frame with the same function name, so `'main()` becomes `main()`.
+    """
+    frame = rf'{function}\(\)[."\\]'  # a whole string, or the beginning of a variable's name
+    text = re.sub(rf'"(?={frame})', '"launcher_', text)
+    return re.sub(rf"\"'(?='*{frame})", '"', text)

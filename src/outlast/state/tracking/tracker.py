@@ -18,6 +18,7 @@ from outlast.state.checkpoint.state_dict import StoredState
 from outlast.state.earlier_attributes import EarlierFormat
 from outlast.state.stateful_objects import StatefulObjects
 from outlast.state.tracking.derived_tensors import DerivedTensors
+from outlast.state.tracking.frames import user_frames
 from outlast.state.tracking.objects import MISSING, Kind, holds_resource, is_native_or_process
 from outlast.state.tracking.ownership import Comparison, is_listed, summarize
 from outlast.state.tracking.program import TrackedProgram
@@ -318,7 +319,8 @@ class StateTracker:
 
     def load(self, stored: StoredState) -> None:
         """Read a state's tracked values, for `restore`. All ranks call this together."""
-        self.loaded = state = TrackedState.read(stored, self._objects.parameters().values())
+        functions = [frame.f_code.co_name for frame in user_frames(self.program.scope)]
+        self.loaded = state = TrackedState.read(stored, self._objects.parameters().values(), functions)
         self._epoch_starts, self._guards = dict(state.epoch_starts), dict(state.guards)
         self._digests, self.summary = {record.name: record.digest() for record in state.records}, None
         self.program.ignored |= state.ignored
