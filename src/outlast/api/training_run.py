@@ -457,7 +457,7 @@ class Run:
         outcome, events = outcome_of(error), self._engine.events
         if isinstance(error, UserError) and outcome.code != EXIT_STOPPED:
             events.emit("refused", reason=outcome.reason)
-        launch_context.has_finished = outcome.code == EXIT_OK
+        launch_context.exit_code, launch_context.has_finished = outcome.code, outcome.code == EXIT_OK
         self._until_exit.close()
         events.emit("exit", code=outcome.code, step=self.step, reason=outcome.reason)
         events.close()

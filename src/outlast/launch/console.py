@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from outlast.errors import EXIT_OK
 from outlast.events import known_steps
 from outlast.events.checks import group_number
 from outlast.events.suspect_steps import SuspectTracker
@@ -63,6 +64,8 @@ class Progress:
         """The newest checkpoint that was uploaded to the remote store or fetched from it during this launch."""
         self.store = ""
         """The store that received it, which a script may have chosen itself."""
+        self.has_finished = False
+        """Whether a group has reported that it has come to the end of the run."""
         self.steps = 0
         self.loss: float | None = None
         self._shape = StepShape()
@@ -137,6 +140,8 @@ class Progress:
                 self._on_checkpoint(event)
             case "digest":
                 self._digests[event["life"]] = event["step"], self._lineages.get(event["life"]), event["sha256"]
+            case "exit":
+                self.has_finished |= event.get("code") == EXIT_OK
             case "undo":
                 self._roll_back(event["step"])
             case "launch":

@@ -159,7 +159,8 @@ def _complete(program: Program, after_training: AfterTraining, grace_s: float) -
 def run_with_threads(program: Program) -> None:
     """Run a program whose training loop may be in any thread, and propagate that loop's exception or exit code.
 
-    Python discards what a thread raises, so a failed or stopped run would otherwise exit with 0 and count as finished.
+    Python discards what a thread raises, and the program may catch what its loop raises. A failed or stopped run would
+    otherwise exit with 0 and count as finished.
     """
     relay, errors = SignalRelay(lambda: launch_context.has_finished), list[BaseException]()
     relay.install()
@@ -187,13 +188,21 @@ def run_with_threads(program: Program) -> None:
         _wait_for_threads()
     if errors and (relay.thread or not launch_context.has_finished):
         raise errors[-1]
-    if relay.thread and not launch_context.has_finished:  # the program dropped the error, as an unread future does
-        if relay.has_relayed:
-            raise SystemExit(EXIT_STOPPED)
-        report_exit(f"{program.target} ended, but its run in thread {relay.thread.name} didn't finish", EXIT_FAILED)
-        raise SystemExit(EXIT_FAILED)
+    if launch_context.has_begun and not launch_context.has_finished:
+        raise _exit_for_unfinished_run(program)
     if early_exit:
         raise early_exit
+
+
+def _exit_for_unfinished_run(program: Program) -> SystemExit:
+    """Return the exit for a program that has ended normally, although its run has failed or was stopped."""
+    code = launch_context.exit_code or EXIT_FAILED
+    if code == EXIT_FAILED:  # a stop and a rejection have printed their reasons
+        report_exit(
+            f"{program.target} ended before its run was finished: it has ignored an exception from the training loop, "
+            "or exited inside the loop. To finish a run early, leave the loop with `break`"
+        )
+    return SystemExit(code)
 
 
 def _wait_for_threads() -> None:

@@ -288,7 +288,7 @@ class EndedLaunch:
         cause: Why it began to shut down.
         exits: What the groups' exit codes amount to.
         has_run: Whether the program has called `outlast.run`, as far as that can be known.
-        unfinished_training: The number of a later training that the program has begun but not finished, or 0.
+        unfinished_training: The number of a training that the program has begun but not finished, or 0.
         disagreement: How the groups' digests of the last step differ, or "".
         failed_in_script: The groups whose script has failed after its training loop.
         last_error: The error with which a group has failed last, or "".
@@ -353,7 +353,8 @@ def _check_finish(launch: EndedLaunch) -> LaunchResult | None:
     if not launch.has_run:
         return LaunchResult(EXIT_REFUSED, "the program exited without calling outlast.run")
     if number := launch.unfinished_training:
-        return LaunchResult(EXIT_FAILED, f"a group has ended the program, but training {number} is unfinished")
+        training = f"training {number}" if number > 1 else "its run"
+        return LaunchResult(EXIT_FAILED, f"a group has ended the program, but {training} is unfinished")
     if launch.disagreement:
         return LaunchResult(EXIT_FAILED, f"the groups ended with different weights: {launch.disagreement}")
     return None

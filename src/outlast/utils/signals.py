@@ -79,7 +79,6 @@ class SignalRelay:
         self._has_finished, self._pid = has_finished, os.getpid()
         self.thread: threading.Thread | None = None
         """The thread that last subscribed."""
-        self.has_relayed = False
         self._handler: Handler | None = None
         self._previous = {number: signal.getsignal(number) for number in STOP_SIGNALS}
 
@@ -114,7 +113,6 @@ class SignalRelay:
         _terminate_if_forked(self._pid, number)
         previous = self._previous[signal.Signals(number)]
         if handler := self._handler:
-            self.has_relayed = True
             handler(number, frame)
         elif self._has_finished():
             with contextlib.suppress(OSError):

@@ -161,10 +161,11 @@ STOP_AT_STEP_3 = """
 def stop(step):
     if step == 3 and not os.path.exists("stopped"):
         open("stopped", "w").close()
-        os.kill(os.getpid(), signal.SIGTERM)
         from outlast.utils.signals import SignalRelay
-        while not SignalRelay.installed.has_relayed:
-            time.sleep(0.01)
+        handler, relayed = SignalRelay.installed._handler, threading.Event()
+        SignalRelay.installed.subscribe(lambda *args: (handler(*args), relayed.set()))
+        os.kill(os.getpid(), signal.SIGTERM)
+        relayed.wait(60)
 """
 
 

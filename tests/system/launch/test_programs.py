@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from forked import Forked, outlast
 
-from outlast.errors import EXIT_OK, EXIT_REFUSED
+from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
+from outlast.state.storage.checkpoint_files import done_marker
 from outlast.utils.user_program import Program, split_program
 
 TRAINING = """
@@ -123,6 +124,33 @@ def test_unknown_flag_explains_how_to_pass_it_to_the_script(tmp_path: Path, flag
 
 
 # Worker threads ------------------------------------------------------------------------------------
+
+
+IGNORES_EXCEPTIONS = """
+def end_once(step):
+    if step == 3 and not os.path.exists("ended"):
+        open("ended", "w").close()
+        {action}
+
+try:
+    train(end_once)
+except BaseException:
+    pass
+"""
+
+
+@pytest.mark.parametrize(
+    ("action", "expected", "message"),
+    [
+        ("raise OSError('transient')", EXIT_OK, "ended before its run was finished"),  # the restart finishes it
+        ("os.kill(os.getpid(), signal.SIGTERM)", EXIT_STOPPED, "stopped as asked"),
+        ("os._exit(0)", EXIT_FAILED, "its run is unfinished"),
+    ],
+)
+def test_a_launch_exits_with_0_only_if_the_run_is_finished(tmp_path, action, expected, message) -> None:
+    code, out = launch_script(tmp_path, IGNORES_EXCEPTIONS.format(action=action))
+    assert code == expected and message in out, out
+    assert bool(done_marker(tmp_path / "run")) == (code == EXIT_OK)
 
 
 def test_signal_relay_keeps_the_default_action_outside_a_run() -> None:
