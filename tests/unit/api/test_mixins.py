@@ -72,3 +72,15 @@ def test_the_mixin_comes_before_the_class(kind):
     assert trainer.train() == ["mixin", "trainer"] and without_mixin(trainer).train() == ["trainer"]
     assert isinstance(trainer, kind) and type(trainer).__name__ == kind.__name__ and original_class(trainer) is kind
     assert {*vars(kind)} == members
+
+
+def test_the_bases_of_the_mixin_come_before_the_class_too():
+    class DerivedMixin(Mixin):
+        pass
+
+    class Subclass(Trainer):
+        def train(self):
+            return ["subclass", *super().train()]
+
+    mix_in(trainer := Subclass(), DerivedMixin)
+    assert trainer.train() == ["mixin", "subclass", "trainer"] and original_class(trainer) is Subclass

@@ -19,7 +19,9 @@ def with_mixin(kind: type, mixin: type) -> type:
         # Python can change an object's class only if the first base has the same memory layout. `kind` itself can't
         # come first, because its methods would then take precedence.
         layout = _subclass(kind, (kind,))
-        return _subclass(kind, (layout, mixin, kind))
+        # Python would put the mixin's own bases after `kind`, unless they are listed before it.
+        mixins = [base for base in mixin.__mro__ if base not in kind.__mro__]
+        return _subclass(kind, (layout, *mixins, kind))
 
 
 def original_class(instance: Any) -> type:
