@@ -38,6 +38,7 @@ from outlast.errors import (
     EXIT_STOPPED,
     ConfigError,
     HurriedError,
+    StorageError,
     UserError,
     WeightsLostError,
     exit_for_error,
@@ -369,10 +370,14 @@ class Run:
 
     def _end_loop(self, error: BaseException | None) -> BaseException | None:
         """Commit or abandon the open step. Return what has ended the run, given what has left the `with` block."""
+        if launch_context.is_launched and type(error) is SystemExit and not error.code:
+            error = self._check_clean_exit()
         if error is None:
             try:
                 if self._sequence.current is not None:
                     self._leave_loop()
+                if launch_context.is_launched:
+                    self._check_is_finished()
                 if self._epochs:
                     self._epochs.restore()
             except (UserError, Ended, KeyboardInterrupt) as e:
@@ -384,6 +389,33 @@ class Run:
             self._engine.log(f"notice: the script has stopped right after its restart, and {self._loop.tracker.hint}")
         self._sequence.close()
         return error
+
+    def _check_clean_exit(self) -> UserError | None:
+        """Return an error if the script has called `sys.exit(0)` before its last step. Later, it acts as a `break`."""
+        step = self._sequence.current or self._engine.step
+        if step >= self._engine.total_steps:
+            return None
+        return UserError(
+            f"the script exited with code 0 at step {step}, so its run is unfinished, and the steps since the last "
+            "checkpoint are lost: to stop early, call run.end() instead"
+        )
+
+    def _check_is_finished(self) -> None:
+        """Check that a script which leaves the `with` block without an exception has trained all its steps.
+
+        Raises:
+            Ended: The run was stopped, and the script has caught that.
+            StorageError: The script has caught another exception, or has skipped the loop.
+        """
+        engine = self._engine
+        if engine.step >= engine.total_steps or engine.is_done():
+            return
+        if engine.stop.requested:
+            raise Ended(EXIT_STOPPED)
+        raise StorageError(
+            f"the script left `with outlast.run` after step {engine.step}, but its run is unfinished: expected it to "
+            "loop over all steps, and not to catch that loop's exceptions"
+        )
 
     def _store_last_step(self, error: BaseException | None) -> BaseException | None:
         """Write and upload the last checkpoint, if the state is intact. Return what has ended the run, or that has."""
@@ -457,7 +489,7 @@ class Run:
         outcome, events = outcome_of(error), self._engine.events
         if isinstance(error, UserError) and outcome.code != EXIT_STOPPED:
             events.emit("refused", reason=outcome.reason)
-        launch_context.exit_code, launch_context.has_finished = outcome.code, outcome.code == EXIT_OK
+        launch_context.run_exit_code, launch_context.has_finished = outcome.code, outcome.code == EXIT_OK
         self._until_exit.close()
         events.emit("exit", code=outcome.code, step=self.step, reason=outcome.reason)
         events.close()

@@ -62,8 +62,8 @@ class LaunchContext:
     """Whether this process has called `outlast.run`."""
     has_finished: bool = False
     """Whether the last call has finished the program's training, as far as is known."""
-    exit_code: int = 0
-    """The exit code that the end of the last call amounts to, even if the program has caught its exception."""
+    run_exit_code: int = 0
+    """The exit code of the last run that has ended, even if the program has caught its exception."""
     training: int = 1
     """The number of a launched program's current training, or between two, of the next."""
     is_between_trainings: bool = False

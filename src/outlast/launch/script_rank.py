@@ -196,11 +196,11 @@ def run_with_threads(program: Program) -> None:
 
 def _exit_for_unfinished_run(program: Program) -> SystemExit:
     """Return the exit for a program that has ended normally, although its run has failed or was stopped."""
-    code = launch_context.exit_code or EXIT_FAILED
-    if code == EXIT_FAILED:  # a stop and a rejection have printed their reasons
+    code = launch_context.run_exit_code or EXIT_FAILED
+    if code == EXIT_FAILED:
         report_exit(
-            f"{program.target} ended before its run was finished: it has ignored an exception from the training loop, "
-            "or exited inside the loop. To finish a run early, leave the loop with `break`"
+            f"{program.target} ended before its run was finished, as it does if it catches the run's exceptions or "
+            "doesn't wait for the run's thread. To stop early, call run.end()"
         )
     return SystemExit(code)
 

@@ -155,6 +155,7 @@ OPTIONAL = (
     r".*100%\|.*\]",
     r"\[rank: 0\] Seed set to 42",
     r"[GT]PU available: .*",
+    r".*The `srun` command is available on your system but is not used.*",
     r"💡 Tip: .*",
     r"\S+/_pytree\.py:\d+: `isinstance\(treespec, LeafSpec\)` is deprecated.*",
     r"`Trainer\.fit` stopped: `max_\w+=\d+` reached\.",

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from cases import in_release
 from forked import Forked, outlast
 
 from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
@@ -145,11 +146,43 @@ except BaseException:
         ("raise OSError('transient')", EXIT_OK, "ended before its run was finished"),  # the restart finishes it
         ("os.kill(os.getpid(), signal.SIGTERM)", EXIT_STOPPED, "stopped as asked"),
         ("os._exit(0)", EXIT_FAILED, "its run is unfinished"),
+        *in_release(("sys.exit(0)", EXIT_REFUSED, "call run.end() instead")),
     ],
 )
 def test_a_launch_exits_with_0_only_if_the_run_is_finished(tmp_path, action, expected, message) -> None:
     code, out = launch_script(tmp_path, IGNORES_EXCEPTIONS.format(action=action))
     assert code == expected and message in out, out
+    assert bool(done_marker(tmp_path / "run")) == (code == EXIT_OK)
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        ("loop(); sys.exit(0)", EXIT_OK),
+        ("with contextlib.suppress(SystemExit): loop(stop_at=3)", EXIT_STOPPED),
+    ],
+)
+def test_the_exit_code_follows_the_run_if_the_with_block_exits_or_catches_a_stop(tmp_path, statement, expected) -> None:
+    body = f"""
+import contextlib
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+def loop(stop_at=0):
+    for step in run:
+        for _ in step:
+            model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == stop_at:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+with outlast.run("run", model, optimizer, steps=6, check=False) as run:
+    {statement}
+"""
+    code, out = launch_script(tmp_path, body)
+    assert code == expected and "0 restarts" in out, out
     assert bool(done_marker(tmp_path / "run")) == (code == EXIT_OK)
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from outlast.config.launch_context import launch_context
 from outlast.gradients.numerics.tensor_hash import tensor_from_bytes
 from outlast.state.checkpoint.serialization import flatten, unflatten
 from outlast.state.checkpoint.state_dict import StoredState
@@ -19,9 +20,9 @@ from outlast.state.tracking.records import Record
 KEY = "tracked"
 """The entry of a state's `plain` metadata, and the prefix of its tensors."""
 _VERSION = 2
-"""The version of that entry. Releases up to 0.3.0 wrote none, and their frames' names count the launcher's frames."""
+"""Marks that entry as newer than 0.3.0, which wrote no version, and counted the launcher's frames as the program's."""
 _FORK_SERVER_FUNCTIONS = ("main", "serve", "_handle_request", "_run_rank")
-"""The functions through which those releases started a launched program."""
+"""The functions through which `outlast launch` started a program up to 0.3.0."""
 
 
 @dataclass(frozen=True)
@@ -69,11 +70,11 @@ class TrackedState:
         specs, allocator = stored.facts["plain"][KEY]["tensors"], Allocator(parameters)
         stored.read_into(tensors := {spec["name"]: allocator.allocate(spec, torch.device("cpu")) for spec in specs})
         tensors |= {alias: tensors[spec["name"]] for spec in specs for alias in spec.get("aliases", ())}
-        text = tensors[KEY].numpy().tobytes().decode()
+        fields = json.loads(tensors[KEY].numpy().tobytes())
         if "version" not in stored.facts["plain"][KEY]:
-            for function in _launcher_functions(json.loads(text)["roots"], functions):
-                text = _without_outermost_frame(text, function)
-        state = cls(**json.loads(text))
+            for function in _launcher_functions(fields["roots"], functions):
+                fields = _without_outermost_frame(fields, function)
+        state = cls(**fields)
 
         def records(rows: Iterable[Any]) -> list[Record]:
             return [Record(name, text, unflatten(nodes, tensors), *rest) for name, text, nodes, *rest in rows]
@@ -84,18 +85,28 @@ class TrackedState:
 
 def _launcher_functions(roots: Sequence[str], functions: Sequence[str]) -> Sequence[str]:
     """Return the launcher's functions among an earlier release's `roots`, given the program's own on the stack."""
-    if "_run_rank()" in roots:
+    if all(f"{function}()" in roots for function in _FORK_SERVER_FUNCTIONS):
         return _FORK_SERVER_FUNCTIONS
-    # `python -m outlast.script` has only added a function named `main`.
-    num_stored, num_own = sum(root.lstrip("'") == "main()" for root in roots), functions.count("main")
-    return ["main"] if num_own and num_stored == num_own + 1 else []
+    # `python -m outlast.script` has only added a function named `main`, and plain `python` nothing.
+    num_stored = sum(root.lstrip("'") == "main()" for root in roots)
+    return ["main"] if launch_context.plan.program and num_stored > max(1, functions.count("main")) else []
 
 
-def _without_outermost_frame(text: str, function: str) -> str:
-    """Rename the frames in a state's JSON, as if the outermost one of a function had not been on the stack.
+def _without_outermost_frame(fields: Mapping[str, Any], function: str) -> dict[str, Any]:
+    """Return the fields of a state's JSON, as if the outermost frame of a function had not been on the stack.
 
     A frame's name has an apostrophe for each outer frame with the same function name, so `'main()` becomes `main()`.
     """
-    frame = rf'{function}\(\)[."\\]'  # a whole string, or the beginning of a variable's name
-    text = re.sub(rf'"(?={frame})', '"launcher_', text)
-    return re.sub(rf"\"'(?='*{frame})", '"', text)
+
+    def of_other_frames(rows: Iterable[Any]) -> list[Any]:
+        return [row for row in rows if not row[0].startswith(f"{function}().")]
+
+    kept = {
+        **fields,
+        "records": of_other_frames(fields["records"]),
+        "epoch_starts": {epoch: of_other_frames(rows) for epoch, rows in fields["epoch_starts"].items()},
+        "roots": [root for root in fields["roots"] if root != f"{function}()"],
+    }
+    # The name is a whole string, or begins a variable's name. A record's text is JSON within the JSON.
+    first_apostrophe = rf"(?<=\")'(?='*{function}\(\)[.\"\\])"
+    return json.loads(re.sub(first_apostrophe, "", json.dumps(kept)))
