@@ -32,6 +32,7 @@ from outlast.parallel.shards import local
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.import_hooks import when_imported
 from outlast.utils.rank_env import RankEnv
+from outlast.utils.signals import in_main_thread
 from outlast.utils.stored_types import all_subclasses
 
 _SAMPLED_ELEMENTS = 4096
@@ -50,6 +51,11 @@ def tie_randomness(epoch_samples: int) -> None:
         with isolated_rng():
             seed_all(xxhash.xxh32_intdigest(repr(key).encode()))
             return function(*args)
+
+    def start(iterate: Callable[..., Any], loader: "DataLoader[Any]") -> Any:
+        # outlast's reader threads have loaders with their own generators. Seeding there would race with the script.
+        is_reader = loader.generator is not None and not in_main_thread()
+        return iterate(loader) if is_reader else seeded(0, iterate, loader)
 
     def limit(sampler: BatchSampler) -> int:
         samples = epoch_samples // getattr(sampler.sampler, "num_replicas", 1)
@@ -75,7 +81,7 @@ def tie_randomness(epoch_samples: int) -> None:
             states.setdefault(section, RngState()).restore()
 
     _wrap_in_subclasses(BatchSampler, {"__iter__": batches, "__len__": shortened_length})
-    _wrap_in_subclasses(DataLoader, {"__iter__": partial(seeded, 0)})
+    _wrap_in_subclasses(DataLoader, {"__iter__": start})
     for owner, name, function in (
         (DistributedSampler, "__iter__", shard),
         (fetcher_class, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
