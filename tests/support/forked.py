@@ -197,6 +197,7 @@ _parent_streams: list[Any] = []
 def _run_as_interpreter(words: list[str], env: Mapping[str, str]) -> NoReturn:
     """Behave like a new interpreter with this command line, then exit."""
     gc.freeze()
+    multiprocessing.set_start_method(None, force=True)  # a fork server's child would default to "forkserver"
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
