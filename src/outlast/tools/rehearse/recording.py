@@ -48,14 +48,11 @@ def tie_randomness(epoch_samples: int) -> None:
     fetch, states = fetcher_class.fetch, dict[tuple[int, ...], RngState]()
 
     def seeded(key: object, function: Callable[..., Any], *args: Any) -> Any:
+        if not in_main_thread():  # outlast's reader threads iterate over loaders too, and would race with the script
+            return function(*args)
         with isolated_rng():
             seed_all(xxhash.xxh32_intdigest(repr(key).encode()))
             return function(*args)
-
-    def start(iterate: Callable[..., Any], loader: "DataLoader[Any]") -> Any:
-        # outlast's reader threads have loaders with their own generators. Seeding there would race with the script.
-        is_reader = loader.generator is not None and not in_main_thread()
-        return iterate(loader) if is_reader else seeded(0, iterate, loader)
 
     def limit(sampler: BatchSampler) -> int:
         samples = epoch_samples // getattr(sampler.sampler, "num_replicas", 1)
@@ -81,7 +78,7 @@ def tie_randomness(epoch_samples: int) -> None:
             states.setdefault(section, RngState()).restore()
 
     _wrap_in_subclasses(BatchSampler, {"__iter__": batches, "__len__": shortened_length})
-    _wrap_in_subclasses(DataLoader, {"__iter__": start})
+    _wrap_in_subclasses(DataLoader, {"__iter__": partial(seeded, 0)})
     for owner, name, function in (
         (DistributedSampler, "__iter__", shard),
         (fetcher_class, "fetch", lambda fetcher, indices: seeded(indices, fetch, fetcher, indices)),
