@@ -199,8 +199,8 @@ def _exit_for_unfinished_run(program: Program) -> SystemExit:
     code = launch_context.run_exit_code or EXIT_FAILED
     if code == EXIT_FAILED:
         report_exit(
-            f"{program.target} ended before its run was finished, as it does if it catches the run's exceptions or "
-            "doesn't wait for the run's thread. To stop early, call run.end()"
+            f"{program.target} ended before its run was finished: expected it to let the run's exceptions propagate, "
+            "and to wait for the thread that trains. To stop early, call run.end()"
         )
     return SystemExit(code)
 
