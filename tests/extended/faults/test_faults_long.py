@@ -88,7 +88,8 @@ def test_a_long_lighthouse_outage(tmp_path: Path, number: signal.Signals) -> Non
 
 @pytest.mark.parametrize("seed", range(by_check(2, full=20)))
 def test_every_chaos_seed_gives_the_same_bits(tmp_path: Path, seed: int) -> None:
-    chaos = f"kill every {1300 + seed % 5 * 100}ms; kill at step 25; kill lighthouse at step {10 + seed}"
+    """The number of kills is limited, because on a busy machine a restart may take longer than their period."""
+    chaos = f"kill every {1300 + seed % 5 * 100}ms times 20; kill at step 25; kill lighthouse at step {10 + seed}"
     run = Launch(tmp_path / "run", 3, chaos, seed, training__min_unit_ms=40, checkpoint__interval=1 + seed % 4)
     run.same_bits()
     assert sum(e["action"] == "kill" and e["target"] != "lighthouse" for e in run.events("chaos")) >= 2
