@@ -1,0 +1,52 @@
+"""Renames the tracked values of releases up to 0.3.0, which counted the launcher's frames as the program's."""
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from outlast.config.launch_context import launch_context
+
+_FORK_SERVER_FUNCTIONS = ("main", "serve", "_handle_request", "_run_rank")
+"""The functions through which `outlast launch` started a program up to 0.3.0."""
+
+
+def without_launcher_frames(fields: dict[str, Any], functions: Sequence[str]) -> dict[str, Any]:
+    """Return the fields of an earlier release's `TrackedState`, with the names that its values have today.
+
+    Args:
+        fields: The state's JSON.
+        functions: The names of the program's functions that are on the stack.
+    """
+    for function in _launcher_functions(fields["roots"], functions):
+        fields = _without_outermost_frame(fields, function)
+    return fields
+
+
+def _launcher_functions(roots: Sequence[str], functions: Sequence[str]) -> Sequence[str]:
+    """Return the launcher's functions among an earlier release's `roots`, given the program's own on the stack."""
+    if all(f"{function}()" in roots for function in _FORK_SERVER_FUNCTIONS):
+        return _FORK_SERVER_FUNCTIONS
+    # `python -m outlast.script` has only added a function named `main`, and plain `python` nothing.
+    num_stored = sum(root.lstrip("'") == "main()" for root in roots)
+    return ["main"] if launch_context.plan.program and num_stored > max(1, functions.count("main")) else []
+
+
+def _without_outermost_frame(fields: Mapping[str, Any], function: str) -> dict[str, Any]:
+    """Return the fields of a state's JSON, as if the outermost frame of a function had not been on the stack.
+
+    A frame's name has an apostrophe for each outer frame with the same function name, so `'main()` becomes `main()`.
+    """
+
+    def of_other_frames(rows: Iterable[Any]) -> list[Any]:
+        return [row for row in rows if not row[0].startswith(f"{function}().")]
+
+    kept = {
+        **fields,
+        "records": of_other_frames(fields["records"]),
+        "epoch_starts": {epoch: of_other_frames(rows) for epoch, rows in fields["epoch_starts"].items()},
+        "roots": [root for root in fields["roots"] if root != f"{function}()"],
+    }
+    # The name is a whole string, or begins a variable's name. A record's text is JSON within the JSON.
+    first_apostrophe = rf"(?<=\")'(?='*{function}\(\)[.\"\\])"
+    return json.loads(re.sub(first_apostrophe, "", json.dumps(kept)))
