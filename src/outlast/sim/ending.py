@@ -1,7 +1,7 @@
 """Simulation of the end of a run in virtual time, with a kill, a lost host, a stop or an outage at any effect.
 
 The groups and launchers run the generators of `outlast.lifecycle.ending`. This module plays their disks and the store,
-and checks the invariants that that module lists.
+and checks the invariants that that module lists, except that the groups' digests always agree.
 """
 
 import itertools
@@ -27,6 +27,10 @@ RETRIES_S = 63.0
 TICK_S = 0.25
 """The shortest sleep."""
 MAX_S = 5000.0
+AFTER_GRACE_S = 5.0
+"""How long after the grace period a launcher kills the groups that haven't exited."""
+MAX_POLL_EFFECTS = 6
+"""An effect that equals one of a process's last so many is taken for a repeated poll, and no fault strikes there."""
 
 FaultKind = Literal["kill", "lost host", "stop", "short outage", "long outage"]
 FAULT_KINDS: tuple[FaultKind, ...] = ("kill", "lost host", "stop", "short outage", "long outage")
@@ -62,7 +66,10 @@ class EndingScenario:
 
 @dataclass(frozen=True)
 class EndingFault:
-    """A fault that strikes the process which is about to perform the run's Nth effect, not counting repeated polls."""
+    """A fault that strikes the process which is about to perform the run's Nth effect, not counting repeated polls.
+
+    A kill strikes only groups. A launcher dies only with its host.
+    """
 
     kind: FaultKind
     effect: int
@@ -102,7 +109,7 @@ class _Process:
     sends_checkpoint: bool = False
     upload_began_at: float = 0.0
     is_in_script: bool = False
-    recent: deque[effects.Effect] = field(default_factory=lambda: deque(maxlen=6))
+    recent: deque[effects.Effect] = field(default_factory=lambda: deque(maxlen=MAX_POLL_EFFECTS))
 
 
 class EndingWorld:
@@ -142,8 +149,8 @@ class EndingWorld:
             self._complete_transfers()
             self._advance(process)
         codes = [host.result and host.result.code for host in self.hosts]
-        is_undisturbed = all(fault.kind in ("kill", "short outage") for fault in self._faults)
-        if self.scenario.is_finished and is_undisturbed:
+        must_finish = all(fault.kind in ("kill", "short outage") for fault in self._faults)
+        if self.scenario.is_finished and must_finish:
             self._require(set(codes) == {EXIT_OK}, f"the exit codes are {codes}, although the run could finish")
         if self.scenario.groups > 1 and not self.scenario.is_finished and [f.kind for f in self._faults] == ["kill"]:
             self._require(self.hosts[0].has_checkpoint, "the stop has no checkpoint, although a group has survived")
@@ -158,7 +165,7 @@ class EndingWorld:
         return process
 
     def _group(self, process: _Process, number: int) -> Stage[int]:
-        """Do what a rank does after its loop. The step protocol has named the first live group of each kind."""
+        """Do what a rank does after its loop. The first live group of a host writes, and the first of all leads."""
         scenario, host = self.scenario, process.host
         while scenario.is_finished and not host.is_done and self._first_live([host]) is not process:
             if host.stop_deadline < math.inf:
@@ -169,12 +176,20 @@ class EndingWorld:
         else:  # the groups leave at once, so a leader that is lost now isn't replaced
             is_leader = writes = number == 0 and not scenario.has_training_peer
         store = "store" if scenario.has_store else ""
-        group = ending.LeavingGroup(LAST_COMMIT, scenario.is_finished, not scenario.is_finished, writes, store=store)
+        group = ending.LeavingGroup(
+            LAST_COMMIT, scenario.is_finished, is_stopping=not scenario.is_finished, is_leader=writes, store=store
+        )
         if (yield from ending.store_last_step(group)).has_marked_done:
             host.final_leader = number if is_leader else None
         if not scenario.is_finished:
             return EXIT_STOPPED
-        finished = ending.FinishedGroup(number, host.final_leader == number, True, scenario.is_exclusive, self._is_pool)
+        finished = ending.FinishedGroup(
+            number,
+            is_leader=host.final_leader == number,
+            has_weights=True,
+            is_exclusive=scenario.is_exclusive,
+            is_in_pool=self._is_pool,
+        )
         if (yield from ending.claim_rest_of_script(finished)).role is ending.Role.LEAD:
             others = [each for each in self._processes if each.is_in_script and each.code is None]
             self._require(not others, "two groups lead the rest of the script at once")
@@ -189,7 +204,7 @@ class EndingWorld:
             for index, group in enumerate(host.groups):
                 if self._must_restart(group):
                     host.groups[index] = self._start(host, group.number, RESTART_S)
-                elif group.code is None and self.now > host.stop_deadline + 5:
+                elif group.code is None and self.now > host.stop_deadline + AFTER_GRACE_S:
                     self._kill(group)
             yield effects.Sleep(TICK_S)
         codes, is_stopping = {group.code for group in host.groups}, host.stop_deadline < math.inf
@@ -312,6 +327,8 @@ class EndingWorld:
                 return self._store_outputs(process, effect)
             case effects.Log() | effects.ReportOutage():
                 pass
+            case _:
+                raise NotImplementedError(f"{effect} isn't simulated")
         return None
 
     def _await_write(self, process: _Process) -> CommitId | None:
