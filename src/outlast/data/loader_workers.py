@@ -28,6 +28,7 @@ from outlast.utils.signals import block_stop_signals, shield_loader_workers
 
 CLOSE_TIMEOUT_S = 5.0
 """Seconds that a data loader worker gets to finish its current batch before it is killed."""
+READER_THREAD_NAME = "read-ahead"
 
 
 # Prediction ------------------------------------------------------------------------------------------
@@ -163,7 +164,7 @@ class _Reader:
             **process_options(loader.multiprocessing_context, loader.worker_init_fn, id=number, num_workers=count),
         }
         started = Future[None]()
-        self._thread = Thread(target=self._run, args=(started,), name="read-ahead", daemon=True)
+        self._thread = Thread(target=self._run, args=(started,), name=READER_THREAD_NAME, daemon=True)
         self._thread.start()
         started.result()
 

@@ -4,6 +4,7 @@ import gc
 import itertools
 import json
 import os
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial, wraps
 from importlib import import_module
@@ -25,6 +26,7 @@ from outlast.api import step
 from outlast.api.workload import CustomLoop
 from outlast.data.batch_contents import hash_batch
 from outlast.data.batch_loading import isolated_rng
+from outlast.data.loader_workers import READER_THREAD_NAME
 from outlast.data.sample_orders import SampleOrders
 from outlast.errors import EXIT_STOPPED
 from outlast.gradients.numerics.rng import RngState, generator_states, global_generators, seed_all
@@ -48,7 +50,7 @@ def tie_randomness(epoch_samples: int) -> None:
     fetch, states = fetcher_class.fetch, dict[tuple[int, ...], RngState]()
 
     def seeded(key: object, function: Callable[..., Any], *args: Any) -> Any:
-        if not in_main_thread():  # outlast's reader threads iterate over loaders too, and would race with the script
+        if _in_reader_thread():  # where seeding would race with the script
             return function(*args)
         with isolated_rng():
             seed_all(xxhash.xxh32_intdigest(repr(key).encode()))
@@ -87,6 +89,12 @@ def tie_randomness(epoch_samples: int) -> None:
     ):
         setattr(owner, name, function)
     when_imported("outlast.lightning.hooks", lambda module: setattr(module, "seed_all", lambda _: None))
+
+
+def _in_reader_thread() -> bool:
+    """Return whether the caller is a thread in which outlast iterates over a loader of its own."""
+    is_reader = threading.current_thread().name == READER_THREAD_NAME
+    return is_reader and not in_main_thread()  # in its forked worker, it is the main thread
 
 
 def _batches_a_sampler(sampler: BatchSampler) -> bool:
