@@ -46,6 +46,8 @@ def _without_outermost_frame(fields: Mapping[str, Any], function: str) -> dict[s
         "records": of_other_frames(fields["records"]),
         "epoch_starts": {epoch: of_other_frames(rows) for epoch, rows in fields["epoch_starts"].items()},
         "roots": [root for root in fields["roots"] if root != f"{function}()"],
+        "ignored": dict(of_other_frames(fields.get("ignored", {}).items())),
+        "guards": dict(of_other_frames(fields.get("guards", {}).items())),
     }
     # The name is a whole string, or begins a variable's name. A record's text is JSON within the JSON.
     first_apostrophe = rf"(?<=\")'(?='*{function}\(\)[.\"\\])"
