@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, NoReturn
 
 from outlast.api.batch_feed import BatchFeed
@@ -37,6 +37,7 @@ class StepSequence:
         is_checking_data: Whether `current` is the run's first step again, recomputed to check the data.
         is_repeating: Whether the script is running code whose effects the loaded state already includes.
         is_stopping: Whether `current` is opened only to record a loss, after the last checkpoint.
+        interruption: The first stop or error that the steps have raised, which the script may have caught.
     """
 
     def __init__(
@@ -51,11 +52,13 @@ class StepSequence:
         self._feed, self._epochs = feed, epochs
         self.current: Step | None = None
         self.is_checking_data = self.is_repeating = self.is_stopping = False
+        self.interruption: BaseException | None = None
         self._steps, self._opened_at = self._generate(), time.monotonic()
 
     def advance(self) -> Step | None:
         """Commit the open step, if any, and open the next. Return None once the run is finished."""
-        return next(self._steps, None)
+        with self._noting_interruption():
+            return next(self._steps, None)
 
     def close(self) -> None:
         """Abandon the open step, if any."""
@@ -67,7 +70,20 @@ class StepSequence:
     def abandon(self) -> NoReturn:
         """Skip the rest of the script before the open step's update, because this group stops."""
         self._loop.tracker.state()  # for the last checkpoint, before the code after the loop runs
-        raise Ended(self._exit_code())
+        self._stop()
+
+    def _stop(self) -> NoReturn:
+        """Raise `Ended`, with exit code 0 if the peers have finished the run."""
+        with self._noting_interruption():
+            raise Ended(EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED)
+
+    @contextmanager
+    def _noting_interruption(self) -> Iterator[None]:
+        try:
+            yield
+        except (Exception, Ended) as e:
+            self.interruption = self.interruption or e
+            raise
 
     def _generate(self) -> Generator[Step, None, None]:
         engine, state, data_check = self._engine, self._loop.state, self._data_check
@@ -98,7 +114,7 @@ class StepSequence:
         tracker.state()  # for the last checkpoint, before the code after the loop runs
         if engine.step < engine.total_steps:
             yield from self._record_next_step()
-            raise Ended(self._exit_code())
+            self._stop()
         if tracker.restores_itself:
             tracker.restore()
         self._driver.assign_loaded(in_step=False)
@@ -136,7 +152,7 @@ class StepSequence:
 
         def microbatches() -> Generator[Microbatch, None, None]:
             yield from self._driver.record_first_microbatch(step)
-            raise Ended(self._exit_code())
+            self._stop()
 
         self.current = step = Step(engine.step + 1)
         self.is_stopping = True
@@ -188,9 +204,6 @@ class StepSequence:
         if not plan.is_replay:
             engine.coordinator.report_update(plan)
             self._loop.after_commit()
-
-    def _exit_code(self) -> int:
-        return EXIT_OK if self._engine.ranks.first(self._engine.is_done()) else EXIT_STOPPED
 
     # Epochs ----------------------------------------------------------------------------------------
 

@@ -354,7 +354,7 @@ class Run:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Write the final checkpoint. Exceptions propagate; a `UserError` becomes one line and an exit code."""
-        error = self._end_loop(error)
+        propagating, error = error, self._end_loop(error)
         error = self._store_last_step(error)
         is_orderly = error is None or isinstance(error, Ended)
         self._engine.coordinator.__exit__(None if is_orderly else type(error), error, trace)
@@ -365,18 +365,20 @@ class Run:
             raise exit_for_error(error) from None
         if outcome.code == EXIT_OK:
             self._begin_rest_of_script()
-        if kind is None and isinstance(error, Ended):
+        if error is not None and error is not propagating:
             raise error
 
     def _end_loop(self, error: BaseException | None) -> BaseException | None:
         """Commit or abandon the open step. Return what has ended the run, given what has left the `with` block."""
-        if launch_context.is_launched and type(error) is SystemExit and not error.code:
-            error = self._check_clean_exit()
+        if launch_context.decides_exit_code and error is None:
+            error = self._sequence.interruption
+        elif launch_context.decides_exit_code and type(error) is SystemExit and not error.code:
+            error = self._sequence.interruption or self._check_clean_exit()
         if error is None:
             try:
                 if self._sequence.current is not None:
                     self._leave_loop()
-                if launch_context.is_launched:
+                if launch_context.decides_exit_code:
                     self._check_is_finished()
                 if self._epochs:
                     self._epochs.restore()
@@ -393,7 +395,7 @@ class Run:
     def _check_clean_exit(self) -> UserError | None:
         """Return an error if the script has called `sys.exit(0)` before its last step. Later, it acts as a `break`."""
         step = self._sequence.current or self._engine.step
-        if step >= self._engine.total_steps:
+        if step >= self._engine.total_steps or self._loop.state.is_ending:
             return None
         return UserError(
             f"the script exited with code 0 at step {step}, so its run is unfinished, and the steps since the last "
@@ -404,14 +406,11 @@ class Run:
         """Check that a script which leaves the `with` block without an exception has trained all its steps.
 
         Raises:
-            Ended: The run was stopped, and the script has caught that.
-            StorageError: The script has caught another exception, or has skipped the loop.
+            StorageError: The script has skipped the loop, or has caught an exception from before its first step.
         """
         engine = self._engine
-        if engine.step >= engine.total_steps or engine.is_done():
+        if engine.step >= engine.total_steps or self._ranks.first(engine.is_done()):
             return
-        if engine.stop.requested:
-            raise Ended(EXIT_STOPPED)
         raise StorageError(
             f"the script left `with outlast.run` after step {engine.step}, but its run is unfinished: expected it to "
             "loop over all steps, and not to catch that loop's exceptions"

@@ -93,6 +93,11 @@ class LaunchContext:
         return bool(self.incarnation)
 
     @property
+    def decides_exit_code(self) -> bool:
+        """Whether outlast has started the program, and so answers for the exit code of this process."""
+        return self.is_launched or self.plan.program is not None
+
+    @property
     def run_dir(self) -> Path | None:
         """The run directory of the current or next training, if the launcher has named one."""
         return Path(training_location(self.config.job.run_dir, self.training)) if self.config.job.run_dir else None

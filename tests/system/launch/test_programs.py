@@ -160,6 +160,10 @@ def test_a_launch_exits_with_0_only_if_the_run_is_finished(tmp_path, action, exp
     [
         ("loop(); sys.exit(0)", EXIT_OK),
         ("with contextlib.suppress(SystemExit): loop(stop_at=3)", EXIT_STOPPED),
+        *in_release(
+            ("try: loop(stop_at=3)\n    finally: sys.exit(0)", EXIT_STOPPED),
+            ("loop(end_at=3)", EXIT_OK),
+        ),
     ],
 )
 def test_the_exit_code_follows_the_run_if_the_with_block_exits_or_catches_a_stop(tmp_path, statement, expected) -> None:
@@ -169,7 +173,7 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 
-def loop(stop_at=0):
+def loop(stop_at=0, end_at=0):
     for step in run:
         for _ in step:
             model(torch.ones(4)).sum().backward()
@@ -177,8 +181,11 @@ def loop(stop_at=0):
         optimizer.zero_grad()
         if step == stop_at:
             os.kill(os.getpid(), signal.SIGTERM)
+        if step == end_at:
+            run.end()
+            sys.exit(0)
 
-with outlast.run("run", model, optimizer, steps=6, check=False) as run:
+with outlast.run("run", model, optimizer, steps=6) as run:
     {statement}
 """
     code, out = launch_script(tmp_path, body)
