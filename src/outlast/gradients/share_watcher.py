@@ -17,6 +17,9 @@ from outlast.parallel import Ranks
 from outlast.utils.patching import replaced
 
 _GRAD: Any = Tensor.grad
+# PyTorch caches the getter of `grad` in the first call, which must therefore precede its replacement below. Otherwise
+# `torch._dynamo` of version 2.9 can't be imported afterwards.
+torch.overrides.get_default_nowrap_functions()
 
 
 def version_of(grad: Tensor | None) -> tuple[int, ...] | None:
