@@ -56,6 +56,7 @@ def test_ranks_are_assigned_gpus_round_robin(two_gpus: list[torch.device]) -> No
 def driver(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Fake a driver's file on a host where torch sees no GPU."""
     monkeypatch.setattr("outlast.utils.gpus._DRIVER_FILES", [__file__])
+    monkeypatch.setattr("outlast.parallel.devices.count_gpus", lambda: 0)  # which a CUDA build would call
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     warn_if_gpu_is_unseen.cache_clear()

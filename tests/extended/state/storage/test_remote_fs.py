@@ -287,6 +287,7 @@ def is_completion(request):
 
 @pytest.mark.timing
 def test_joining_the_parts_may_take_longer_than_other_requests(s3, tmp_path, monkeypatch):
+    pytest.importorskip("botocore", minversion="1.43.72")  # earlier versions have one timeout for all requests
     monkeypatch.setattr(s3_transfer, "SILENCE_S", 2.0)
     completions = []
 
