@@ -54,6 +54,6 @@ def test_a_launch_restores_the_variables_of_main_from_a_run_that_python_has_star
 def test_the_variables_of_main_are_restored_from_a_run_that_0_3_0_has_launched(tmp_path):
     """That release wrote the checkpoint with `STOP_AT=3 outlast launch counts_in_main.py --run-dir run --groups 1`."""
     shutil.copytree(DATA_DIR / "launched_run", tmp_path / "run")
-    done = outlast("launch", COUNTS_IN_MAIN, "--run-dir=run", "--groups=1", cwd=tmp_path)
+    done = outlast("launch", COUNTS_IN_MAIN, "--run-dir=run", "--groups=1", "--allow-change=torch", cwd=tmp_path)
     assert done.returncode == EXIT_OK and "resumed from step 3" in done.stdout, done.stdout + done.stderr
     assert "total 6" in done.stdout and "warning" not in done.stdout
