@@ -2,7 +2,7 @@
 # The libraries' type annotations are narrower than what they accept.
 # pyright: reportArgumentType=false, reportCallIssue=false
 
-import importlib
+import importlib.util
 import json
 import os
 import random
@@ -43,6 +43,11 @@ MODULES = {
     "IWOPD": "trl.experimental.iw_opd",
     "OnlineDPO": "trl.experimental.online_dpo",
 }
+
+
+def is_installed(kind: str) -> bool:
+    """Return whether TRL has a kind of trainer. Its releases add and remove experimental ones."""
+    return importlib.util.find_spec(MODULES[kind]) is not None
 
 
 def save_models(directory: Path) -> Path:
@@ -147,7 +152,7 @@ def history(trainer: Any) -> list[dict[str, Any]]:
 def rollout(prompts: list[str], trainer: Any) -> dict[str, Any]:
     """Generate as a `rollout_func`, with an additional field for the reward function."""
     ids = trainer.processing_class(prompts)["input_ids"]
-    completions, *_ = trainer._generate_single_turn(ids, None, {}, trainer.num_generations)
+    completions, *_ = trainer._generate_single_turn(ids, None, trainer.num_generations)
     bonus = [float(sum(each) % 3) for each in completions]
     return {"prompt_ids": ids, "completion_ids": completions, "logprobs": None, "bonus": bonus, "scale": 2.0}
 

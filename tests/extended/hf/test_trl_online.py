@@ -13,7 +13,7 @@ from hf_programs import terminate
 from paths import PROGRAMS_DIR
 from PIL import Image
 from runs import same_bits
-from trl_programs import BUFFERED, build, judge, variety, vision
+from trl_programs import BUFFERED, build, is_installed, judge, variety, vision
 
 from outlast.audit import audit
 from outlast.errors import EXIT_OK, EXIT_REFUSED, EXIT_STOPPED
@@ -25,6 +25,8 @@ from outlast.utils.batch_multiplier import BATCH_MULTIPLIER
 from tests.system.hf.test_trl_online import assert_matches_plain, trained, weights
 from tests.system.hf.test_trl_online import equal_sampling as equal_sampling
 from tests.system.hf.test_trl_online import model as model
+
+NEEDS_ONLINE_DPO = pytest.mark.skipif(not is_installed("OnlineDPO"), reason="this release of TRL has no Online DPO")
 
 
 class Counter:
@@ -147,7 +149,7 @@ def test_a_vllm_server_accepts_a_restart_after_a_kill_during_a_weight_update(
     assert not workers.is_updating
 
 
-@pytest.mark.parametrize("kind", ["GRPO", *in_full("OnlineDPO")])
+@pytest.mark.parametrize("kind", ["GRPO", *in_full(pytest.param("OnlineDPO", marks=NEEDS_ONLINE_DPO))])
 def test_a_reward_that_is_not_reproducible_can_be_declared(kind: str, model: Path, tmp_path: Path, capfd: Any) -> None:
     trained(survive(build(model, tmp_path, kind, reward_funcs=judge), reproducible=False))
     assert "takes results from outside" in capfd.readouterr().out
@@ -215,7 +217,11 @@ def heals(run: Path) -> set[int]:
 
 @pytest.mark.parametrize(
     "name",
-    ["grpo", *in_full("lora", "stream", "rloo", "distillation", "sdpo", "sdpo-lora", "gold", "iwopd", "online-dpo")],
+    [
+        "grpo",
+        *in_full("lora", "stream", "rloo", "distillation", "sdpo", "sdpo-lora", "gold", "iwopd"),
+        *in_full(pytest.param("online-dpo", marks=NEEDS_ONLINE_DPO)),
+    ],
 )
 def test_killed_groups_match_the_weights_and_log_of_one_process(name: str, model: Path, tmp_path: Path) -> None:
     killed = launch(tmp_path / "killed", name, model, *KILLS)

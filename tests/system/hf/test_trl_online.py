@@ -1,6 +1,5 @@
 """TRL's online trainers compute what they do without outlast, and the same through restarts and kills."""
 
-import importlib.util
 import warnings
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ from cases import by_check, in_full
 from hf_programs import terminate
 from transformers import GenerationMixin
 from transformers.generation.utils import GenerateDecoderOnlyOutput
-from trl_programs import BUFFERED, bonus_reward, build, history, rollout, save_models
+from trl_programs import BUFFERED, bonus_reward, build, history, is_installed, rollout, save_models
 
 from outlast.errors import EXIT_STOPPED
 from outlast.hf import survive
@@ -43,11 +42,10 @@ CASES: dict[str, dict[str, Any]] = {
     "GKD": {"kind": "GKD", "lmbda": 1.0},
     "OnlineDPO": {"kind": "OnlineDPO"},
     "CPO": {"kind": "CPO"},
+    "A2PO": {"kind": "A2PO", "filter_all_incorrect": False},
 }
-if importlib.util.find_spec("trl.experimental.a2po"):  # TRL 1.20 doesn't have it
-    CASES["A2PO"] = {"kind": "A2PO", "filter_all_incorrect": False}
 MAIN_CASE = "buffered, with a reference model"
-NAMES = by_check([MAIN_CASE], full=list(CASES))
+NAMES = by_check([MAIN_CASE], full=[name for name, case in CASES.items() if is_installed(case.get("kind", "GRPO"))])
 
 
 @pytest.fixture(scope="module")
