@@ -174,7 +174,12 @@ class StepSequence:
 
     def _microbatches(self, step: Step, plan: StepPlan) -> Generator[Microbatch, None, None]:
         """Yield this rank's microbatches of a step, then assign its gradient."""
-        yield from self._driver.microbatches(step, plan)
+        with self._noting_interruption():
+            yield from self._driver.microbatches(step, plan)
+            self._begin_update(step, plan)
+
+    def _begin_update(self, step: Step, plan: StepPlan) -> None:
+        """Assign a step's gradient and report the step, unless this group has abandoned it."""
         if not plan.totals and not plan.skipped:
             self._record_abandoned_step()
             self.abandon()
