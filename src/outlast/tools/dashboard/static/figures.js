@@ -74,7 +74,8 @@ export function curves(view, others) {
     legend: { orientation: "h", x: 1, xanchor: "right", y: 1, yanchor: "top", bgcolor: "transparent", font: { color: css("soft") } },
   }, summary + (validation[1].length ? `; validation ${validation[1].at(-1).toFixed(3)}` : ""));
 
-  const small = [["grad_norm", "gradient norm", ".3~g"], ["speed", `${view.now.rate_unit} per second`, ",.3~r"], ["lr", "learning rate", ".2~g"]];
+  const rate = view.now ? `${view.now.rate_unit} per second` : "throughput";
+  const small = [["grad_norm", "gradient norm", ".3~g"], ["speed", rate, ",.3~r"], ["lr", "learning rate", ".2~g"]];
   for (const [id, name, format] of small) {
     const series = curveOf(view, id); // steps, raw values, smoothed values
     const line = ([x, , y], color, label) => ({ x, y, mode: "lines", name: label, line: { color, width: 1.8 }, hovertemplate: `%{y:${format}}` });
