@@ -18,5 +18,4 @@ def test_an_ipv6_only_run_is_bitwise_identical(tmp_path: Path) -> None:
     run = Launch(tmp_path / "run", 2, "kill g1 at step 4", ranks=2, training__steps=12, **network)
     run.same_bits(training__steps=12)
     assert run.events("heal"), "the killed group healed from its peer"
-    retries = [e for e in run.events("retry") if e["step"] > 1]  # in step 1, a group may be late to connect
-    assert not [e for e in retries if "groups connected" in e["cause"]], "no rendezvous failed"
+    assert not [e for e in run.events("retry") if "groups connected" in e["cause"]], "no rendezvous failed"
