@@ -79,6 +79,7 @@ class StepSequence:
 
     @contextmanager
     def _noting_interruption(self) -> Iterator[None]:
+        """Context manager that keeps the first exception in `interruption`, and lets it propagate."""
         try:
             yield
         except (Exception, Ended) as e:

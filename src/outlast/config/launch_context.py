@@ -94,7 +94,7 @@ class LaunchContext:
 
     @property
     def decides_exit_code(self) -> bool:
-        """Whether outlast has started the program, and so answers for the exit code of this process."""
+        """Whether outlast has started the program, and so must check that its run is finished before exiting with 0."""
         return self.is_launched or self.plan.program is not None
 
     @property

@@ -15,6 +15,7 @@ from outlast.errors import EXIT_FAILED, EXIT_OK, EXIT_STOPPED, EXIT_UNSAVED, Uns
 from outlast.lifecycle import effects, ending, takeover
 from outlast.lifecycle.commit_id import NO_COMMIT, CommitId
 from outlast.lifecycle.effects import JobState, JobStatus, Stage
+from outlast.utils.signals import AFTER_GRACE_S
 
 LAST_COMMIT = CommitId(step=10, round=4)
 """The commit with which the groups leave."""
@@ -27,10 +28,8 @@ RETRIES_S = 63.0
 TICK_S = 0.25
 """The shortest sleep."""
 MAX_S = 5000.0
-AFTER_GRACE_S = 5.0
-"""How long after the grace period a launcher kills the groups that haven't exited."""
 MAX_POLL_EFFECTS = 6
-"""An effect that equals one of a process's last so many is taken for a repeated poll, and no fault strikes there."""
+"""The number of effects that each process remembers. Repeating one of them counts as polling, and gets no fault."""
 
 FaultKind = Literal["kill", "lost host", "stop", "short outage", "long outage"]
 FAULT_KINDS: tuple[FaultKind, ...] = ("kill", "lost host", "stop", "short outage", "long outage")
