@@ -281,6 +281,50 @@ class LaunchResult:
 
 
 @dataclass(frozen=True)
+class EndMarker:
+    """What a launcher knows of a run's `done.json`.
+
+    Attributes:
+        step: The step at which the run has ended.
+        is_from_this_launch: Whether it was written after the launcher started.
+    """
+
+    step: int
+    is_from_this_launch: bool
+
+
+@dataclass(frozen=True)
+class LastTraining:
+    """What a launcher has observed of the last training that its program has begun.
+
+    Attributes:
+        number: Its number within the program, from 1.
+        last_step: The step at which it ends, or the highest committed step if that is greater.
+        marker: Its end marker, if it has one.
+        has_reported_end: Whether a group or the pool has reported that it is finished.
+        may_exit_silently: Whether a group can exit with 0 without any check, as a script can with `os._exit` or `exec`.
+    """
+
+    number: int
+    last_step: int
+    marker: EndMarker | None
+    has_reported_end: bool
+    may_exit_silently: bool
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether it is unfinished even if all groups have exited with 0."""
+        if self.marker is None and self.number > 1:
+            return True
+        if self.has_reported_end or not self.may_exit_silently:
+            return False
+        if self.marker is None:
+            return True
+        # An earlier launch's marker is outdated if the run has been extended since.
+        return not self.marker.is_from_this_launch and self.marker.step < self.last_step
+
+
+@dataclass(frozen=True)
 class EndedLaunch:
     """What a launcher knows once its groups have exited.
 

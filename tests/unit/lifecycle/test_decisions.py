@@ -15,6 +15,7 @@ from outlast.events import SILENCE_S
 from outlast.events.rollback_log import Rollback
 from outlast.launch.run_dir_choice import choose_run_dir
 from outlast.launch.script import read_options
+from outlast.lifecycle.ending import EndMarker, LastTraining
 from outlast.state.checkpoint.interim import EvaluationForecast
 from outlast.state.checkpoint.schedule import CheckpointSchedule
 from outlast.state.outputs.index import OutputIndex, OutputVersion
@@ -126,3 +127,24 @@ def test_a_new_run_points_to_an_unfinished_one_of_the_same_program(tmp_path, cap
     assert f"step 7: to resume that, add --run-dir {first}" in warning("--lr 1")
     checkpoint_files.mark_done(first, step=7)
     assert not warning("--lr 1")
+
+
+def last_training(marker, number=1, has_reported_end=False, may_exit_silently=True) -> LastTraining:
+    return LastTraining(number, 20, marker, has_reported_end, may_exit_silently)
+
+
+def test_a_script_that_exits_without_an_end_marker_or_a_report_is_unfinished() -> None:
+    assert last_training(None).is_unfinished
+    assert not last_training(None, has_reported_end=True).is_unfinished
+    assert not last_training(None, may_exit_silently=False).is_unfinished
+
+
+def test_the_end_marker_from_before_a_run_was_extended_does_not_finish_it() -> None:
+    assert last_training(EndMarker(step=10, is_from_this_launch=False)).is_unfinished
+    assert not last_training(EndMarker(step=20, is_from_this_launch=False)).is_unfinished
+    assert not last_training(EndMarker(step=10, is_from_this_launch=True)).is_unfinished, "it has ended early"
+
+
+def test_a_later_training_needs_its_own_end_marker() -> None:
+    assert last_training(None, number=2, has_reported_end=True).is_unfinished
+    assert not last_training(EndMarker(step=20, is_from_this_launch=True), number=2).is_unfinished
