@@ -49,7 +49,7 @@ class LoneGroup(ReplicatedCoordinator):
             request=lambda effect: effects.QuorumResult(f"{next(numbers)}.0", [effect.request]), requested_at=0.0
         )
         collectives = SimpleNamespace(
-            deadlines=Deadlines(self.timeouts, engine),
+            deadlines=Deadlines(self.timeouts, engine.schedule),
             position=(0, 1),
             disconnect=lambda: None,
             connect=lambda effect, plan: None,
@@ -62,9 +62,8 @@ class LoneGroup(ReplicatedCoordinator):
         rules = ProtocolRules(self.name, spec.microbatches, engine.total_steps, 1, 1, True, {})
         replica = self.build_member(StepStateMachine(rules, custom_loop=spec.is_user_program))
         warnings = QuorumWarnings(self.name, engine.log)
-        return Connection(
-            self.timeouts, self.heartbeat, None, links, quorums, replica, ShareSplitting(engine), warnings
-        )
+        splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log)
+        return Connection(self.timeouts, self.heartbeat, None, links, quorums, replica, splitting, warnings)
 
     def build_member(self, protocol: StepStateMachine) -> Replica:
         return Replica(protocol, 60.0)

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-from outlast.engine.core import Engine
 from outlast.engine.local_coordinator import LocalCoordinator
+from outlast.engine.run_context import RunContext
 from outlast.errors import UserError
 from outlast.gradients.accumulator import ExactAccumulator
 from outlast.gradients.folding import DISABLED_MESSAGE
@@ -40,7 +40,7 @@ class GradientManager:
     """Holds the accumulator for the currently trained parameters, and assigns the accumulated gradients to them.
 
     Args:
-        engine: The engine, which need not be attached yet.
+        context: The run, whose workload need not be attached yet.
         objects: The stateful objects.
         frees: Whether gradients are accumulated and freed during the backward pass; see `outlast.gradients.folding`.
 
@@ -54,12 +54,12 @@ class GradientManager:
         ConfigError: The model is parallelized in an unsupported way.
     """
 
-    def __init__(self, engine: Engine, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
-        self.is_exact, self._num_microbatches = engine.config.training.accumulation == "exact", microbatches
-        self._objects, self._ranks, self._log, self.frees = objects, engine.ranks, engine.log, frees and self.is_exact
-        self._coordinator = engine.coordinator
+    def __init__(self, context: RunContext, objects: StatefulObjects, microbatches: int, frees: bool = False) -> None:
+        self.is_exact, self._num_microbatches = context.config.training.accumulation == "exact", microbatches
+        self._objects, self._ranks, self._log, self.frees = objects, context.ranks, context.log, frees and self.is_exact
+        self._coordinator = context.coordinator
         has_peers = not (
-            isinstance(engine.coordinator, LocalCoordinator) or engine.config.fault_tolerance.semi_sync_method
+            isinstance(context.coordinator, LocalCoordinator) or context.config.fault_tolerance.semi_sync_method
         )
         is_replicated = self._ranks.size > 1 and not (self._ranks.layout or any(map(is_sharded, objects.modules())))
         self.may_fold = frees or not self.is_exact or (has_peers and not is_replicated)
@@ -74,7 +74,7 @@ class GradientManager:
         self._prior_grads: dict[str, tuple[Tensor, Tensor]] = {}
         self._untrained: dict[str, Tensor] = {}
         self._flat_buffers: list[tuple[Tensor, Tensor]] = []
-        self._aliases, self._uses_nccl = set[int](), engine.config.fault_tolerance.process_group == "nccl"
+        self._aliases, self._uses_nccl = set[int](), context.config.fault_tolerance.process_group == "nccl"
         if self._ranks.size > 1 and not self._ranks.layout:
             from outlast.gradients.rank_accumulator import check_layout
 

@@ -10,8 +10,9 @@ from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from outlast.api.loop_state import CustomLoopState
-from outlast.engine.core import Engine
+from outlast.engine.interfaces import SyncStrategy
 from outlast.gradients.numerics.tensor_hash import tensor_bytes
+from outlast.parallel import Ranks
 from outlast.parallel.shards import local
 from outlast.state.stateful_objects import UserValues, display_name
 from outlast.state.tracking.ownership import differing_names
@@ -27,9 +28,11 @@ _HASHED_NUMEL = 256
 class SharedWeights:
     """Gives a program's evaluations the outer weights. It does nothing in synchronous training."""
 
-    def __init__(self, engine: Engine, state: CustomLoopState, log_once: Callable[[str], None]) -> None:
-        self._engine, self._state, self._log_once = engine, state, log_once
-        self._sync = None if engine.sync.is_synchronous else cast("SemiSync", engine.sync)
+    def __init__(
+        self, sync: SyncStrategy, ranks: Ranks, state: CustomLoopState, log_once: Callable[[str], None]
+    ) -> None:
+        self._ranks, self._state, self._log_once = ranks, state, log_once
+        self._sync = None if sync.is_synchronous else cast("SemiSync", sync)
         self._evaluated_at = (-1, -1)
         self._is_skipped: Callable[[], bool] = lambda: False
         self._stepped = set[int]()
@@ -74,7 +77,7 @@ class SharedWeights:
 
         All ranks must call this together.
         """
-        sync, ranks = self._sync, self._engine.ranks
+        sync, ranks = self._sync, self._ranks
         if not (sync and sync.is_at_end_of_round):
             return False
         if sync.pending_update:
@@ -140,7 +143,7 @@ class SharedWeights:
                 for t in (t for name, t in captured.shared.items() if name.startswith(prefix)):
                     h.update(tensor_bytes(local(t.detach()).flatten()[:_HASHED_NUMEL]))
                 hashes[key] = h.hexdigest()
-        return {"at": [self._sync.clock.step, self._engine.ranks.size], "hashes": hashes}
+        return {"at": [self._sync.clock.step, self._ranks.size], "hashes": hashes}
 
     def compare(self, summaries: Sequence[Mapping[str, Any]]) -> None:
         """Name the objects that differ between groups whose loops are at the same step."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.state.storage.script_start import first_value
 from outlast.utils.rank_env import RankEnv
 
@@ -45,12 +45,12 @@ def share_runs(records: Path, store: str, given: str | None, wandb: Any) -> None
     wandb.init = init_shared
 
 
-def follow_leader(engine: Engine, is_leader: bool) -> None:
+def follow_leader(context: RunContext, is_leader: bool) -> None:
     """Open the program's current run if this group leads, and otherwise replace it with a disabled one."""
     for each in opened:
         if each.is_open != is_leader and each.is_current:
-            with engine.coordinator.busy():
-                each.switch(is_leader, engine.log)
+            with context.coordinator.busy():
+                each.switch(is_leader, context.log)
 
 
 class SharedRun:

@@ -101,7 +101,7 @@ class CustomLoop(Workload):
             self,
             lambda engine: make_strategy(engine, objects.model, objects.trained_parameters, objects.named_modules),
         )
-        self.shared_weights = SharedWeights(self.engine, self.state, self.log_once)
+        self.shared_weights = SharedWeights(self.engine.sync, ranks, self.state, self.log_once)
         self._compared = self.tracker if self.engine.sync.is_synchronous else self.shared_weights
         """Describes the values that groups are expected to share, and compares those descriptions."""
 

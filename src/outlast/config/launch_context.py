@@ -23,7 +23,7 @@ def training_suffix(number: int) -> str:
 class ScriptEnd(Protocol):
     """Decides which groups run the part of a launched program that follows a training."""
 
-    def choose(self, engine: Any, is_leader: bool) -> bool:
+    def choose(self, context: Any, is_leader: bool) -> bool:
         """Return whether this group leads the rest of the program, given whether it led the finished run."""
         ...
 

@@ -31,6 +31,7 @@ from outlast.config.launch_context import launch_context
 from outlast.data.streams.replay_progress import announcing_replays
 from outlast.engine.interfaces import Coordinator, SyncStrategy
 from outlast.engine.microbatch_events import MicrobatchEvents
+from outlast.engine.microbatch_schedule import MicrobatchSchedule
 from outlast.engine.reproducibility import Reproducibility
 from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import MicrobatchResult, StepAbandoned, StepPlan
@@ -87,6 +88,7 @@ class Engine:
     state: TrainState
     workload: Workload
     sync: SyncStrategy
+    schedule: MicrobatchSchedule
     checkpoints: CheckpointManager
     shares: ShareSetup
 
@@ -113,6 +115,7 @@ class Engine:
         """Finish setting up the engine with the state and workload to train, once the model has its initial weights."""
         self.state, self.workload = state, workload
         self.sync = make_strategy(self)
+        self.schedule = MicrobatchSchedule(workload.spec, self.sync.is_synchronous)
         self.shares = ShareSetup(self.config, workload, self.ranks, self.events, self.log)
         self.checkpoints = CheckpointManager(
             lambda: self.config,
@@ -244,28 +247,16 @@ class Engine:
         must_exchange = work is not None and (work.draining or (self.sync.has_unsent_updates and not work.all_sent))
         return must_exchange and not self.ranks.any(self.stop.must_abandon_step())
 
-    def validates(self, step: int) -> bool:
-        """Return whether the weights after `step` are due for validation, which runs as part of the next step."""
-        has_data = self.workload.spec.validation_microbatches > 0
-        return has_data and self.sync.is_synchronous and step % self.workload.spec.validation_interval == 0
-
-    def is_validation(self, index: int) -> bool:
-        """Return whether a microbatch index is for validation. These follow the step's training indices."""
-        return self.sync.is_synchronous and index >= self.workload.spec.microbatches
-
-    def num_microbatches(self) -> int:
-        """Return how many microbatches the next step has, including those for validation."""
-        spec = self.workload.spec
-        return spec.microbatches + spec.validation_microbatches * self.validates(self.step)
-
     def microbatch_order(self) -> Sequence[int]:
         """Return the indices of the next step's microbatches, in the order in which a single group computes them."""
-        return range(self.num_microbatches())
+        return range(self.schedule.num_microbatches_after(self.step))
 
     def rank_tasks(self, indices: Sequence[int]) -> list[Task]:
         """Return this rank's tasks, given the microbatches that its group has to compute."""
-        tasks = self.workload.accumulator.rank_tasks(indices)
-        return [Task(task.index, TaskKind.VALIDATE) if self.is_validation(task.index) else task for task in tasks]
+        return [
+            Task(task.index, TaskKind.VALIDATE) if self.schedule.is_validation(task.index) else task
+            for task in self.workload.accumulator.rank_tasks(indices)
+        ]
 
     def while_in_time(self, tasks: Sequence[Task]) -> Iterator[Task]:
         """Yield this rank's tasks, as long as the rest of them leave time to stop.
@@ -333,7 +324,7 @@ class Engine:
         """All-reduce the accumulated microbatches of a synchronous step. See `Accumulator.settle`."""
         self.workload.before_reduce()
         with self.workload.timed("exchange"):
-            return self.workload.accumulator.settle(peers, seal, self.num_microbatches())
+            return self.workload.accumulator.settle(peers, seal, self.schedule.num_microbatches_after(self.step))
 
     def clear_gradients(self) -> None:
         """Set each `p.grad` to None. The accumulated microbatches are kept."""

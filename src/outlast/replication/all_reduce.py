@@ -54,7 +54,7 @@ class PeerCollectives:
     ) -> None:
         self._engine, self._ranks, self._transport, self._membership = engine, engine.ranks, transport, membership
         self._heartbeat, self._timeouts, self._other_ports = heartbeat, timeouts, other_ports
-        self.deadlines = Deadlines(timeouts, engine)
+        self.deadlines = Deadlines(timeouts, engine.schedule)
         self.round_began_at = 0.0
         self._is_single_threaded = transport.uses_nccl and self._ranks.size > 1
         """NCCL may deadlock if two threads use communicators of one GPU at the same time."""
@@ -134,7 +134,7 @@ class PeerCollectives:
         Raises:
             OutOfRangeError: As in `reduce`.
         """
-        timeouts, arrival_s, result = self._timeouts, self.deadlines.arrival_s(microbatches), None
+        timeouts, arrival_s, result = self._timeouts, self.deadlines.arrival_s(microbatches, self._engine.step), None
         with self._heartbeat.phase(arrival_s + 2 * timeouts.exchange, stuck=timeouts.exchange):
             try:
                 result = work(self._transport.exchange(self._heartbeat, arrival_s))
@@ -219,7 +219,8 @@ class PeerCollectives:
         In semi-synchronous training the limit counts from the start of the round, which all groups begin together. A
         stop request shortens it.
         """
-        timeouts, limit_s = self._timeouts, self.deadlines.arrival_s(max(map(len, plan.assignment.values())))
+        most_microbatches = max(map(len, plan.assignment.values()))
+        timeouts, limit_s = self._timeouts, self.deadlines.arrival_s(most_microbatches, self._engine.step)
         if self._engine.sync.is_synchronous:
             return limit_s
         slowest_host_s = timeouts.first_microbatch if math.isinf(plan.longest_s) else 3 * plan.longest_s

@@ -110,15 +110,15 @@ def connect(
     else:
         links = direct_links(engine, name, heartbeat, timeouts)
     quorums = QuorumClient(engine, name, lighthouse, links, heartbeat, timeouts)
-    set_hang_limits(engine, name, heartbeat, timeouts)
+    set_hang_limits(engine.ranks, engine.run_dir, name, heartbeat, timeouts)
 
     window = _initial_window(engine, history)
-    rules = make_rules(engine, name, links.address, links.store_address)
+    rules = make_rules(engine, engine.fingerprint(), name, links.address, links.store_address)
     protocol = StepStateMachine(
         rules, max(window), window, work=engine.sync.work, custom_loop=has_custom_update(engine)
     )
     protocol.load_history(history, engine.last_changed_step, _logged_rollbacks(engine))
-    splitting = ShareSplitting(engine)
+    splitting = ShareSplitting(engine.workload, engine.schedule, engine.shares, engine.log)
     protocol.split = splitting.describe(links.collectives.expected_rate())
     replica = Replica(protocol, timeouts.quorum_request)
     return Connection(timeouts, heartbeat, lighthouse, links, quorums, replica, splitting, warnings)

@@ -206,7 +206,9 @@ class EffectHandler:
         connection.warnings.inspect(plan.active, engine.step)
         connection.warnings.inspect_exchange(plan, engine.config.fault_tolerance, engine.ranks.device.type == "cuda")
         if engine.sync.is_synchronous and plan.exchange:
-            longest = max(sum(not engine.is_validation(i) for i in indices) for indices in plan.assignment.values())
+            longest = max(
+                sum(not engine.schedule.is_validation(i) for i in indices) for indices in plan.assignment.values()
+            )
             microbatches = len(engine.rank_tasks(range(longest)))
             moves_terms = connection.protocol.rules.share_size > 1 and not plan.is_split
             connection.warnings.inspect_absence(plan, microbatches, moves_terms)

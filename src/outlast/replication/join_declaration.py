@@ -1,11 +1,13 @@
 """What a group declares to its peers when it joins: the settings and numerics on which they must agree."""
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from outlast.config import is_folder, job_token
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.events import is_progress_lost, last_commit, rollback_log
 from outlast.gradients.numerics.host_description import describe_hardware, describe_processor
 from outlast.gradients.numerics.mismatch_message import ALL_REDUCE_PROBE
@@ -17,22 +19,25 @@ from outlast.utils.rank_env import RankEnv
 from outlast.utils.sockets import is_loopback
 
 
-def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolRules:
+def make_rules(
+    context: RunContext, run_fingerprint: Mapping[str, Any], name: str, address: str, store: str
+) -> ProtocolRules:
     """Return this group's protocol settings, including those that peers must match. All ranks call this together.
 
     Args:
-        engine: The engine, after it has resumed.
+        context: The run, after it has resumed.
+        run_fingerprint: The settings, data hashes and versions that determine the weights.
         name: This incarnation's member name.
         address: Where peers fetch its state.
         store: Where this rank's rendezvous store listens.
     """
-    config, ft, ranks, workload = engine.config, engine.config.fault_tolerance, engine.ranks, engine.workload
-    spec, work, device = workload.spec, engine.sync.work, engine.ranks.device
+    config, ft, ranks, workload = context.config, context.config.fault_tolerance, context.ranks, context.workload
+    spec, work, device = workload.spec, context.sync.work, context.ranks.device
     probes = ranks.all(f"{numerics_probe(device, spec.uses_bfloat16)}{workload.probe()}")
     numerics = {"ranks per group": str(ranks.size), "numerics probe": " ".join(sorted(set(probes)))}
     local_size = RankEnv.from_env().local_size
     fingerprint = {
-        **{key: str(value) for key, value in shared_entries(engine.fingerprint()).items()},
+        **{key: str(value) for key, value in shared_entries(run_fingerprint).items()},
         "OUTLAST_TOKEN, hashed,": hashlib.sha256(b"job " + job_token().encode()).hexdigest()[:16],
         "[validation]": workload.validation_fingerprint(),
         "fault_tolerance.bucket": _bucket_label(ft.bucket),
@@ -45,13 +50,13 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
         units=work.size if work else spec.microbatches,
         validation_units=spec.validation_microbatches,
         validation_interval=spec.validation_interval,
-        steps=engine.total_steps,
+        steps=context.total_steps,
         num_groups=ft.group_size,
         min_groups=ft.min_replica_size,
         reproducible=False,
         fingerprint=fingerprint,
-        run_id=ranks.first(_run_id(engine)),
-        floor=ranks.first(_floor(engine)),
+        run_id=ranks.first(_run_id(context)),
+        floor=ranks.first(_floor(context)),
         address=address,
         store=ranks.first(store),
         machine=" + ".join(ranks.all(describe_hardware(device, ft.replica_id))[:: local_size or ranks.size]),
@@ -60,7 +65,7 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
         has_log=bool(ft.bucket),
         ranks=ranks.size,
     )
-    if not engine.sync.is_synchronous:  # the groups' numerics may differ, so they can't check each other
+    if not context.sync.is_synchronous:  # the groups' numerics may differ, so they can't check each other
         fingerprint = fingerprint | {"fault_tolerance.recheck": "0.0", "the option check": "False"}
         return replace(rules, fingerprint=fingerprint, kind=ranks.first(f"{describe_processor(device)}, {numerics}"))
     checks = {
@@ -71,10 +76,10 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     numerics["device type"] = device.type  # hashes of tensors depend on it
     if ft.mixed_hardware:
         del numerics["numerics probe"]
-    elif _depends_on_nccl_order(engine):
+    elif _depends_on_nccl_order(context):
         numerics[ALL_REDUCE_PROBE] = ranks.first(all_reduce_probe(device))
     return replace(
-        with_shares(rules, engine),
+        with_shares(rules, context),
         mixed_hardware=ft.mixed_hardware,
         fingerprint=fingerprint | numerics | checks,
         recheck=workload.recheck_rate(),
@@ -82,14 +87,14 @@ def make_rules(engine: Engine, name: str, address: str, store: str) -> ProtocolR
     )
 
 
-def with_shares(rules: ProtocolRules, engine: Engine) -> ProtocolRules:
-    """Return the rules of synchronous training with the shares of the engine's state, which a heal can change."""
-    return rules.with_shares(engine.workload.accumulator.shares, engine.config.training.accumulation == "exact")
+def with_shares(rules: ProtocolRules, context: RunContext) -> ProtocolRules:
+    """Return the rules of synchronous training with the shares of the training state, which a heal can change."""
+    return rules.with_shares(context.workload.accumulator.shares, context.config.training.accumulation == "exact")
 
 
-def _depends_on_nccl_order(engine: Engine) -> bool:
+def _depends_on_nccl_order(context: RunContext) -> bool:
     """Return whether NCCL adds floats of three or more ranks, in a run that is meant to be reproducible."""
-    ranks, training = engine.ranks, engine.config.training
+    ranks, training = context.ranks, context.config.training
     adds_floats = training.accumulation == "float" or ranks.layout is not None
     return ranks.device.type == "cuda" and ranks.size >= 3 and adds_floats and training.deterministic
 
@@ -101,17 +106,17 @@ def _bucket_label(bucket: str) -> str:
     return f"a directory named {Path(bucket).name}" if is_folder(bucket) else bucket.rstrip("/")
 
 
-def _run_id(engine: Engine) -> str:
-    if not engine.config.checkpoint.store:
+def _run_id(context: RunContext) -> str:
+    if not context.config.checkpoint.store:
         return ""
     from outlast.state.storage.run_id import read_run_id  # only a run with a store loads its code
 
-    return read_run_id(engine.run_dir)
+    return read_run_id(context.run_dir)
 
 
-def _floor(engine: Engine) -> int:
+def _floor(context: RunContext) -> int:
     """Return the step that the run is known to have reached and must not recompute from initial weights, or 0."""
-    config = engine.config
-    may_recompute = not is_progress_lost(engine.run_dir, config.checkpoint.enable)
-    loaded = load_step_floor(config.checkpoint.load_step, rollback_log.read_all(engine.run_dir))
-    return max(0 if may_recompute else last_commit(engine.run_dir, "round"), loaded)
+    config = context.config
+    may_recompute = not is_progress_lost(context.run_dir, config.checkpoint.enable)
+    loaded = load_step_floor(config.checkpoint.load_step, rollback_log.read_all(context.run_dir))
+    return max(0 if may_recompute else last_commit(context.run_dir, "round"), loaded)

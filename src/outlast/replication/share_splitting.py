@@ -2,11 +2,13 @@
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
-from outlast.engine.core import Engine
+from outlast.engine.microbatch_schedule import MicrobatchSchedule
+from outlast.engine.share_setup import ShareSetup
 from outlast.engine.step_plan import StepPlan
 from outlast.engine.tasks import Task, TaskKind
+from outlast.engine.workload import Workload
 from outlast.gradients.microbatch_stats import TOKENS
 from outlast.replication.protocol.decisions import Attempt
 from outlast.replication.protocol.effects import Compute
@@ -32,21 +34,26 @@ class ShareSplitting:
     """Reports whether this group can compute pieces of shares, and at what cost.
 
     Args:
-        engine: The engine, with its workload attached.
+        workload: The program's workload.
+        schedule: Tells its training microbatches from those for validation.
+        shares: Records it if the shares must stay whole.
+        log: Logs a line for this group.
     """
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(
+        self, workload: Workload, schedule: MicrobatchSchedule, shares: ShareSetup, log: Callable[[str], None]
+    ) -> None:
+        self._workload, self._schedule, self._shares, self._log = workload, schedule, shares, log
         self._obstacle, self._has_logged = "", False
         self._has_trained = False
-        self._is_checked = not engine.workload.spec.is_user_program  # a trainer's microbatch gets only its samples
+        self._is_checked = not workload.spec.is_user_program  # a trainer's microbatch gets only its samples
         self._loss_out_of_order: tuple[int, float] | None = None
         """The index and the loss of a microbatch that was computed before its predecessor, until they are compared."""
         self._memory_bytes, self._memory_read_at = 0, -math.inf
 
     def describe(self, link_rate: float) -> SplitInfo | None:
         """Return this group's report for a quorum, given the bytes per second at which it can send to its peers."""
-        workload = self._engine.workload
+        workload = self._workload
         if (num_bytes := workload.accumulator.piece_bytes) is None:
             return None
         if not workload.has_independent_microbatches:
@@ -68,13 +75,12 @@ class ShareSplitting:
 
     def on_plan(self, plan: Attempt) -> None:
         """Adopt what the peers have found out. Log once why shares stay whole, if that costs time."""
-        engine = self._engine
         self._is_checked |= plan.is_split
         if plan.split_obstacle and not self._has_logged:
             self._has_logged = True
             self.reject(plan.split_obstacle)
-            engine.log(f"{WHOLE_SHARES} {plan.split_obstacle}; see `outlast docs costs`")
-            engine.shares.keep_whole()
+            self._log(f"{WHOLE_SHARES} {plan.split_obstacle}; see `outlast docs costs`")
+            self._shares.keep_whole()
 
     def compute_out_of_order(self, effect: Compute, plan: StepPlan) -> Iterator[Task]:
         """If the protocol asks for it, yield a share's second microbatch as a trial before the first is computed.
@@ -83,7 +89,7 @@ class ShareSplitting:
         value, and the check of a process's first microbatch can't notice it. Only a process that has computed a share
         before does this, so that such a variable exists. Call `compare_order` after the effect's microbatches.
         """
-        units = [unit for unit in effect.units if not self._engine.is_validation(unit)]
+        units = [unit for unit in effect.units if not self._schedule.is_validation(unit)]
         had_trained, self._has_trained = self._has_trained, self._has_trained or bool(units)
         self._loss_out_of_order = None
         if not (effect.checks_order and units and had_trained):
@@ -97,7 +103,7 @@ class ShareSplitting:
         if self._loss_out_of_order is None:
             return
         (index, expected), self._loss_out_of_order = self._loss_out_of_order, None
-        counters = self._engine.workload.accumulator.ledger
+        counters = self._workload.accumulator.ledger
         if repr(counters.mean_loss(slice(index, index + 1))) != repr(expected):  # by repr, so that NaN equals NaN
             self.reject(DEPENDS_ON_ORDER)
         elif counters.slots[index, TOKENS]:  # a microbatch without targets shows nothing

@@ -190,7 +190,7 @@ class SynchronousDriver(ProtocolDriver):
     def _commit_fields(self, effect: effects.ApplyUpdate) -> dict[str, Any]:
         """Return what the `commit` event says about the groups."""
         trained_by = {
-            name: to_ranges(index for index in indices if not self.engine.is_validation(index))
+            name: to_ranges(index for index in indices if not self.engine.schedule.is_validation(index))
             for name, indices in effect.assignment.items()
         }
         fields: dict[str, Any] = {

@@ -15,7 +15,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.gradients.accumulator import Exchange, IncompleteStepError
 from outlast.gradients.numerics.tensor_hash import byte_chunks
 from outlast.replication.transport.bucket import BucketExchange, Contribution
@@ -93,14 +93,14 @@ class RoundResult:
 class FragmentExchanger:
     """Averages this group's pseudo-gradients with its peers', one fragment (subset of the weights) at a time."""
 
-    def __init__(self, engine: Engine, outer: OuterState) -> None:
-        self._engine, self._ranks, self._outer = engine, engine.ranks, outer
+    def __init__(self, context: RunContext, outer: OuterState) -> None:
+        self._context, self._ranks, self._outer = context, context.ranks, outer
         self.records = False
         """Whether to keep the compressed contributions to each mean, for a lagging group."""
 
     @property
     def _via_rank_zero(self) -> bool:
-        return self._engine.coordinator.num_exchanging_ranks < self._ranks.size
+        return self._context.coordinator.num_exchanging_ranks < self._ranks.size
 
     def prepare(self, fragment: int, tokens: int) -> LocalUpdate:
         """Return this rank's update of a fragment, given the number of tokens that it has been trained on.
@@ -129,7 +129,7 @@ class FragmentExchanger:
 
         Either all ranks get a future or none does.
         """
-        future = self._engine.coordinator.submit(partial(self.average, update))
+        future = self._context.coordinator.submit(partial(self.average, update))
         if self._via_rank_zero and self._ranks.first(future is not None) and future is None:
             future = Future[FragmentMean]()  # its result is read only if the quorum changes meanwhile
             future.set_exception(IncompleteStepError("only rank 0 exchanged the fragment"))
@@ -199,7 +199,7 @@ class FragmentExchanger:
 
     def _on_exchanging_ranks(self, call: Callable[[], T]) -> T | None:
         """Call a function on the ranks that communicate with other groups. The rest get None, or its error."""
-        return self._ranks.by_first(call, self._engine.coordinator.busy) if self._via_rank_zero else call()
+        return self._ranks.by_first(call, self._context.coordinator.busy) if self._via_rank_zero else call()
 
     def _scatter(self, fragment: int, mean: FragmentMean | None) -> FragmentMean:
         """Distribute a fragment's mean pseudo-gradient from rank 0, and return this rank's shards of it."""

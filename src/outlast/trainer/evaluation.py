@@ -113,7 +113,7 @@ class Evaluator:
         validates_here = self.num_microbatches > 0 and (is_last or is_round_due)
         if validates_here:
             self.validate()
-        if config.validation.prompts and (is_last or validates_here or engine.validates(engine.step)):
+        if config.validation.prompts and (is_last or validates_here or engine.schedule.validates(engine.step)):
             self._generate_samples()
         if self._has_custom_metrics and (is_last or engine.reached_multiple(config.metrics.evaluate_every)):
             self._compute_custom_metrics()

@@ -80,7 +80,7 @@ class TrainerEngine(Engine):
     def before_update(self) -> None:
         """Note that the model leaves its initial weights, and apply the buffer writes of the step's microbatches."""
         self.code_check.is_due = False
-        self.buffers.apply()
+        self.buffers.apply(self.workload.accumulator)
 
     @property
     def update_number(self) -> int:
@@ -283,7 +283,7 @@ class ReleasedTrainerApi:
 
     def units_due(self) -> int:
         """Return how many microbatches the next step has, including those for validation."""
-        return self._outlast_engine.num_microbatches()
+        return self._outlast_engine.schedule.num_microbatches_after(self._outlast_engine.step)
 
     def samples_of(self, step: int, unit: int) -> tuple[range, range]:
         """Return the global indices of a microbatch's samples, and of this rank's share of them."""
@@ -327,11 +327,11 @@ class ReleasedTrainerApi:
 
     def validates(self, step: int) -> bool:
         """Return whether the weights after `step` are due for validation, which runs as part of the next step."""
-        return self._outlast_engine.validates(step)
+        return self._outlast_engine.schedule.validates(step)
 
     def is_validation(self, unit: int) -> bool:
         """Return whether an index is that of a validation microbatch."""
-        return self._outlast_engine.is_validation(unit)
+        return self._outlast_engine.schedule.is_validation(unit)
 
     def validation_hash(self: AnyTrainer) -> str:
         """Describe the validation data and schedule, on which all groups must agree."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from outlast.config.launch_context import launch_context
 from outlast.config.placement import Local, SharedStore
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.errors import (
     EXIT_FAILED,
     EXIT_OK,
@@ -114,13 +114,13 @@ class AfterTraining:
         """One for each training that this process has finished."""
         self.is_exclusive = self.is_chosen = self._is_stopping = self._leads = False
 
-    def choose(self, engine: Engine, is_leader: bool) -> bool:
+    def choose(self, context: RunContext, is_leader: bool) -> bool:
         """Return whether this group leads the rest of the script, once it may run that. Otherwise, exit."""
         plan = launch_context.plan
         group = FinishedGroup(
             launch_context.group or 0,
             is_leader,
-            has_weights=engine.step >= engine.total_steps,
+            has_weights=context.step >= context.total_steps,
             is_exclusive=self.is_exclusive,
             is_in_pool=plan.is_in_pool,
             may_train_again=plan.allows_several_trainings,
@@ -128,12 +128,12 @@ class AfterTraining:
         )
         if group.may_train_again:
             launch_context.training += 1
-            launch_context.is_between_trainings, self._is_stopping = True, engine.ranks.any(bool(engine.stop.signals))
-        self._claims.append(DirectoryClaim(engine.run_dir, engine.step, group.has_weights, self._launched_s))
+            launch_context.is_between_trainings, self._is_stopping = True, context.ranks.any(bool(context.stop.signals))
+        self._claims.append(DirectoryClaim(context.run_dir, context.step, group.has_weights, self._launched_s))
         if self.is_exclusive:
             flush_files()  # now, so that this group's buffers don't overwrite what the chosen one writes
         try:
-            continuation = self._agree_on_role(engine, group)
+            continuation = self._agree_on_role(context, group)
         except SystemExit as e:  # a stop signal, or a store that stays unavailable
             if self.is_exclusive:
                 os._exit(EXIT_UNSAVED if e.code == EXIT_UNSAVED else EXIT_STOPPED)
@@ -169,23 +169,23 @@ class AfterTraining:
         self.finish("continued")
         launch_context.is_between_trainings, self._leads = False, False
 
-    def _agree_on_role(self, engine: Engine, group: FinishedGroup) -> Continuation:
+    def _agree_on_role(self, context: RunContext, group: FinishedGroup) -> Continuation:
         """Have rank 0 wait for the group's role, and return it on all ranks."""
 
         def wait() -> tuple[str, bool, str]:
             try:
-                continuation = self._await_role(engine, group)
+                continuation = self._await_role(context, group)
             except UserError as e:
                 return "", False, str(e)
             return continuation.role.name, continuation.has_next_training, ""
 
-        role, has_next_training, error = engine.ranks.wait_first(wait)
+        role, has_next_training, error = context.ranks.wait_first(wait)
         if error:
             raise exit_for_error(UnsavedError(error))
         return Continuation(Role[role], has_next_training)
 
-    def _await_role(self, engine: Engine, group: FinishedGroup) -> Continuation:
-        in_directory, in_store = self._claims[-1], _store_claims(engine, group)
+    def _await_role(self, context: RunContext, group: FinishedGroup) -> Continuation:
+        in_directory, in_store = self._claims[-1], _store_claims(context, group)
 
         def perform(effect: effects.Effect) -> Any:
             match effect:
@@ -194,7 +194,7 @@ class AfterTraining:
                 case effects.Sleep(seconds, is_random):
                     time.sleep(seconds * random.SystemRandom().random() if is_random else seconds)
                 case effects.Log(text):
-                    engine.log(text)
+                    context.log(text)
                 case effects.Inspect(job) | effects.Claim(job):
                     claims = in_store if in_store and job == takeover.SCRIPT_IN_STORE else in_directory
                     return claims.inspect() if isinstance(effect, effects.Inspect) else claims.claim()
@@ -207,11 +207,11 @@ class AfterTraining:
             from outlast.state.outputs.hooks import on_taking_the_end  # only a run with a store loads its code
 
             has_other_hosts = not isinstance(launch_context.plan.placement, Local)
-            on_taking_the_end(f"g{group.number}.0", engine.step, has_other_hosts)
+            on_taking_the_end(f"g{group.number}.0", context.step, has_other_hosts)
         return continuation
 
 
-def _store_claims(engine: Engine, group: FinishedGroup) -> "StoreClaims | None":
+def _store_claims(context: RunContext, group: FinishedGroup) -> "StoreClaims | None":
     """Return a group's access to the claims of its pool, if it is in one."""
     plan = launch_context.plan
     if not group.is_in_pool:
@@ -219,6 +219,6 @@ def _store_claims(engine: Engine, group: FinishedGroup) -> "StoreClaims | None":
     from outlast.launch.multinode.pool_end import StoreClaims  # only a run with a store loads its code
 
     assert plan.outputs and isinstance(plan.placement, SharedStore)
-    leader = engine.coordinator.final_leader
+    leader = context.coordinator.final_leader
     is_other = not group.is_leader and leader != group.number  # this host may have got a cut-off leader's number
-    return StoreClaims(plan.outputs.store, engine.run_dir, plan.placement, group.number, leader if is_other else None)
+    return StoreClaims(plan.outputs.store, context.run_dir, plan.placement, group.number, leader if is_other else None)

@@ -5,7 +5,7 @@ from types import ModuleType
 from typing import Any
 
 from outlast.data.indexed_source import IndexedSource
-from outlast.engine.core import Engine
+from outlast.engine.run_context import RunContext
 from outlast.tools.rehearse.request import RehearsalRequest
 from outlast.utils.batch_multiplier import batch_multiplier
 from outlast.utils.import_hooks import when_imported
@@ -30,13 +30,13 @@ class EpochShortener:
         samples: The number of samples in a step without `--data-parallel`, or 0 if it is unknown.
     """
 
-    def __init__(self, engine: Engine, request: RehearsalRequest) -> None:
-        self._engine, self._steps, self.batches = engine, request.last_step, request.epoch_batches
+    def __init__(self, context: RunContext, request: RehearsalRequest) -> None:
+        self._context, self._steps, self.batches = context, request.last_step, request.epoch_batches
         self.epoch: int | None = None
         self.samples, available = 0, IndexedSource.available
 
         def available_early(source: IndexedSource, epoch: int, start: int, limit: int) -> int:
-            microbatches = engine.workload.spec.microbatches
+            microbatches = context.workload.spec.microbatches
             end = self._choose(source.length, microbatches) or start + limit
             count = max(0, min(available(source, epoch, start, limit), end - start))
             self.epoch = epoch + (not count)
@@ -48,8 +48,8 @@ class EpochShortener:
         when_imported("outlast.lightning.data", self._limit_lightning)
 
     def _choose(self, length: float, microbatches: int) -> int:
-        if self.batches is None and self._engine.sync.is_synchronous:
-            self.batches = shortened_length(length, microbatches, self._engine.total_steps, self._steps)
+        if self.batches is None and self._context.sync.is_synchronous:
+            self.batches = shortened_length(length, microbatches, self._context.total_steps, self._steps)
         return self.batches or 0
 
     def _limit_lightning(self, module: ModuleType) -> None:

@@ -1,0 +1,71 @@
+"""The part of the engine that is visible to code which only needs to know about the run."""
+
+from pathlib import Path
+from typing import Protocol
+
+from outlast.config import Settings
+from outlast.engine.interfaces import Coordinator, SyncStrategy
+from outlast.engine.workload import Workload
+from outlast.parallel import Ranks
+from outlast.utils.stop_token import StopToken
+
+
+class RunContext(Protocol):
+    """A read-only view of an `Engine`, without the methods that compute, commit, save or load.
+
+    Keep the context instead of its values, because the step and the settings change during the run.
+    """
+
+    @property
+    def config(self) -> Settings:
+        """The current settings."""
+        ...
+
+    @property
+    def ranks(self) -> Ranks:
+        """The ranks of this group."""
+        ...
+
+    @property
+    def run_dir(self) -> Path:
+        """The run directory."""
+        ...
+
+    @property
+    def step(self) -> int:
+        """The number of committed steps."""
+        ...
+
+    @property
+    def total_steps(self) -> int:
+        """The number of steps in the run."""
+        ...
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether this process only recomputes a recorded run."""
+        ...
+
+    @property
+    def stop(self) -> StopToken:
+        """Whether this process has been asked to stop, and by when."""
+        ...
+
+    @property
+    def coordinator(self) -> Coordinator:
+        """The connection to this group's peers."""
+        ...
+
+    @property
+    def sync(self) -> SyncStrategy:
+        """The synchronization strategy. It exists once the workload is attached."""
+        ...
+
+    @property
+    def workload(self) -> Workload:
+        """The front end's workload, once it is attached."""
+        ...
+
+    def log(self, text: str) -> None:
+        """Log a line, on rank 0 only."""
+        ...
